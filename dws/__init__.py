@@ -1,38 +1,38 @@
-"""dws: a replicated web-page cluster made of ZeroMQ message patterns.
+"""dws: a replicated web and file cluster built from ZeroMQ message patterns.
 
     import dws
     with dws.connect("tcp://127.0.0.1:5600") as client:
         client.put({"/hello.html": b"<h1>Hello</h1>"})
         print(client.get("/hello.html"))
 
-Exports are lazy, so that importing a pure machine loads no sockets.
+Exports are loaded lazily, so that importing a state machine does not load ZeroMQ.
 """
 
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 
-# As in typing, which takes longer to load than all else here. Type checkers know it by its name.
+# Importing typing would dominate the import time. Type checkers recognize this constant by its name.
 TYPE_CHECKING = False
 
 if TYPE_CHECKING:
-    from types import ModuleType
+    from types import CodeType, ModuleType
     from typing import Any
 
     from dws.messages import Span as Span
-    from dws.nodes.async_client import AsyncClient as AsyncClient
-    from dws.nodes.async_client import connect_async as connect_async
-    from dws.nodes.client import Client as Client
-    from dws.nodes.client import connect as connect
+    from dws.sdk.async_client import AsyncClient as AsyncClient
+    from dws.sdk.async_client import connect_async as connect_async
+    from dws.sdk.client import Client as Client
+    from dws.sdk.client import connect as connect
 
 __version__ = "0.2.0"
 
 _EXPORTS = {
-    "AsyncClient": "dws.nodes.async_client",
-    "Client": "dws.nodes.client",
+    "AsyncClient": "dws.sdk.async_client",
+    "Client": "dws.sdk.client",
     "Span": "dws.messages",
-    "connect": "dws.nodes.client",
-    "connect_async": "dws.nodes.async_client",
+    "connect": "dws.sdk.client",
+    "connect_async": "dws.sdk.async_client",
 }
 
 
@@ -47,19 +47,19 @@ def __getattr__(name: str) -> "Any":
 
 
 class _MovedModules:
-    """Finds and loads the modules of moved.py. Python asks it last, for what is nowhere else."""
+    """An import hook for the old module paths in moved.py. Python tries it after all other finders."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if not name.startswith("dws."):
             return None
         from dws.moved import MOVED
 
-        # It is a Loader in all but its base: importlib.abc takes longer to load than all else here.
+        # This class does not inherit from Loader, because importlib.abc is slow to import.
         loader: Any = self
-        return ModuleSpec(name, loader, loader_state=MOVED[name]) if name in MOVED else None
+        return ModuleSpec(name, loader, loader_state=MOVED[name].split()) if name in MOVED else None
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """An ordinary one."""
+        """Let Python create an ordinary module."""
 
     def exec_module(self, module: "ModuleType") -> None:
         assert module.__spec__
@@ -67,6 +67,13 @@ class _MovedModules:
             for name, value in vars(import_module(home)).items():
                 if not name.startswith("_"):
                     vars(module).setdefault(name, value)
+
+    def get_code(self, name: str) -> "CodeType":
+        """Return the code that `python -m OLD_PATH` runs."""
+        from dws.moved import MOVED
+
+        source = f"import runpy; runpy.run_module({MOVED[name].split()[0]!r}, run_name='__main__')"
+        return compile(source, name, "exec")
 
 
 sys.meta_path.append(_MovedModules())

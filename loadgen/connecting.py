@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import dws
-from dws.nodes.keys import ClientKey, ClusterKeys, admin_key
-from dws.nodes.runner import Key
+from dws.auth.keys import ClientKey, ClusterKeys, admin_key
+from dws.sdk.transport.thread_runner import Key
 
 _VARIABLE: Final = "DWS_KEY"
 _FILE_VARIABLE: Final = "DWS_KEYS"

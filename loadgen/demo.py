@@ -1,7 +1,7 @@
 """`make demo`: a cluster of its own, thousands of real files stored twice, load, the analysis.
 
 What lives here: the story and its checks. What must not: how a cluster is run
-(dws.nodes.supervisor) and how load is made and judged (runner, report). It ends
+(dws.supervisor.supervisor) and how load is made and judged (runner, report). It ends
 by itself, and takes nothing with it but free ports and a temporary directory.
 
 0 if every page has two copies, every digest is right and no request failed;
@@ -30,8 +30,8 @@ from dws.errors import DwsError
 from dws.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
 from dws.messages import ClusterStatus, PageStat
 from dws.names import name_error
-from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
-from dws.nodes.supervisor import Supervisor
+from dws.supervisor.options import KEYS_FILE, ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
 from loadgen.clients import RunError
 from loadgen.connecting import connect, own_cluster

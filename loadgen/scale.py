@@ -1,7 +1,7 @@
 """`dws-loadgen scale`: clusters of more and more web servers on this machine, each under the same load.
 
 What lives here: starting each cluster, storing the same pages, running the same plan. What must not: how a
-cluster is run (dws.nodes.supervisor), what is concluded (scaling).
+cluster is run (dws.supervisor.supervisor), what is concluded (scaling).
 """
 
 import os
@@ -12,8 +12,8 @@ from typing import Final
 import dws
 from dws.config import Config
 from dws.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.supervisor import Supervisor
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
 from loadgen.connecting import connect, own_cluster
 from loadgen.plan import Plan, PlanError, file_of, filling, in_order_of_popularity, made_up

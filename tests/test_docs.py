@@ -151,7 +151,7 @@ def value_of(path: str, name: str) -> float:
 
 
 def test_the_table_of_metrics_is_the_gateways() -> None:
-    source = (ROOT / "dws" / "http" / "metrics.py").read_text("utf-8")
+    source = (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8")
     rows = re.findall(r"^\| (`dws_.+?) \|", (ROOT / "docs" / "http.md").read_text("utf-8"), re.M)
     told = {re.sub(r"_(total|info)$", "", name) for row in rows for name in re.findall(r"dws_\w+", row)}
     assert told == set(re.findall(r'"(dws_\w+)"', source))

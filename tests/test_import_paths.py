@@ -1,5 +1,7 @@
 """Paths under which programs import and run this keep working, wherever the code lies today."""
 
+import json
+import os
 import subprocess
 import sys
 from importlib import import_module
@@ -7,6 +9,8 @@ from pathlib import Path
 from pkgutil import resolve_name
 
 import pytest
+
+from dws.moved import MOVED
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -73,9 +77,28 @@ def test_every_name_that_a_release_has_shown_is_there() -> None:
 
 
 def test_a_moved_name_is_the_same_object() -> None:
-    assert resolve_name("dws.trace:Trace") is resolve_name("dws.client.trace:Trace")
+    assert resolve_name("dws.trace:Trace") is resolve_name("dws.diagnostics.trace:Trace")
     with pytest.raises(ModuleNotFoundError):
         import_module("dws.nowhere")
+
+
+@pytest.mark.parametrize("old_path", MOVED)
+def test_an_old_module_path_imports_and_hides_no_module(old_path: str) -> None:
+    module = import_module(old_path)
+    assert not hasattr(module, "__file__"), "a real module has taken this path"
+    assert [name for name in vars(module) if not name.startswith("_")]
+
+
+def test_a_moved_program_runs_under_its_old_path(tmp_path: Path) -> None:
+    lifeline, held = os.pipe()
+    with open(lifeline), open(held, "w"):
+        old, new = (
+            subprocess.check_output(
+                [sys.executable, "-m", module, tmp_path, "1", str(lifeline)], cwd=ROOT, pass_fds=[lifeline]
+            )
+            for module in ("dws.nodes.store_walk", "dws.stores.consistency_check")
+        )
+    assert json.loads(old).keys() == json.loads(new).keys()
 
 
 @pytest.mark.parametrize("module", ["dws", "loadgen", "loadgen.echo"])

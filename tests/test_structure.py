@@ -30,7 +30,8 @@ PACKAGES = ("patterns", "dws", "loadgen")
 PURE_PACKAGES = ("patterns", "dws")
 SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
-    "dws.stores", "dws.settings", "dws.nodes", "dws.http", "dws.apps", "dws.s3", "dws.cli",
+    "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
+    "dws.deploy", "dws.supervisor", "dws.http", "dws.apps", "dws.s3", "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
@@ -39,7 +40,8 @@ PURE_IN_SHELLS = (
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
-    ("stores",), ("client", "balancer", "webserver"), ("recording",), ("sim", "nodes"), ("http", "apps"),
+    ("stores",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
+    ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor"), ("http", "apps"),
     ("s3",), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
@@ -305,6 +307,16 @@ def test_the_packages_keep_the_rules() -> None:
     assert circle(tree) == []
 
 
+def test_the_subpackages_of_dws_have_no_import_cycles() -> None:
+    tree = [parsed(path) for path in modules("dws") if path.parent.name != "dws"]
+    package_of = {module.name: module.package for module in tree}
+    graph: dict[str, set[str]] = {module.package: set() for module in tree}
+    for module in tree:
+        imported = {package_of[name] for _, name in module.imported(module.nodes) if name in package_of}
+        graph[module.package] |= imported - {module.package}
+    TopologicalSorter(graph).prepare()
+
+
 def test_nothing_pickles_outside_the_packages_either() -> None:
     paths = [*modules("tests", "examples"), *sorted(ROOT.glob("*.py"))]
     found = [problem for path in paths for problem in problems("pickle", parsed(path))]
@@ -377,7 +389,7 @@ BAD = [
     ("purity", "patterns/mutex/a.py", "import asyncio"),
     ("purity", "patterns/a.py", "import importlib"),
     ("purity", "patterns/__init__.py", "import time"),
-    ("purity", "dws/__init__.py", "from dws.nodes.client import connect"),
+    ("purity", "dws/__init__.py", "from dws.sdk.client import connect"),
     ("purity", "dws/__init__.py", "def __getattr__(name):\n    from dws.nodes import client"),
     ("purity", "dws/a.py", "from random import choice"),
     ("purity", "dws/a.py", "from random import Random, SystemRandom"),
@@ -402,8 +414,8 @@ BAD = [
     ("rooms", "dws/a.py", "from dws import stores"),
     ("rooms", "dws/balancer/a.py", "from dws.client.download import Page"),
     ("rooms", "dws/balancer/a.py", "from ..webserver import WebServer"),
-    ("rooms", "dws/stores/a.py", "from dws.nodes.processes import Backoff"),
-    ("rooms", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.client"),
+    ("rooms", "dws/stores/a.py", "from dws.runtime.processes import Backoff"),
+    ("rooms", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.webserver"),
     ("rooms", "dws/nodes/a.py", "def f():\n    from dws.http import server"),
     ("names", "dws/util.py", ""),
     ("names", "patterns/zeromq/helpers.py", ""),
@@ -434,9 +446,9 @@ GOOD = [
     ("layers", "patterns/zeromq/a.py", "import zmq, threading\nfrom patterns import jobs\nfrom . import b"),
     ("layers", "dws/a.py", "import msgspec\nfrom patterns.heartbeat import Monitor"),
     ("layers", "loadgen/a.py", "import dws, rich"),
-    ("rooms", "dws/__init__.py", FOR_TYPES + "from dws.nodes.client import connect"),
+    ("rooms", "dws/__init__.py", FOR_TYPES + "from dws.sdk.client import connect"),
     ("rooms", "dws/balancer/a.py", "from dws.balancer import load\nfrom dws.stores import interface"),
-    ("rooms", "dws/cli/a.py", "import dws.http.server"),
+    ("rooms", "dws/cli/a.py", "import dws.httpd.server"),
     ("rooms", "loadgen/a.py", "from dws.client import ReadPages"),
     ("purity", "dws/balancer/a.py", "from dws.stores.interface import CatalogStore"),
     ("names", "dws/utility_of_pages.py", ""),

@@ -3,8 +3,8 @@
 import os
 from typing import Final
 
-from dws.nodes.client import Client, connect
-from dws.nodes.keyring import Keyring
+from dws.auth.keyring import Keyring
+from dws.sdk.client import Client, connect
 
 #: The same environment variables that programs outside the cluster use.
 _BALANCER: Final = "DWS_BALANCER"

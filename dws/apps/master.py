@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from dws.apps.node import AppNodeSettings
 from dws.errors import ConfigError
-from dws.nodes.child_command import child_command
-from dws.nodes.worker_slots import WorkerSlot, supervise_slots
+from dws.runtime.child_command import child_command
+from dws.runtime.prefork import WorkerSlot, supervise_slots
 from patterns.zeromq import interrupts
 
 _log = logging.getLogger("dws.app")

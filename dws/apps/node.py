@@ -29,6 +29,8 @@ from msgspec import Struct
 from dws import __version__, messages
 from dws.apps.exchange import AppExchange
 from dws.apps.running import Executor
+from dws.auth.keyring import NODES
+from dws.auth.socket_security import SocketSecurity
 from dws.errors import BadRequest
 from dws.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
 from dws.messages import (
@@ -51,9 +53,7 @@ from dws.messages import (
 )
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
-from dws.nodes.endpoints import advertised, bind, endpoints_of
-from dws.nodes.guard import SocketSecurity
-from dws.nodes.keyring import NODES
+from dws.runtime.endpoints import advertised, bind, endpoints_of
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM, Replier, Requester

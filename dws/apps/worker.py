@@ -13,7 +13,7 @@ from dws.apps.loading import LoadedApp, load
 from dws.apps.node import STUCK, AppNode, AppNodeSettings
 from dws.apps.running import Tasks, Threads
 from dws.apps.wsgi import Wsgi
-from dws.nodes.keyring import keyring_of
+from dws.auth.keyring import keyring_of
 
 #: The default numbers of concurrent requests, for WSGI and for ASGI.
 THREADS: Final = 8

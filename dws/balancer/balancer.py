@@ -12,11 +12,9 @@ from math import inf
 from random import Random
 from typing import Any, Final
 
-from dws.balancer.batches import Batches
-from dws.balancer.catalog import Catalog
-from dws.balancer.decisions import Decisions
-from dws.balancer.effects import Connect, Disconnect
-from dws.balancer.events import (
+from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.effects import Connect, Disconnect
+from dws.balancer.core.events import (
     Answered,
     Beaten,
     ClientAsked,
@@ -28,30 +26,32 @@ from dws.balancer.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.expiry import Expiry
-from dws.balancer.garbage import Garbage
-from dws.balancer.health import PROBE_TIMEOUT_S, Health, Probe, is_from
-from dws.balancer.hot import Demand, HotPageTracker
-from dws.balancer.jobs import Orders
-from dws.balancer.leases import Leases
-from dws.balancer.listing import Listings
-from dws.balancer.load import Loads
-from dws.balancer.lookup import Lookup
-from dws.balancer.maintenance import Maintenance
-from dws.balancer.membership import Members
-from dws.balancer.pairs import Partitions, Reaching
-from dws.balancer.placement import Placement
-from dws.balancer.plausibility import NO_ORDER, WRONG_BUCKET, ReportValidator
-from dws.balancer.rebalance import Rebalancer
-from dws.balancer.rejected_hellos import RejectedHellos
-from dws.balancer.repair import Repair, SecondLook
-from dws.balancer.report import StatusReporter
-from dws.balancer.separation import MisplacedReplicas
-from dws.balancer.server import Server
-from dws.balancer.shortage import HotPages
-from dws.balancer.standby import WarmState
-from dws.balancer.surplus import Proof, Surplus
-from dws.balancer.sync import Catching, Reading, Summing, Sync
+from dws.balancer.core.jobs import Orders
+from dws.balancer.ha.standby import WarmState
+from dws.balancer.members.anti_entropy import Catching, Reading, Summing, Sync
+from dws.balancer.members.health import PROBE_TIMEOUT_S, Health, Probe, is_from
+from dws.balancer.members.load import Loads
+from dws.balancer.members.membership import Members
+from dws.balancer.members.partitions import Partitions, Reaching
+from dws.balancer.members.rejected_hellos import RejectedHellos
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.listing import Listings
+from dws.balancer.replication.garbage import Garbage
+from dws.balancer.replication.hot_pages import Demand, HotPageTracker
+from dws.balancer.replication.maintenance import Maintenance
+from dws.balancer.replication.misplaced import MisplacedReplicas
+from dws.balancer.replication.over_replicated import Proof, Surplus
+from dws.balancer.replication.rebalance import Rebalancer
+from dws.balancer.replication.repair import Repair, SecondLook
+from dws.balancer.replication.under_replicated import HotPages
+from dws.balancer.requests.batches import Batches
+from dws.balancer.requests.expiry import Expiry
+from dws.balancer.requests.leases import Leases
+from dws.balancer.requests.lookup import Lookup
+from dws.balancer.requests.placement import Placement
+from dws.balancer.requests.report_validation import NO_ORDER, WRONG_BUCKET, ReportValidator
+from dws.balancer.status import StatusReporter
 from dws.config import Config
 from dws.effects import Answer, Effects, Log
 from dws.errors import DwsError, Refused

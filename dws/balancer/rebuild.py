@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.balancer.effects import Ask, Connect, Rebuilt
-from dws.balancer.events import Answered, ClientAsked, Event, ServerAsked, Tick, Unanswered
+from dws.balancer.core.effects import Ask, Connect, Rebuilt
+from dws.balancer.core.events import Answered, ClientAsked, Event, ServerAsked, Tick, Unanswered
 from dws.config import Config
 from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import TryAgain, WrongCluster

@@ -4,12 +4,12 @@ import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from dws.client.findings import Finding, notice
+from dws.diagnostics.findings import Finding, notice
 from dws.messages import ClusterStatus
 from dws.names import RESERVATIONS_PREFIX, reserved_app_prefix
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 
 def check_reservations(client: "Client", status: ClusterStatus) -> Iterator[Finding]:

@@ -17,19 +17,19 @@ import click
 from msgspec import structs
 
 from dws.cli import exits, output, released
-from dws.cli.groups import get_batch, grouped_by_size
+from dws.cli.batching import get_batch, grouped_by_size
 from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.deploy.missing_blobs import SiteBlobs, check_backup
 from dws.errors import DwsError, IntegrityError, NotFound, Refused
 from dws.limits import BATCH_MAX_PAGES
 from dws.messages import Record
 from dws.names import format_version
-from dws.nodes.archive import BackupEntry, BackupFooter, WritableArchive, writable
-from dws.nodes.backup_baseline import baseline_for, describe_loss
-from dws.nodes.release_check import SiteBlobs, check_backup
 from dws.releases import LOCKS, blob_name, read_state
+from dws.stores.backup_archive import BackupEntry, BackupFooter, WritableArchive, writable
+from dws.stores.backup_baseline import baseline_for, describe_loss
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 _ROUNDS_MAX = 5
 #: How often a site's state is read again because a deploy removed blobs that the previous state needs.

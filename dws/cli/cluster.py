@@ -11,11 +11,11 @@ import click
 
 from dws.cli import exits, output, released
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.client.apps import AppSummary, summarize_apps
-from dws.client.balancer_findings import relay_text
-from dws.client.diagnosis import is_emptied
+from dws.diagnostics.app_summary import AppSummary, summarize_apps
+from dws.diagnostics.doctor import is_emptied
+from dws.diagnostics.doctor_balancers import relay_text
 from dws.errors import ConfigError, DwsError, NotFound
-from dws.http.urls import candidates
+from dws.http.content.urls import candidates
 from dws.messages import (
     AWAY,
     DEAD,
@@ -33,7 +33,7 @@ from dws.names import check_name, format_version
 from dws.places import is_configured
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 _POLL_INTERVAL_S: Final = 1.0
 # Short timeout for `--watch`, because the display is not updated while a request is waiting.

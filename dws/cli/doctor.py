@@ -16,13 +16,13 @@ import click
 
 from dws.cli import app_findings, exits, output, release_findings, site_checks
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.client.diagnosis import examine
-from dws.client.findings import Finding, Observations, ServerProbe, notice
+from dws.diagnostics.doctor import examine
+from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError
 from dws.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 #: Pause between the two status requests. A rejected server retries every second, so this covers a retry.
 _BETWEEN_S: Final = 1.5
@@ -112,7 +112,7 @@ def _probe_servers(session: Session, status: ClusterStatus) -> dict[int, ServerP
 
 
 def _probe_server(session: Session, client: "Client", server: ServerStatus) -> ServerProbe:
-    from dws.nodes.key_mismatch import refusal
+    from dws.auth.key_mismatch import refusal
 
     probe, sent_at = ServerProbe(), time.time()
     try:

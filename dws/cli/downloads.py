@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
 import click
 
 from dws.cli import exits, output, released, trees
-from dws.cli.groups import get_batch, grouped_by_size
+from dws.cli.batching import get_batch, grouped_by_size
 from dws.cli.pages import pages_within
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import NotFound
@@ -23,7 +23,7 @@ from dws.limits import KIB
 from dws.messages import Record
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 #: The largest timestamp that ext4 can store, in the year 2446.
 _MTIME_MAX: Final = 15_032_385_535.0

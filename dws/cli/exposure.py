@@ -16,7 +16,7 @@ import click
 
 from dws.cli import output, site_checks
 from dws.limits import KIB
-from dws.nodes.trees import PlannedFile
+from dws.sdk.file_scan import PlannedFile
 
 #: The --exclude patterns that --no-hidden stands for.
 HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")

@@ -39,7 +39,7 @@ def init(session: Session, /, file: Path | None) -> None:
     FILE defaults to DWS_KEYS or `keys` in dws.toml. Every node needs this file. Keep it secret: it grants
     full access to the cluster.
     """
-    from dws.nodes.keys import ClusterKeys
+    from dws.auth.keys import ClusterKeys
 
     path = file or _file(session)
     if path.exists():
@@ -64,7 +64,7 @@ def show(session: Session, /, role: str) -> None:
 
     Give the key to a client in DWS_KEY, as `key` in dws.toml, or in a file passed with --key.
     """
-    from dws.nodes.keys import ClusterKeys
+    from dws.auth.keys import ClusterKeys
 
     output.data(ClusterKeys.load(_file(session)).client(role, datetime.now(UTC)).line())
 
@@ -93,7 +93,7 @@ def rotate(session: Session, /, for_s: float) -> None:
     Copy the file to all hosts within the first half of the --for period; nodes reload it automatically. Then
     give the clients their new keys.
     """
-    from dws.nodes.keys import ClusterKeys
+    from dws.auth.keys import ClusterKeys
 
     path = _file(session)
     now, overlap = datetime.now(UTC), timedelta(seconds=for_s)

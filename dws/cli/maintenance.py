@@ -14,8 +14,8 @@ import click
 from dws.cli import exits, output
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.times import seconds_up_to
-from dws.client.apps import summarize_apps
-from dws.client.diagnosis import is_emptied
+from dws.diagnostics.app_summary import summarize_apps
+from dws.diagnostics.doctor import is_emptied
 from dws.errors import Refused, TimedOut, Unreachable
 from dws.messages import DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
 

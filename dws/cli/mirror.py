@@ -16,8 +16,8 @@ from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.messages import Record
 from dws.names import RESERVATIONS_PREFIX
-from dws.nodes.excluded import IgnorePatterns
-from dws.nodes.trees import PlannedFile
+from dws.sdk.file_scan import PlannedFile
+from dws.sdk.ignore_patterns import IgnorePatterns
 
 
 def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, asks: bool) -> None:

@@ -9,7 +9,7 @@ from msgspec import Struct
 from dws.cli.session import Session, setting_options
 from dws.config import PROXY
 from dws.errors import ConfigError
-from dws.nodes.processes import AccessLogSettings
+from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, config_setting, declared_for
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
@@ -51,12 +51,12 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
 def check_http_files(values: Values) -> None:
     """Test the certificate and the access log now. A child process could report a problem only in its log."""
     if values["tls_cert"] or values["tls_key"]:
-        from dws.http.certificates import certificate_of
+        from dws.httpd.certificates import certificate_of
 
         if certificate := certificate_of(values["tls_cert"], values["tls_key"]):
             certificate.check()
     if values["access_log"]:
-        from dws.http.log_file import check_writable
+        from dws.httpd.log_file import check_writable
 
         check_writable(values["access_log"])
 

@@ -16,7 +16,7 @@ from dws.cli import exits
 if TYPE_CHECKING:
     from rich.progress import Progress as Bar
 
-    from dws.nodes.client import Progress
+    from dws.sdk.client import Progress
 
 
 def say(text: str) -> None:

@@ -14,7 +14,7 @@ from dws.names import format_version, is_in_releases
 
 if TYPE_CHECKING:
     from dws.messages import Holder, PageStat, Record
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 
 def record_json(record: "Record") -> dict[str, Any]:

@@ -8,16 +8,16 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Final
 
 from dws.cli import output
-from dws.cli.groups import grouped_by_size
+from dws.cli.batching import grouped_by_size
 from dws.cli.session import Session
 from dws.errors import IntegrityError, NotFound, Unavailable
-from dws.http.passwords import AuthFiles, AuthRule, Passwords, auth_rule_for, headers_files_for
-from dws.http.rules import FILE_MAX_BYTES, Rules
-from dws.nodes.trees import PlannedFile
-from dws.nodes.write_order import is_headers_file
+from dws.http.auth.basic_auth import AuthFiles, AuthRule, Passwords, auth_rule_for, headers_files_for
+from dws.http.sites.rules import FILE_MAX_BYTES, Rules
+from dws.sdk.file_scan import PlannedFile
+from dws.sdk.write_order import is_headers_file
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 #: These reads are part of a put, so they wait as long as a put does, for example during a failover.
 _PUT_TIMEOUT_S: Final = 60.0

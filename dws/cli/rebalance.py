@@ -16,7 +16,7 @@ from dws.errors import TimedOut, Unreachable
 from dws.messages import RebalanceStatus, to_plain
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 _POLL_INTERVAL_S: Final = 0.5
 

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from dws.cli import released
-from dws.client.findings import Finding, notice, problem
+from dws.deploy.missing_blobs import check_site
+from dws.diagnostics.findings import Finding, notice, problem
 from dws.errors import DwsError
 from dws.names import site_of
-from dws.nodes.release_check import check_site
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 #: Time limit for the whole check. Sites that are not reached by then are skipped, with a notice.
 _CHECK_MAX_S: Final = 30.0

@@ -15,12 +15,12 @@ import click
 from dws.cli import exits, exposure, output, released, times
 from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
 from dws.cli.uploads import tree_options
+from dws.deploy.deploy import ClientLink, Contents, Deploy, Link, take
+from dws.deploy.store import BY_MAX_CHARS, Look, Publish, Show
 from dws.errors import DwsError
 from dws.names import checked_site
-from dws.nodes.deploying import ClientLink, Contents, Deploy, Link, take
-from dws.nodes.release_store import BY_MAX_CHARS, Look, Publish, Show
-from dws.nodes.trees import scan_tree
 from dws.releases import GRACE_MAX_S, KEEP_MAX, Release, SiteState, preview_path
+from dws.sdk.file_scan import scan_tree
 
 _GATEWAY_TIMEOUT_S: Final = 30.0
 _NUMBER: Final = click.IntRange(min=1)
@@ -210,7 +210,7 @@ def _activate(
 @contextmanager
 def _link(session: Session, site: str, known: Mapping[bytes, bytes] | None = None) -> Iterator[Link]:
     if session.gateway:
-        from dws.nodes.gateway_link import GatewayLink  # late import: loading TLS would slow a rollback
+        from dws.deploy.http_client import GatewayLink  # late import: loading TLS would slow a rollback
 
         token = session.settings.get("token")
         yield GatewayLink(session.gateway, site, token, session.timeout_s or _GATEWAY_TIMEOUT_S)

@@ -16,21 +16,21 @@ import click
 from msgspec import Struct, structs
 
 from dws.cli import exits, output, released, trees
-from dws.cli.groups import grouped_by_size
+from dws.cli.batching import grouped_by_size
 from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.deploy.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.extras import pack_extra
 from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
 from dws.messages import ABSENT, Record, Span
 from dws.names import epoch_of, is_below, site_of
-from dws.nodes.archive import Archive, BackupEntry
-from dws.nodes.backup_baseline import describe_loss
-from dws.nodes.release_check import IncompleteSite, check_backup, check_site, missing_in_cluster
-from dws.nodes.write_order import storing_stages
 from dws.releases import SiteState, pack_state, read_state
+from dws.sdk.write_order import storing_stages
+from dws.stores.backup_archive import Archive, BackupEntry
+from dws.stores.backup_baseline import describe_loss
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 #: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
 _TRIES_MAX: Final = 5

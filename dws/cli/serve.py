@@ -16,9 +16,9 @@ from dws.cli.node_settings import Values, build, check_http_files, node_options,
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
 from dws.names import normalize_prefix
-from dws.nodes.child_command import decode_argument
-from dws.nodes.cluster_options import check_announced, check_private
-from dws.nodes.http_extra import has_s3, how_to_install
+from dws.runtime.child_command import decode_argument
+from dws.runtime.optional_dependencies import has_s3, how_to_install
+from dws.supervisor.options import check_announced, check_private
 from dws.units import parse_duration
 
 if TYPE_CHECKING:
@@ -264,7 +264,7 @@ def http(settings: str, log_level: str, lifeline: int | None) -> int:
 def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline: int | None) -> None:
     """Run one HTTP worker process. A node with --workers starts these."""
     _prepare_process(log_level, lifeline)
-    from dws.http.workers import Worker
+    from dws.httpd.workers import Worker
 
     slot = decode_argument(worker, Worker)
     if role == "gateway":
@@ -292,7 +292,7 @@ def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline:
 def etcd(name: str, port: int, peer_port: int, cluster: str, data: Path, lifeline: int | None) -> None:
     """Run one member of etcd. `dws cluster run --balancers N` starts these."""
     _tie_to_parent(lifeline)
-    from dws.nodes.etcd_members import EtcdMember, run
+    from dws.supervisor.etcd_members import EtcdMember, run
 
     run(EtcdMember(name, port, peer_port), data, cluster)
 
@@ -334,7 +334,7 @@ def _prepare_process(log_level: str, lifeline: int | None, balancer: str = "") -
     prepare_process()
     log_to_stderr(log_level)
     if balancer:
-        from dws.nodes.host_names import log_unknown
+        from dws.runtime.dns import log_unknown
 
         log_unknown(balancer)
 

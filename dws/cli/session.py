@@ -14,9 +14,9 @@ from dws.cli import output
 from dws.settings.declarations import DECLARED, Setting
 
 if TYPE_CHECKING:
+    from dws.auth.keys import ClientKey
     from dws.cli.settings import Settings
-    from dws.nodes.client import Client
-    from dws.nodes.keys import ClientKey
+    from dws.sdk.client import Client
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -84,13 +84,13 @@ class Session:
 
     def _read_key(self) -> "ClientKey | None":
         if file := self.flags.get("key"):
-            from dws.nodes.keys import ClientKey
+            from dws.auth.keys import ClientKey
 
             return ClientKey.load(Path(file))
         own: ClientKey | None = None if self.flags.get("keys") else self.settings.get("key")
         if own or not self.keys:
             return own
-        from dws.nodes.keys import admin_key
+        from dws.auth.keys import admin_key
 
         return admin_key(self.keys)
 
@@ -110,8 +110,8 @@ class Session:
             options.setdefault("place", self.place)
         if self._connect is not None:
             return self._connect(self.balancer, **options)
-        from dws.nodes.client import connect
-        from dws.nodes.host_names import look_up
+        from dws.runtime.dns import look_up
+        from dws.sdk.client import connect
         from patterns.zeromq.process import keep_freed_memory
 
         keep_freed_memory()

@@ -10,14 +10,14 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from dws.cli.output import printable
-from dws.client.diagnosis import Finding
+from dws.diagnostics.doctor import Finding
 from dws.errors import DwsError, NotFound
-from dws.http.passwords import DEPTH_MAX
-from dws.http.rules import FILE_MAX_BYTES, Rules
-from dws.nodes.trees import PlannedFile
+from dws.http.auth.basic_auth import DEPTH_MAX
+from dws.http.sites.rules import FILE_MAX_BYTES, Rules
+from dws.sdk.file_scan import PlannedFile
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 #: Maximum number of page names to search for rule files outside the known site roots.
 NAMES_MAX: Final = 20_000

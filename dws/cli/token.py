@@ -14,7 +14,7 @@ from dws.names import normalize_prefix
 from dws.releases import DEPLOY
 
 if TYPE_CHECKING:
-    from dws.nodes.keys import Secret
+    from dws.auth.keys import Secret
 
 _FOR_MAX_S: Final = 10 * 366 * 86_400
 
@@ -89,7 +89,7 @@ def token(
             "creating a token requires the cluster's keys: set --keys FILE, DWS_KEYS or `keys` in dws.toml."
             " A cluster without keys needs no token, because anyone can write to it"
         )
-    from dws.nodes.keys import ClusterKeys
+    from dws.auth.keys import ClusterKeys
 
     now = datetime.now(UTC)
     until = now + timedelta(seconds=for_s)
@@ -123,10 +123,10 @@ def token(
 
 
 def _token(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:
-    from dws.nodes.http_extra import how_to_install
+    from dws.runtime.optional_dependencies import how_to_install
 
     try:
-        from dws.http.tokens import Grant, issue
+        from dws.auth.tokens import Grant, issue
     except ImportError:
         raise ConfigError(how_to_install()) from None
     return {"token": issue(Grant(write, read, until), secret)}

@@ -10,12 +10,12 @@ import click
 
 from dws.cli import output, trace_text
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.client.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
+from dws.diagnostics.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.messages import to_plain
 from dws.names import check_name
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Client
+    from dws.sdk.client import Client
 
 _ENDED: Final = "end"
 
@@ -207,7 +207,7 @@ def put(session: Session, /, file: str, to: str, show_all: bool) -> None:
 
     The page is really stored, with the cluster's default number of copies.
     """
-    from dws.nodes.trees import scan
+    from dws.sdk.file_scan import scan
 
     plan = scan([file], to)
     if len(plan) != 1:

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from dws import messages
 from dws.cli import output
-from dws.client.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
+from dws.diagnostics.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
 from dws.limits import MIB
 from dws.names import format_version
 

@@ -12,10 +12,10 @@ from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import DwsError
 from dws.messages import ABSENT
 from dws.names import check_name, format_version, parse_version
-from dws.nodes.trees import PlannedFile, scan
+from dws.sdk.file_scan import PlannedFile, scan
 
 if TYPE_CHECKING:
-    from dws.nodes.client import Progress
+    from dws.sdk.client import Progress
 
 
 def tree_options(command: Callable[..., int]) -> Callable[..., int]:

@@ -10,10 +10,10 @@ import click
 from dws.cli import exits
 from dws.cli.node_settings import check_http_files, node_options, resolve
 from dws.cli.session import Session
-from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
-from dws.nodes.supervisor import Supervisor
 from dws.settings.declarations import CLUSTER
 from dws.settings.parsers import parse_port
+from dws.supervisor.options import KEYS_FILE, ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from patterns.zeromq import interrupts
 
 

@@ -19,22 +19,16 @@ from typing import Any, Final
 
 import msgspec
 
+from dws.auth.key_mismatch import KeyMismatchLog
+from dws.auth.keyring import Keyring
 from dws.errors import DwsError
-from dws.http import pages
-from dws.http.access_log import AccessLog
-from dws.http.app_requests import is_websocket_upgrade
-from dws.http.app_reservations import AppReservations
-from dws.http.apps import AppRouter
-from dws.http.deploys import DeployHandler
-from dws.http.heads import ALLOW, TEXT_HEADERS
-from dws.http.outlet import ClientGone
-from dws.http.pages import JSON_HEADERS, PREFLIGHT
-from dws.http.permission import HttpError, Permission, send_error
-from dws.http.proxies import TrustedProxies
-from dws.http.replays import ResponseCache
-from dws.http.site import SiteHandler, send_page
-from dws.http.uploads import UploadHandler
-from dws.http.urls import (
+from dws.http.app_proxy.reservations import AppReservations
+from dws.http.app_proxy.router import AppRouter
+from dws.http.app_proxy.translate import is_websocket_upgrade
+from dws.http.auth.permission import HttpError, Permission, send_error
+from dws.http.content import builtin_pages
+from dws.http.content.builtin_pages import JSON_HEADERS, PREFLIGHT
+from dws.http.content.urls import (
     HEALTH,
     HEALTH_PATHS,
     VERSIONS,
@@ -43,13 +37,19 @@ from dws.http.urls import (
     names_read_by,
     normalize_path,
 )
-from dws.nodes.async_client import AsyncClient
-from dws.nodes.holding import lease_clock
-from dws.nodes.key_mismatch import KeyMismatchLog
-from dws.nodes.keyring import Keyring
-from dws.nodes.leader_calls import LeaderCalls
-from dws.nodes.loop_runner import LoopRunner
+from dws.http.deploys import DeployHandler
+from dws.http.static.handler import SiteHandler, send_page
+from dws.http.static.response_cache import ResponseCache
+from dws.http.uploads import UploadHandler
+from dws.httpd.access_log import AccessLog
+from dws.httpd.headers import ALLOW, TEXT_HEADERS
+from dws.httpd.trusted_proxies import TrustedProxies
+from dws.httpd.writer import ClientGone
 from dws.releases import DEPLOY
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.leader_rpc import LeaderCalls
+from dws.sdk.transport.lease_keeper import lease_clock
 
 _log = logging.getLogger(__name__)
 
@@ -259,12 +259,12 @@ class Application:
             await self.site.version(scope, proto, path)
         elif path == HEALTH and (reason := await self.health_error()):
             body = {"status": "unhealthy", "server": self.name, "reason": reason}
-            proto.response_bytes(503, [*JSON_HEADERS, pages.RETRY_AFTER], msgspec.json.encode(body))
+            proto.response_bytes(503, [*JSON_HEADERS, builtin_pages.RETRY_AFTER], msgspec.json.encode(body))
         elif path in (HEALTH, "/_dws/livez"):
             proto.response_bytes(200, JSON_HEADERS, self._health)
         elif path != "/_dws/readyz":
-            send_page(proto, method, 404, pages.not_found(path))
+            send_page(proto, method, 404, builtin_pages.not_found(path))
         elif reason := await self.readiness_error():
-            proto.response_str(503, [*TEXT_HEADERS, pages.RETRY_AFTER], f"{reason}\n")
+            proto.response_str(503, [*TEXT_HEADERS, builtin_pages.RETRY_AFTER], f"{reason}\n")
         else:
             proto.response_str(200, TEXT_HEADERS, "ok\n")

@@ -11,17 +11,17 @@ from typing import Any, Final
 
 import msgspec
 
+from dws.deploy.http_client import ERROR_FIELD
+from dws.deploy.store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
 from dws.errors import BadName, BadRequest, DwsError, IntegrityError, OverBound, Refused
-from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
-from dws.http.heads import NO_STORE, TEXT_HEADERS
-from dws.http.room import Claim, SharedBudget
+from dws.httpd.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.httpd.budget import Claim, SharedBudget
+from dws.httpd.headers import NO_STORE, TEXT_HEADERS
 from dws.limits import MIB
 from dws.names import checked_site
-from dws.nodes.async_client import AsyncClient
-from dws.nodes.gateway_link import ERROR_FIELD
-from dws.nodes.release_store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
-from dws.nodes.sources import SizedStream
 from dws.releases import DEPLOY
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.sources import SizedStream
 
 _REQUESTS_MAX: Final = 16
 _STEP_MAX_BYTES: Final = STORE_MAX_BYTES + MIB

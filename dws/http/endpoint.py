@@ -13,21 +13,21 @@ from typing import Final
 from msgspec import Struct
 
 from dws.addresses import PORT_MAX
-from dws.http.access_log import access_log_of
+from dws.auth.keyring import keyring_of
 from dws.http.application import Application
-from dws.http.certificates import certificate_of, url_of
-from dws.http.local import LocalStore
-from dws.http.origins import own_hosts
-from dws.http.proxies import TrustedProxies
-from dws.http.reports import VisitReporter
-from dws.http.server import listeners_for, run_http
-from dws.http.site import SiteHandler
-from dws.http.workers import Worker, run_workers
+from dws.http.auth.csrf import own_hosts
+from dws.http.monitoring.usage_reports import VisitReporter
+from dws.http.static.handler import SiteHandler
+from dws.http.static.local_store import LocalStore
+from dws.httpd.access_log import access_log_of
+from dws.httpd.certificates import certificate_of, url_of
+from dws.httpd.server import listeners_for, run_http
+from dws.httpd.trusted_proxies import TrustedProxies
+from dws.httpd.workers import Worker, run_workers
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
-from dws.nodes.endpoints import advertised, announce, withdraw
-from dws.nodes.keyring import keyring_of
+from dws.runtime.endpoints import advertised, announce, withdraw
+from dws.stores.atomic_files import write_atomic
 from dws.stores.page_reader import PageReader, SharedPageReader
-from dws.stores.whole_files import write_atomic
 
 _log = logging.getLogger(__name__)
 

@@ -21,27 +21,27 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from dws.auth.keyring import Keyring, keyring_of
 from dws.config import REDIRECT
 from dws.errors import DwsError
-from dws.http.access_log import access_log_of
 from dws.http.application import Application
-from dws.http.certificates import certificate_of, url_of
-from dws.http.figures import MonitoringRoutes
-from dws.http.heads import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, Headers
-from dws.http.origins import own_hosts
-from dws.http.pages import JSON_HEADERS
-from dws.http.proxies import TrustedProxies
-from dws.http.reports import VisitReporter
-from dws.http.site import SiteHandler
-from dws.http.tally import ROW_BYTES, GatewayStats
-from dws.http.urls import INDEX, WHY, name_error_status, page_name_error
-from dws.http.workers import Worker, run_workers
+from dws.http.auth.csrf import own_hosts
+from dws.http.content.builtin_pages import JSON_HEADERS
+from dws.http.content.urls import INDEX, WHY, name_error_status, page_name_error
+from dws.http.monitoring.counters import ROW_BYTES, GatewayStats
+from dws.http.monitoring.routes import MonitoringRoutes
+from dws.http.monitoring.usage_reports import VisitReporter
+from dws.http.static.handler import SiteHandler
+from dws.httpd.access_log import access_log_of
+from dws.httpd.certificates import certificate_of, url_of
+from dws.httpd.headers import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, Headers
+from dws.httpd.trusted_proxies import TrustedProxies
+from dws.httpd.workers import Worker, run_workers
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Because, Ping, Why, to_plain
 from dws.names import format_version
-from dws.nodes.endpoints import advertised, announce, withdraw
-from dws.nodes.keyring import Keyring, keyring_of
-from dws.nodes.processes import AccessLogSettings
+from dws.runtime.endpoints import advertised, announce, withdraw
+from dws.runtime.processes import AccessLogSettings
 
 _log = logging.getLogger(__name__)
 
@@ -242,7 +242,7 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
 
 def serve(settings: GatewaySettings) -> int:
     """Run a gateway until SIGINT or SIGTERM."""
-    from dws.http.server import listeners_for
+    from dws.httpd.server import listeners_for
 
     host = advertised(settings.bind, settings.advertise)
     certificate = certificate_of(settings.tls_cert, settings.tls_key)
@@ -280,7 +280,7 @@ def _run(
     redirects: GatewayStats,
     listening: Callable[[int], None] = lambda port: None,
 ) -> None:
-    from dws.http.server import run_http
+    from dws.httpd.server import run_http
 
     host = advertised(settings.bind, settings.advertise)
     certificate = certificate_of(settings.tls_cert, settings.tls_key)

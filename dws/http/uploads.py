@@ -38,16 +38,16 @@ from dws.errors import (
     Unavailable,
     Unreachable,
 )
-from dws.http.bodies import BodyBounds, BodyFailed, BodyReader, too_large
-from dws.http.permission import HttpError, Permission
-from dws.http.room import Claim, SharedBudget
-from dws.http.serving import etag_matches_page, etags_of, parse_http_date
+from dws.http.auth.permission import HttpError, Permission
+from dws.http.content.conditional import etag_matches_page, etags_of, parse_http_date
+from dws.httpd.bodies import BodyBounds, BodyFailed, BodyReader, too_large
+from dws.httpd.budget import Claim, SharedBudget
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
 from dws.names import is_content_type, site_name_error
-from dws.nodes.async_client import AsyncClient
-from dws.nodes.content_types import content_type
-from dws.nodes.sources import SizedStream
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.content_types import content_type
+from dws.sdk.sources import SizedStream
 
 _log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""The node processes: the I/O layer (sockets, threads and clocks) around the state machines.
+"""The balancer and web server processes: the sockets, threads and clocks that drive their state machines.
 
-Start reading at balancer.py or webserver.py, the entry points of the two main node types.
+Start with balancer.py or webserver.py.
 """

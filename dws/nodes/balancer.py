@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dws.balancer.rebuild import Rebuild
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, MakeLog, make_balancer
 from dws.nodes.decision_log import LocalLog
-from dws.nodes.endpoints import (
+from dws.runtime.endpoints import (
     advertised,
     withdraw,
 )
@@ -26,7 +26,7 @@ _log = logging.getLogger("dws.balancer")
 def serve(settings: BalancerSettings) -> int:
     """Run a balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
     if settings.peers not in ("", NO_PEERS):
-        from dws.nodes.one_of_several import serve_ha
+        from dws.nodes.balancer_ha import serve_ha
 
         return serve_ha(settings)
     host = advertised(settings.bind, settings.advertise) if settings.advertise else settings.bind

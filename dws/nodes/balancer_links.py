@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import zmq
 
-from dws.nodes.endpoints import BEATS_OFFSET, SERVERS_OFFSET, with_offset
-from dws.nodes.host_names import Addresses
-from dws.nodes.key_mismatch import KeyMismatchLog
-from dws.nodes.keys import ClientKey, RotatingKey
+from dws.auth.key_mismatch import KeyMismatchLog
+from dws.auth.keys import ClientKey, RotatingKey
+from dws.runtime.dns import Addresses
+from dws.runtime.endpoints import BEATS_OFFSET, SERVERS_OFFSET, with_offset
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure

@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any
 import zmq
 from msgspec import Struct
 
+from dws.auth.keyring import ALL, NODES
+from dws.auth.socket_security import SocketSecurity
 from dws.balancer.balancer import Balancer
-from dws.balancer.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
-from dws.balancer.events import (
+from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
+from dws.balancer.core.events import (
     ClientAsked,
     LinkDown,
     LinkUp,
@@ -25,8 +27,8 @@ from dws.balancer.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.front import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
-from dws.balancer.standby import Standby, WarmState
+from dws.balancer.ha.standby import Standby, WarmState
+from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.config import Config
 from dws.effects import Answer, Log
 from dws.limits import FRAME_MAX_BYTES
@@ -35,15 +37,13 @@ from dws.messages import (
 )
 from dws.nodes.bad_frames import refuse
 from dws.nodes.decision_log import DecisionLog, Handle, Used
-from dws.nodes.endpoints import (
+from dws.nodes.process_stats import ProcessStats
+from dws.runtime.endpoints import (
     SERVERS_OFFSET,
     announce,
     bind_in_a_row,
     with_offset,
 )
-from dws.nodes.guard import SocketSecurity
-from dws.nodes.keyring import ALL, NODES
-from dws.nodes.own_process import ProcessStats
 from dws.stores.interface import CatalogStore
 from patterns.request_reply import Replier, Requester
 from patterns.zeromq import interrupts

@@ -5,7 +5,7 @@ from typing import Any, Final, Protocol
 
 import zmq
 
-from dws.balancer.events import Persisted
+from dws.balancer.core.events import Persisted
 from dws.messages import Error
 from dws.stores.interface import Decision
 from patterns.zeromq.reactor import Reactor

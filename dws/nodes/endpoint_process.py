@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.nodes.child_command import child_command
-from dws.nodes.processes import AccessLogSettings, Backoff, node_environment, restart_text
+from dws.runtime.child_command import child_command
+from dws.runtime.processes import AccessLogSettings, Backoff, node_environment, restart_text
 
 _log = logging.getLogger("dws.http.endpoint")
 

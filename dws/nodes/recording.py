@@ -29,7 +29,7 @@ from dws.recording.frames import VERSION, BalancerStart, WebServerStart
 from dws.recording.recorder import Recorder
 from dws.stores.interface import CatalogStore
 from dws.stores.page_store import LmdbPageStore
-from dws.webserver.following import Endpoints
+from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
 
 _log = logging.getLogger("dws.recording")

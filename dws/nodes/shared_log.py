@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import zmq
 
-from dws.balancer.effects import ApplyEntries, Compact, EndRun, Lead, Transact
-from dws.balancer.events import DecisionsApplied, Persisted
-from dws.balancer.news import NO_MAJORITY, OperatorNotices
-from dws.balancer.succession import FOLLOWING, LANES, LEADING, LOG_LANE, LeaderElection
+from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.core.events import DecisionsApplied, Persisted
+from dws.balancer.ha.election import FOLLOWING, LANES, LEADING, LOG_LANE, LeaderElection
+from dws.balancer.ha.operator_notices import NO_MAJORITY, OperatorNotices
 from dws.effects import Effects, Log
 from dws.errors import DwsError, Unreachable
 from dws.messages import BalancerStatus, Error

@@ -1,8 +1,4 @@
-"""Which code this is: a digest over the sources of the machines.
-
-What lives here: that digest. What must not: versions, which say what code was
-released, and change less often than it.
-"""
+"""A digest of the state machines' source code, which shows whether a recording was made by this code."""
 
 from functools import cache
 from pathlib import Path
@@ -13,13 +9,13 @@ import dws
 import patterns
 
 _DIGEST_BYTES = 8
-#: What decides how a machine acts.
-_OF_DWS = ("*.py", "balancer/*.py", "webserver/*.py", "stores/interface.py", "stores/shared_log.py")
+#: The files that determine the behaviour of the balancer's and the web server's state machines.
+_OF_DWS = ("*.py", "balancer/**/*.py", "webserver/*.py", "stores/interface.py", "stores/shared_log.py")
 _OF_PATTERNS = ("*.py",)
 
 
 def sources() -> list[Path]:
-    """The modules that the machines of the two nodes are made of."""
+    """Return the source files of the balancer's and the web server's state machines."""
     return [
         path
         for package, globs in ((dws, _OF_DWS), (patterns, _OF_PATTERNS))

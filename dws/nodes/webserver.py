@@ -20,6 +20,8 @@ import zmq
 from msgspec import Struct
 
 from dws import messages
+from dws.auth.keyring import ALL, NODES
+from dws.auth.socket_security import SocketSecurity
 from dws.config import Config
 from dws.effects import Answer, Effects, Log
 from dws.errors import BadRequest, Full, TryAgain
@@ -28,7 +30,8 @@ from dws.messages import Dropped, Error, Fetch, Read, encode
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
-from dws.nodes.endpoints import (
+from dws.nodes.process_stats import ProcessStats
+from dws.runtime.endpoints import (
     BEATS_OFFSET,
     advertised,
     announce,
@@ -37,15 +40,12 @@ from dws.nodes.endpoints import (
     with_offset,
     withdraw,
 )
-from dws.nodes.guard import SocketSecurity
-from dws.nodes.http_extra import how_to_install, is_installed
-from dws.nodes.keyring import ALL, NODES
-from dws.nodes.own_process import ProcessStats
+from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.stores.consistency_check import walk
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
+from dws.stores.lifecycle import StoreLife
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
-from dws.stores.store_lives import StoreLife
-from dws.stores.store_walk import walk
 from dws.webserver.effects import (
     WRITE_BATCH_BYTES,
     AnswerData,
@@ -69,8 +69,8 @@ from dws.webserver.events import (
     answered,
     unanswered,
 )
-from dws.webserver.following import Endpoints
 from dws.webserver.integrity import Inspection
+from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
 from patterns.errors import RemoteError
 from patterns.heartbeat import Beater

@@ -24,14 +24,14 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from dws import messages
-from dws.balancer import events as balancer_events
 from dws.balancer.balancer import Balancer
+from dws.balancer.core import events as balancer_events
 from dws.config import Config
 from dws.effects import Effect, Effects
 from dws.messages import Because, ClusterStatus, NodeStatsAre, Record
 from dws.stores.interface import CatalogHead, CatalogStore, PageStore
 from dws.webserver import events as webserver_events
-from dws.webserver.following import Endpoints
+from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
 
 VERSION: Final = 1

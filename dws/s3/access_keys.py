@@ -13,8 +13,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.auth.keys import Secret
 from dws.errors import ConfigError
-from dws.nodes.keys import Secret
 from dws.s3.errors import S3Error
 from dws.s3.names import is_bucket
 

@@ -9,13 +9,13 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from dws.errors import TryAgain
-from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
-from dws.http.exchange import Exchange
-from dws.http.room import Claim, SharedBudget
+from dws.httpd.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.httpd.budget import Claim, SharedBudget
+from dws.httpd.exchange import Exchange
 from dws.limits import CHUNK_BYTES, KIB, MIB, PAGE_MAX_BYTES
-from dws.nodes.sources import SizedStream
 from dws.s3.checksums import BodyCheck
 from dws.s3.errors import S3Error
+from dws.sdk.sources import SizedStream
 
 #: Twice the maximum object size, to allow for aws-chunked framing.
 _LIMITS: Final = BodyBounds(page_max_bytes=2 * PAGE_MAX_BYTES)

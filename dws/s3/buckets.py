@@ -1,9 +1,9 @@
 """S3 bucket operations. A bucket is a top-level folder of pages, or a marker page if it is empty."""
 
-from dws.s3.answers import OWNER, respond_xml
 from dws.s3.errors import S3Error
 from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket, is_bucket
 from dws.s3.request import S3Request
+from dws.s3.responses import OWNER, respond_xml
 from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
 

@@ -6,13 +6,13 @@ from urllib.parse import unquote_to_bytes
 
 from dws.errors import SourceChanged
 from dws.messages import ANY, Record, Span
-from dws.s3.answers import respond_when_done
 from dws.s3.arguments import check_version
 from dws.s3.conditions import check_source
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata, checksums_of, etag_of, sent_metadata, stored_metadata
 from dws.s3.names import check_bucket, name_of
 from dws.s3.request import S3Request
+from dws.s3.responses import respond_when_done
 from dws.s3.storage import Storage
 from dws.s3.xml import fields, timestamp
 

@@ -6,12 +6,12 @@ from typing import Final
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Listing
 from dws.names import RELEASES_FOLDER, is_in_releases
-from dws.s3.answers import OWNER, respond_xml
 from dws.s3.arguments import key_encoder, limit_of
 from dws.s3.errors import S3Error
 from dws.s3.metadata import etag_of
 from dws.s3.names import key_of, span_of
 from dws.s3.request import S3Request
+from dws.s3.responses import OWNER, respond_xml
 from dws.s3.storage import Storage
 from dws.s3.xml import element, escaped, fields, timestamp
 

@@ -10,13 +10,13 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.http.heads import HeaderFields
+from dws.httpd.headers import HeaderFields
 from dws.limits import CONTENT_TYPE_MAX
 from dws.messages import Record
 from dws.names import is_content_type
-from dws.nodes.content_types import bare_type
 from dws.s3.checksums import CHECKSUM_PREFIX
 from dws.s3.errors import S3Error
+from dws.sdk.content_types import bare_type
 
 ETAG: Final = "etag"
 METADATA_MAX_BYTES: Final = 2_560

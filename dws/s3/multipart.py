@@ -19,8 +19,6 @@ from blake3 import blake3
 
 from dws.errors import Conflict, SourceChanged
 from dws.messages import Record
-from dws.nodes.content_types import content_type
-from dws.s3.answers import ACCOUNT, OWNER, respond_when_done, respond_xml
 from dws.s3.arguments import key_encoder, limit_of, parse_uint
 from dws.s3.checksums import CHECKSUM_PREFIX
 from dws.s3.copies import copy, requested_span, source_of, whole
@@ -28,9 +26,11 @@ from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata, etag_of, sent_metadata, stored_metadata
 from dws.s3.names import PARTS, UPLOADS, name_of
 from dws.s3.request import S3Request
+from dws.s3.responses import ACCOUNT, OWNER, respond_when_done, respond_xml
 from dws.s3.storage import Storage
 from dws.s3.upload_checks import check_object, stated_values
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
+from dws.sdk.content_types import content_type
 from dws.temporary_pages import MULTIPART_KEEP_S
 
 KEEP_S: Final = MULTIPART_KEEP_S

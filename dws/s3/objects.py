@@ -7,13 +7,13 @@ from typing import Final, NamedTuple
 
 from dws.limits import BATCH_MAX_PAGES
 from dws.messages import ANY
-from dws.s3.answers import respond_xml
 from dws.s3.arguments import check_version
 from dws.s3.conditions import WriteCondition
 from dws.s3.errors import S3Error
 from dws.s3.metadata import sent_metadata
 from dws.s3.names import name_of
 from dws.s3.request import S3Request
+from dws.s3.responses import respond_xml
 from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse
 

@@ -7,24 +7,24 @@ has already checked the signature and bucket access, and turns exceptions into r
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
-from dws.nodes.async_client import AsyncClient
-from dws.nodes.leader_calls import LeaderCalls
-from dws.nodes.loop_runner import LoopRunner
 from dws.s3 import buckets, copies, listing, multipart, objects
-from dws.s3.accepted import ANY_WITH_VALUE, check_conditions, unknown_parameter
 from dws.s3.arguments import check_version
 from dws.s3.checksums import CHECKSUM_PREFIX
 from dws.s3.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
 from dws.s3.errors import S3Error
 from dws.s3.hosts import USE_PATH_STYLE, HostCheck
-from dws.s3.known import ObjectCache
 from dws.s3.metadata import OVERRIDES
 from dws.s3.names import check_bucket
+from dws.s3.object_cache import ObjectCache
+from dws.s3.parameter_checks import ANY_WITH_VALUE, check_conditions, unknown_parameter
 from dws.s3.reading import ObjectReader
 from dws.s3.request import READS, S3Request
 from dws.s3.storage import Storage
 from dws.s3.unsupported import UNSUPPORTED, respond_unsupported
 from dws.s3.upload_checks import OBJECT_SIZE
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.leader_rpc import LeaderCalls
 
 
 class _Operation(NamedTuple):

@@ -12,25 +12,25 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.auth.keyring import keyring_of
 from dws.errors import DwsError
-from dws.http.access_log import AccessLog, access_log_of
-from dws.http.certificates import certificate_of, url_of
-from dws.http.exchange import Exchange
-from dws.http.heads import TEXT_HEADERS
-from dws.http.origins import own_hosts
-from dws.http.pages import RETRY_AFTER
-from dws.http.server import listeners_for, run_http
-from dws.http.workers import run_workers
+from dws.http.auth.csrf import own_hosts
+from dws.http.content.builtin_pages import RETRY_AFTER
+from dws.httpd.access_log import AccessLog, access_log_of
+from dws.httpd.certificates import certificate_of, url_of
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import TEXT_HEADERS
+from dws.httpd.server import listeners_for, run_http
+from dws.httpd.workers import run_workers
 from dws.messages import Ping
-from dws.nodes.endpoints import announce, withdraw
-from dws.nodes.keyring import keyring_of
-from dws.nodes.leader_calls import LeaderCalls
-from dws.nodes.loop_runner import LoopRunner
-from dws.nodes.processes import AccessLogSettings
+from dws.runtime.endpoints import announce, withdraw
+from dws.runtime.processes import AccessLogSettings
 from dws.s3.bodies import UploadLimits
-from dws.s3.door import S3Gateway
+from dws.s3.gateway import S3Gateway
 from dws.s3.operations import Operations
 from dws.s3.request import READS
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.leader_rpc import LeaderCalls
 
 _log = logging.getLogger(__name__)
 

@@ -12,18 +12,18 @@ from blake3 import blake3
 
 from dws.client.download import LocatePages, Page
 from dws.errors import NotFound, OverBound
-from dws.http.outlet import send_stream
-from dws.http.serving import ConditionResult, Headers, http_date
+from dws.http.content.conditional import ConditionResult, Headers, http_date
+from dws.httpd.writer import send_stream
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record
-from dws.nodes.async_client import AsyncClient
-from dws.nodes.fetching import PageFetcher
-from dws.nodes.loop_runner import LoopRunner
 from dws.s3.conditions import evaluate_read
 from dws.s3.errors import S3Error
-from dws.s3.known import CachedObject, ObjectCache
 from dws.s3.metadata import checksums_of, overrides_of
+from dws.s3.object_cache import CachedObject, ObjectCache
 from dws.s3.request import S3Request
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.page_fetcher import PageFetcher
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import Final
 from urllib.parse import parse_qsl, unquote
 
-from dws.http.exchange import Exchange, Stream
-from dws.http.heads import HeaderFields
-from dws.nodes.keys import Secret
+from dws.auth.keys import Secret
+from dws.httpd.exchange import Exchange, Stream
+from dws.httpd.headers import HeaderFields
 from dws.s3 import access_keys
 from dws.s3.access_keys import EVERY_BUCKET, Rights
 from dws.s3.bodies import Body, UploadLimits

@@ -9,13 +9,13 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Final
 
 from dws.messages import ANY, Record
-from dws.nodes.async_client import AsyncClient
-from dws.nodes.transfers import Source
 from dws.s3.conditions import DELETE_CONDITIONS, UNCONDITIONAL, WriteCondition, version_to_replace
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata
 from dws.s3.names import BUCKETS, name_of
 from dws.s3.request import S3Request
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transfers import Source
 
 #: Timeout for a write that makes no progress. Clients wait 60 s, so they still receive the error.
 _WRITE_S: Final = 45.0

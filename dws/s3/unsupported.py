@@ -6,9 +6,9 @@ Changing it returns NotImplemented, so that nobody relies on it.
 
 from typing import Final
 
-from dws.s3.answers import ACCOUNT, OWNER, respond_xml
 from dws.s3.errors import S3Error
 from dws.s3.request import S3Request
+from dws.s3.responses import ACCOUNT, OWNER, respond_xml
 from dws.s3.storage import Storage
 from dws.s3.xml import element, fields
 

@@ -12,7 +12,7 @@ from dws.limits import GIB
 from dws.units import parse_duration
 
 if TYPE_CHECKING:
-    from dws.nodes.keys import ClientKey
+    from dws.auth.keys import ClientKey
 
 #: Dot-separated labels, or an IPv6 address.
 _HOST: Final = re.compile(r"(?!-)[a-z0-9_-]+(?<!-)(\.(?!-)[a-z0-9_-]+(?<!-))*|[0-9a-f.]*:[0-9a-f:.]+")
@@ -55,7 +55,7 @@ def parse_log_level(text: str) -> str:
 
 
 def parse_key(text: str) -> "ClientKey":
-    from dws.nodes.keys import ClientKey
+    from dws.auth.keys import ClientKey
 
     try:
         return ClientKey.parse(text)

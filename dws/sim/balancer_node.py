@@ -7,8 +7,8 @@ from typing import Any
 
 from dws import messages
 from dws.balancer.balancer import Balancer
-from dws.balancer.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
-from dws.balancer.events import (
+from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
+from dws.balancer.core.events import (
     ClientAsked,
     LinkDown,
     LinkUp,
@@ -17,8 +17,8 @@ from dws.balancer.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.front import Forward, Machine, RequestRouter, SendReply
 from dws.balancer.rebuild import Rebuild
+from dws.balancer.request_router import Forward, Machine, RequestRouter, SendReply
 from dws.effects import Answer, Log
 from dws.errors import Full
 from dws.messages import Located, Outcome, encode

@@ -11,8 +11,8 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Final
 
-from dws.balancer.effects import Rebuilt
-from dws.balancer.log import CLUSTER, LOG, decode_entry, decode_log_identity, next_step
+from dws.balancer.core.effects import Rebuilt
+from dws.balancer.ha.log import CLUSTER, LOG, decode_entry, decode_log_identity, next_step
 from dws.balancer.rebuild import Rebuild
 from dws.names import format_version
 from dws.sim.app_node import SimAppNode

@@ -14,7 +14,7 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.balancer.effects import Rebuilt
+from dws.balancer.core.effects import Rebuilt
 from dws.errors import Full, Stale
 from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS
 from dws.messages import Change, Dropped, Record

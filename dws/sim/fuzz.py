@@ -19,7 +19,7 @@ from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import Options
 from dws.sim.oracle import Oracle
 from dws.sim.peer_node import PeerNode
-from dws.sim.spacing import check_placement, find_misplaced
+from dws.sim.placement_checks import check_placement, find_misplaced
 from dws.sim.world import World
 
 OK, BROKEN, NO_CONVERGENCE, CRASH = "ok", "broken invariant", "no convergence", "crash of a machine"

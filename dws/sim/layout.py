@@ -13,8 +13,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.load import Loads
-from dws.balancer.policy import choose_targets
+from dws.balancer.members.load import Loads
+from dws.balancer.members.policy import choose_targets
 from dws.config import Config
 from dws.sim.demand import Progress
 

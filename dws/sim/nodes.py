@@ -9,7 +9,7 @@ from math import inf
 from random import Random
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from dws.balancer.effects import Rebuilt
+from dws.balancer.core.effects import Rebuilt
 from dws.config import Config
 from dws.sim.disks import CatalogDisk
 from dws.sim.observer import Observer

@@ -7,7 +7,7 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import asdict, fields, replace
 
-from dws.balancer.policy import POLICIES
+from dws.balancer.members.policy import POLICIES
 from dws.config import Config
 from dws.errors import ConfigError
 from dws.limits import BALANCERS_MAX, LEASE_MAX_S, SERVERS_MAX

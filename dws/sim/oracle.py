@@ -29,8 +29,9 @@ from dws.messages import (
 )
 from dws.names import epoch_of
 from dws.sim.balancer_node import SimBalancerNode
-from dws.sim.belief import Belief
 from dws.sim.history import check as check_history
+from dws.sim.history_recorder import to_operation
+from dws.sim.metadata_checks import Belief
 from dws.sim.observer import (
     ASK,
     CONFLICT,
@@ -49,7 +50,6 @@ from dws.sim.observer import (
 from dws.sim.operations import HistoryOp
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
-from dws.sim.witness import to_operation
 from dws.sim.world import World
 from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, StoreBatch
 from patterns.jobs import HEADER, HEADER_BYTES

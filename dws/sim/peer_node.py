@@ -5,11 +5,11 @@ from random import Random
 from typing import Any, Final
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.effects import ApplyEntries, Compact, EndRun, Lead, Transact
-from dws.balancer.events import DecisionsApplied, Persisted
-from dws.balancer.log import FollowerStatus
-from dws.balancer.standby import Standby
-from dws.balancer.succession import FOLLOWING, LEADING, LeaderElection, Pace
+from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.core.events import DecisionsApplied, Persisted
+from dws.balancer.ha.election import FOLLOWING, LEADING, LeaderElection, Pace
+from dws.balancer.ha.log import FollowerStatus
+from dws.balancer.ha.standby import Standby
 from dws.effects import Effects, Log
 from dws.errors import Full
 from dws.sim.balancer_node import SimBalancerNode

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from functools import partial
 from random import Random
 
-from dws.client.caller import Caller
-from dws.client.gathering import Coalescer
+from dws.client.batching.caller import Caller
+from dws.client.batching.coalescer import Coalescer
+from dws.client.batching.shared_put import SharedPut
 from dws.client.operation import Operation, Send
-from dws.client.shared_put import SharedPut
 from dws.errors import DwsError
 from dws.messages import Reserve
 from dws.sim.client_node import ClientNode

@@ -23,8 +23,8 @@ from dws.sim.disks import DiskPage
 from dws.sim.fuzz import NoConvergence, resume_drained
 from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import REGIONS, Options
+from dws.sim.placement_checks import find_misplaced, holders_of
 from dws.sim.rules import require
-from dws.sim.spacing import find_misplaced, holders_of
 from dws.sim.world import World
 from dws.stores.interface import KnownServer
 

@@ -33,7 +33,7 @@ from dws.webserver.events import (
     answered,
     unanswered,
 )
-from dws.webserver.following import Endpoints
+from dws.webserver.registration import Endpoints
 from dws.webserver.span_reading import SpanQuestion
 from dws.webserver.webserver import WebServer
 from patterns.errors import RemoteError

@@ -15,8 +15,8 @@ from math import inf
 from random import Random
 from typing import Final
 
-from dws.balancer.effects import Transact
-from dws.balancer.succession import LANES
+from dws.balancer.core.effects import Transact
+from dws.balancer.ha.election import LANES
 from dws.stores.shared_log import (
     Delete,
     Has,

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.balancer.load import Loads
-from dws.balancer.policy import POLICIES, Policy
+from dws.balancer.members.load import Loads
+from dws.balancer.members.policy import POLICIES, Policy
 from dws.config import Config
 from dws.errors import ConfigError
 from dws.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES, SERVERS_MAX
@@ -27,8 +27,8 @@ from dws.sim.demand import (
     top_page_share,
     zipf_exponent,
 )
-from dws.sim.farm import ServerQueues, percentile
 from dws.sim.layout import PlacedBatch, RepairResult
+from dws.sim.queue_model import ServerQueues, percentile
 
 COPIES_MAX: Final = 16
 #: By default a study generates this many requests, or _DURATION_S worth of requests if that is fewer.

@@ -8,7 +8,7 @@ from typing import Final
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.client.caller import Caller
+from dws.client.batching.caller import Caller
 from dws.client.download import ReadPages
 from dws.client.operation import Operation
 from dws.client.operation import SimpleRequest as Request

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dws.errors import Refused
 from dws.limits import GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.messages import decode_record
-from dws.stores.cleaning import Compactor
+from dws.stores.compaction import Compactor
 from dws.stores.interface import (
     GOOD,
     DiscardStaged,
@@ -43,7 +43,7 @@ from dws.stores.page_reader import PageReader
 from dws.stores.page_tables import open_tables
 from dws.stores.page_transaction import FreeSpace, PageTransaction, StoreParts, full
 from dws.stores.quarantine import Quarantine
-from dws.stores.resuming import RecoveredState, resume, write_checkpoint
+from dws.stores.recovery import RecoveredState, resume, write_checkpoint
 from dws.stores.segments import SEGMENT_BYTES, Segments
 from dws.stores.store_directory import (
     CATALOG_NAME,

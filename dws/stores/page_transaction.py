@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
 from dws.messages import Change, Dropped, Record, encode
-from dws.stores.cleaning import Compactor
+from dws.stores.compaction import Compactor
 from dws.stores.interface import (
     UNREADABLE,
     WRONG,

@@ -14,7 +14,7 @@ from dws.messages import Error, Verified, Verify
 from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, PageStore
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.readback import Job, Key, Pieces, Readback, Scrubber, parts_of
-from dws.webserver.suspects import SuspectCheck, Suspects
+from dws.webserver.suspect_pages import SuspectCheck, Suspects
 
 #: The maximum number of concurrent Verify requests. Each one is limited in size too.
 _REQUESTS_MAX: Final = 16

@@ -11,8 +11,8 @@ from dws.messages import Copy, CopyFailed
 from dws.stores.interface import OpResult, PageStore, StoreBatch
 from dws.webserver.copying import ChunkWrite, CopyError, Copying, CopyLink, Question
 from dws.webserver.effects import Report, Write, discard
-from dws.webserver.following import REPORT_TIMEOUT_S
 from dws.webserver.linking import linking_to
+from dws.webserver.registration import REPORT_TIMEOUT_S
 from patterns.line import Line
 
 _WAITING_MAX: Final = 64

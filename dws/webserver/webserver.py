@@ -70,7 +70,10 @@ from dws.webserver.events import (
     Tick,
     Written,
 )
-from dws.webserver.following import (
+from dws.webserver.integrity import Integrity, SmallWrite
+from dws.webserver.jobs import CopyCommit, CopyJobs, FailureReport
+from dws.webserver.load_stats import LoadBook
+from dws.webserver.registration import (
     ChangesReport,
     Endpoints,
     Following,
@@ -78,12 +81,9 @@ from dws.webserver.following import (
     StartWrite,
     changes_after,
 )
-from dws.webserver.integrity import Integrity, SmallWrite
-from dws.webserver.jobs import CopyCommit, CopyJobs, FailureReport
-from dws.webserver.loadbook import LoadBook
 from dws.webserver.span_reading import SpanQuestion
 from dws.webserver.staging import BatchCommit, PartWrite, Uploads
-from dws.webserver.suspects import PageSetAside
+from dws.webserver.suspect_pages import PageSetAside
 from patterns.jobs import Gate
 
 

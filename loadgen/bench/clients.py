@@ -25,8 +25,8 @@ from dws.client.outbox import PutItem
 from dws.client.upload import PutBatch
 from dws.errors import DwsError
 from dws.messages import Locate, Located, encode
-from dws.nodes.runner import Runner
-from dws.nodes.sources import BytesSource
+from dws.sdk.sources import BytesSource
+from dws.sdk.transport.thread_runner import Runner
 from loadgen.bench.jobs import Done, Down, Lookups, Puts, Reads, Up
 from loadgen.connecting import connect, key_source, own_key
 from loadgen.histogram import Histogram

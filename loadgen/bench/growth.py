@@ -12,8 +12,8 @@ import psutil
 
 from dws.config import Config
 from dws.errors import DwsError
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.supervisor import Supervisor
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from loadgen.bench.driving import DriverFailed, Measured, drive
 from loadgen.bench.jobs import Lookups, Puts
 from loadgen.bench.run import Run

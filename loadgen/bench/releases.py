@@ -14,9 +14,9 @@ from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, Request, build_opener
 
 import dws
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.processes import node_environment
-from dws.nodes.supervisor import GATEWAY, Supervisor
+from dws.runtime.processes import node_environment
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import GATEWAY, Supervisor
 from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed, Measured
 from loadgen.bench.peers import Asked, Wrk

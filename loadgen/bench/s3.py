@@ -18,8 +18,8 @@ from typing import Final
 from xml.etree import ElementTree
 
 import dws
-from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
-from dws.nodes.supervisor import Supervisor
+from dws.supervisor.options import KEYS_FILE, ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from loadgen.bench import table
 from loadgen.bench.bucket import NAME, Bucket
 from loadgen.bench.driving import Measured

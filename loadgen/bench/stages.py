@@ -25,9 +25,9 @@ import dws
 from dws.config import PROXY, Config
 from dws.errors import DwsError, TimedOut
 from dws.names import format_version
-from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
-from dws.nodes.processes import Backoff, NodeProcess, tls_flags
-from dws.nodes.supervisor import GATEWAY, WEBSERVER, Supervisor
+from dws.runtime.processes import Backoff, NodeProcess, tls_flags
+from dws.supervisor.options import KEYS_FILE, ClusterOptions
+from dws.supervisor.supervisor import GATEWAY, WEBSERVER, Supervisor
 from loadgen import runner
 from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed, Measured, drive, serving

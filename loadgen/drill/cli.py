@@ -17,7 +17,7 @@ from dws.cli.settings import Settings
 from dws.config import Config
 from dws.errors import ConfigError, DwsError
 from dws.limits import CHUNK_BYTES, GET_MAX_BYTES
-from dws.nodes.cluster_options import BALANCERS_MOST
+from dws.supervisor.options import BALANCERS_MOST
 from loadgen.cli_reports import OutputError, writable, write
 from loadgen.drill.bodies import HEAD_BYTES
 from loadgen.drill.faults import FAULTS

@@ -26,11 +26,11 @@ import psutil
 
 from dws.config import Config
 from dws.errors import DwsError, TimedOut
-from dws.nodes import etcd_members
-from dws.nodes.cluster_options import BALANCER_PORTS, balancer_name, config_flags
-from dws.nodes.endpoints import endpoints_of
-from dws.nodes.etcd_members import EtcdMember
-from dws.nodes.processes import Backoff, NodeProcess
+from dws.runtime.endpoints import endpoints_of
+from dws.runtime.processes import Backoff, NodeProcess
+from dws.supervisor import etcd_members
+from dws.supervisor.etcd_members import EtcdMember
+from dws.supervisor.options import BALANCER_PORTS, balancer_name, config_flags
 from loadgen.drill.disks import SmallDisk
 from loadgen.drill.links import Links, NotPossible
 from loadgen.drill.proxy import BACK, FORWARD

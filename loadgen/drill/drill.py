@@ -20,7 +20,7 @@ from msgspec import Struct
 from dws.config import Config
 from dws.errors import DwsError
 from dws.limits import MIB
-from dws.nodes.etcd_members import check_installed
+from dws.supervisor.etcd_members import check_installed
 from loadgen.connecting import own_cluster
 from loadgen.drill.cluster import DrillCluster, settings_text
 from loadgen.drill.fault import Fault

@@ -5,7 +5,7 @@ What lives here: the interface. What must not: any fault.
 
 from typing import ClassVar
 
-from dws.nodes.cluster_options import BALANCERS_MOST
+from dws.supervisor.options import BALANCERS_MOST
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.stage import Stage
 from loadgen.drill.workload import Shape, Workload

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from dws.nodes import etcd_members
-from dws.nodes.etcd_members import EtcdMember
+from dws.supervisor import etcd_members
+from dws.supervisor.etcd_members import EtcdMember
 from loadgen.drill.cluster import BALANCER, ETCD, WEBSERVER, DrillCluster
 from loadgen.drill.lan import Lan, address
 from patterns.zeromq import interrupts

@@ -18,7 +18,7 @@ from dws.client.operation import Directory, Operation, Send
 from dws.errors import DwsError
 from dws.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
 from dws.messages import Fetch, Fetched, Read, ReadData
-from dws.nodes.runner import Runner
+from dws.sdk.transport.thread_runner import Runner
 from dws.sim import history
 from loadgen.connecting import connect, key_source
 from loadgen.drill.bodies import WrongBytesError, number_of

@@ -24,7 +24,7 @@ import psutil
 
 import dws
 from dws.errors import DwsError, NotFound
-from dws.nodes.processes import node_environment
+from dws.runtime.processes import node_environment
 from loadgen.drill.workload import RELOAD, VISIT, Workload
 from loadgen.http_scenario import Links
 

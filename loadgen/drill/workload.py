@@ -26,7 +26,7 @@ import dws
 from dws.errors import Conflict, DwsError, NotFound, OutcomeUnknown
 from dws.limits import MIB
 from dws.messages import ABSENT
-from dws.nodes.endpoints import endpoints_of
+from dws.runtime.endpoints import endpoints_of
 from dws.sim.operations import FAILED, OK, UNKNOWN, HistoryOp
 from loadgen.connecting import connect
 from loadgen.drill.awaited import AwaitedClient, connect_awaited

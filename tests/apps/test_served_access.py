@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from dws.auth.keyring import Keyring
+from dws.auth.tokens import Grant, issue
 from dws.cli.program import program
-from dws.http.tokens import Grant, issue
 from dws.names import format_version
-from dws.nodes.keyring import Keyring
 from tests.apps.served import ServedApp
+from tests.http.auth.test_basic_auth import basic
 from tests.http.real_cluster import RealCluster, eventually
 from tests.http.test_hosted_site import ask
-from tests.http.test_passwords import basic
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import pytest
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus
 
-from dws.http.tokens import Grant, issue
-from dws.nodes.keyring import Keyring
+from dws.auth.keyring import Keyring
+from dws.auth.tokens import Grant, issue
 from tests import chromium
 from tests.apps.served import ServedApp
 from tests.http.certificates import made

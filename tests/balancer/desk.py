@@ -13,8 +13,8 @@ from msgspec import Struct
 
 from dws import messages
 from dws.balancer.balancer import Balancer
-from dws.balancer.effects import Ask, Connect, Disconnect, Persist, Push
-from dws.balancer.events import (
+from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push
+from dws.balancer.core.events import (
     Answered,
     Beaten,
     ClientAsked,

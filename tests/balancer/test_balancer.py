@@ -6,7 +6,7 @@ transcripts/ beside this file tells more of its stories, event by event; each pa
 import pytest
 
 from dws.balancer.balancer import TICK_S
-from dws.balancer.events import Answered, Tick
+from dws.balancer.core.events import Answered, Tick
 from dws.effects import Purpose
 from dws.messages import ANY, Copy, Locate, Pong, Reserved, Status
 from tests.balancer.desk import Desk, page, record

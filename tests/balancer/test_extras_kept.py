@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.entries import pack
+from dws.balancer.metadata.entries import pack
 from dws.extras import pack_extra
 from dws.messages import List, Stat, encode
 from tests.balancer.desk import Desk, page, record

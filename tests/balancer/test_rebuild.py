@@ -6,8 +6,8 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.balancer.effects import Ask, Connect, Rebuilt
-from dws.balancer.events import Answered, ServerAsked, Tick, Unanswered
+from dws.balancer.core.effects import Ask, Connect, Rebuilt
+from dws.balancer.core.events import Answered, ServerAsked, Tick, Unanswered
 from dws.balancer.rebuild import PROGRESS_S, Rebuild
 from dws.config import Config
 from dws.effects import Answer, Log

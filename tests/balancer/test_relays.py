@@ -3,7 +3,7 @@
 import pytest
 
 from dws import messages
-from dws.balancer.front import RELAYED_BYTES, RELAYED_S, PendingRelay, Relays
+from dws.balancer.request_router import RELAYED_BYTES, RELAYED_S, PendingRelay, Relays
 from dws.errors import TryAgain
 from dws.messages import Error, Ping, Pong, Relay, RelayReply, encode
 

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.effects import Ask, Connect, Disconnect, Persist, Push
-from dws.balancer.events import Answered, ClientAsked, ServerAsked
+from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push
+from dws.balancer.core.events import Answered, ClientAsked, ServerAsked
 from dws.config import Config
 from dws.effects import Answer, Log
 from dws.messages import Locate, Located, Ping, Reach

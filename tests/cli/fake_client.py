@@ -24,7 +24,7 @@ from dws.messages import (
     ServerStatus,
 )
 from dws.names import make_version
-from dws.nodes.client import Progress
+from dws.sdk.client import Progress
 
 
 @dataclass

@@ -17,10 +17,10 @@ from dws import errors
 from dws.cli import doctor as command
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.client import diagnosis
+from dws.diagnostics import doctor as diagnosis
 from dws.messages import ClusterStatus, NodeStatsAre
 from tests.app_processes import app
-from tests.client.test_diagnosis import server, status
+from tests.diagnostics.test_doctor import server, status
 from tests.http.certificates import made
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.nodes.keys import ClientKey, ClusterKeys
+from dws.auth.keys import ClientKey, ClusterKeys
 from tests.cli.fake_client import FakeClient, Run
 
 

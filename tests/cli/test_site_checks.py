@@ -9,7 +9,7 @@ import pytest
 
 from dws import errors
 from dws.cli import site_checks
-from dws.http.rules import FILE_MAX_BYTES
+from dws.http.sites.rules import FILE_MAX_BYTES
 from tests.cli.fake_client import FakeClient, Run
 
 PASSWORD = "/*\r\n  basic-auth: ann:secret\r\n"

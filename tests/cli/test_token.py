@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from dws.auth.keys import ClusterKeys
+from dws.auth.tokens import check
 from dws.cli import exits
 from dws.cli.program import program
-from dws.http.tokens import check
-from dws.nodes.keys import ClusterKeys
 from dws.s3 import access_keys
 
 NOW = datetime.now(UTC)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dws.messages import ABSENT
 from dws.names import make_version
-from dws.nodes.trees import scan
+from dws.sdk.file_scan import scan
 from tests.cli.fake_client import FakeClient, Run, tree
 
 

@@ -173,7 +173,7 @@ def test_more_puts_than_a_server_assembles_at_once_wait_for_their_turn() -> None
 
 
 def test_a_server_of_an_earlier_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.webserver.following.LEVEL", 1)
+    monkeypatch.setattr("dws.webserver.registration.LEVEL", 1)
     cluster = Stocked()
     error = cluster.finish(cluster.begin(cluster.spans(WHOLE), primary=cluster.other))
     assert isinstance(error, Refused) and f"{cluster.other.name} runs an older dws version" in str(error)

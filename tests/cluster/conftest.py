@@ -24,14 +24,14 @@ import zmq
 
 import dws
 from dws import messages
+from dws.auth.keys import ClientKey, ClusterKeys
 from dws.limits import CHUNK_BYTES, FRAME_MAX_BYTES
 from dws.messages import Read, ReadData, ServerStatus
-from dws.nodes.keys import ClientKey, ClusterKeys
-from dws.nodes.processes import Backoff, NodeProcess
-from dws.nodes.supervisor import BALANCER, WEBSERVER
 from dws.roles import ADMIN
+from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.interface import Identity
 from dws.stores.page_tables import decode_identity
+from dws.supervisor.supervisor import BALANCER, WEBSERVER
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from tests.waiting import until

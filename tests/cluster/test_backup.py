@@ -12,7 +12,7 @@ from blake3 import blake3
 from click.testing import CliRunner
 
 from dws.cli.program import program
-from dws.nodes.archive import Archive
+from dws.stores.backup_archive import Archive
 from tests.cluster.conftest import ClusterUnderTest, running_cluster, until
 
 

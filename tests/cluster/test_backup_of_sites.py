@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from dws import Client, releases
 from dws.cli.program import program
+from dws.deploy import missing_blobs
+from dws.deploy.deploy import ClientLink, Deploy
+from dws.deploy.store import TakeTurn
 from dws.messages import Record
-from dws.nodes import release_check
-from dws.nodes.archive import Archive
-from dws.nodes.deploying import ClientLink, Deploy
-from dws.nodes.release_store import TakeTurn
+from dws.stores.backup_archive import Archive
 from tests.cluster.conftest import ClusterUnderTest, until
 from tests.cluster.test_deploys import prepared, shown
 
@@ -130,7 +130,7 @@ def test_a_release_that_is_swept_during_the_check_is_no_problem(
         return iter(records)
 
     monkeypatch.setattr(Client, "list", list_before_a_deploy)
-    assert release_check.check_site(client, "/blog") is None
+    assert missing_blobs.check_site(client, "/blog") is None
 
 
 def test_a_rebuild_keeps_copies_and_a_restore_brings_back_expiry(

@@ -23,9 +23,9 @@ import zstandard
 from botocore.config import Config
 
 from dws.limits import MIB
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.processes import node_environment
-from dws.nodes.supervisor import Supervisor
+from dws.runtime.processes import node_environment
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 
 pytestmark = pytest.mark.slow
 

@@ -20,11 +20,11 @@ from click.testing import CliRunner, Result
 from dws import Client, connect, releases
 from dws.cli.program import program
 from dws.config import Config
+from dws.deploy.deploy import ClientLink, Contents, Deploy
+from dws.deploy.store import EndTurn, Publish, Show, Store, Sweep, TakeTurn
 from dws.errors import Conflict, TryAgain
-from dws.nodes.client import calls_of
-from dws.nodes.deploying import ClientLink, Contents, Deploy
-from dws.nodes.release_store import EndTurn, Publish, Show, Store, Sweep, TakeTurn
-from dws.nodes.trees import scan_tree
+from dws.sdk.client import calls_of
+from dws.sdk.file_scan import scan_tree
 from loadgen.drill.cluster import DrillCluster
 from tests.http.certificates import made
 from tests.http.real_cluster import RealCluster
@@ -219,7 +219,7 @@ def test_a_token_deploys_its_site_alone_and_old_files_go(
 def test_a_deploy_waits_for_its_turn_and_each_is_told(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dws.nodes.release_store.TURN_S", 600.0)
+    monkeypatch.setattr("dws.deploy.store.TURN_S", 600.0)
     link, first, told = ClientLink(client, "/turns"), TakeTurn("0" * 32, "bob"), []
     contents, publish = prepared(tmp_path, "/turns", b"1")
 
@@ -298,7 +298,7 @@ def test_a_file_that_changes_meanwhile_makes_no_release(client: Client, tmp_path
 def test_a_deploy_that_is_interrupted_gives_up_its_turn(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dws.nodes.deploying.TURN_S", 600.0)
+    monkeypatch.setattr("dws.deploy.deploy.TURN_S", 600.0)
     link, (contents, publish) = ClientLink(client, "/left"), prepared(tmp_path, "/left", b"1")
 
     def interrupt(progress: object) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from dws.errors import NotFound
-from dws.nodes.processes import NodeProcess
+from dws.runtime.processes import NodeProcess
 from loadgen import cli
 from loadgen.drill import cluster as drill_cluster
 from loadgen.drill import faults, stage
@@ -39,7 +39,7 @@ ACKNOWLEDGE = Planted(
 DROP = Planted(
     name="drop before verified",
     breaks="a surplus copy is dropped after those that stay were read again",
-    module="dws/balancer/surplus.py",
+    module="dws/balancer/replication/over_replicated.py",
     old="            effects += self._begin(key, server, share)\n",
     new="            effects += self._begin(key, server, share)\n"
     "            check = self._checks[self._serial]\n"
@@ -49,14 +49,14 @@ DROP = Planted(
 LEASE = Planted(
     name="answer after the lease",
     breaks="a balancer answers only while no other can lead",
-    module="dws/balancer/succession.py",
+    module="dws/balancer/ha/election.py",
     old="            if now < self._serves_until:\n",
     new="            if self._serves_until:\n",
 )
 STALE = Planted(
     name="confirm a change, and keep the page",
     breaks="what a gateway answers from memory is visible",
-    module="dws/nodes/holding.py",
+    module="dws/sdk/transport/lease_keeper.py",
     old="self._changed(answer.names)",
     new="pass",
 )

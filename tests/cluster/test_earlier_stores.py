@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from dws.errors import NotFound
-from dws.nodes.supervisor import BALANCER
+from dws.supervisor.supervisor import BALANCER
 from tests.cluster.conftest import QUICK, ClusterUnderTest
 from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, unpack
 

@@ -18,10 +18,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dws.errors import Full, Refused, Unreachable
-from dws.nodes import etcd_members
-from dws.nodes.processes import Backoff, NodeProcess
+from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.etcd import Etcd
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
+from dws.supervisor import etcd_members
 from tests.waiting import until
 
 pytestmark = [

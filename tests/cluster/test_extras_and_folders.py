@@ -13,7 +13,7 @@ import dws
 from dws.cli.program import program
 from dws.errors import BadRequest, ConfigError, OverBound
 from dws.limits import MIB
-from dws.nodes.sources import SizedStream
+from dws.sdk.sources import SizedStream
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 pytestmark = pytest.mark.slow

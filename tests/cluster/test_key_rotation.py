@@ -14,11 +14,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from dws.auth.key_mismatch import refusal
+from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed
 from dws.limits import DIRECT_MAX_BYTES
-from dws.nodes.key_mismatch import refusal
-from dws.nodes.keys import ClusterKeys
-from dws.nodes.processes import Backoff, NodeProcess
+from dws.runtime.processes import Backoff, NodeProcess
 from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, running_cluster
 from tests.cluster.test_doctor import doctor
 from tests.cluster.test_keys import new_keys

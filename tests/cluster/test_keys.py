@@ -21,13 +21,13 @@ import zmq
 
 import dws
 from dws import messages
+from dws.auth.key_mismatch import refusal
+from dws.auth.keys import ClientKey, ClusterKeys, Secret
 from dws.errors import NotAllowed
 from dws.limits import FRAME_MAX_BYTES
 from dws.messages import ClientRequest, Error, PageRequest, Ping, Relayed
-from dws.nodes.endpoints import SERVERS_OFFSET, with_offset
-from dws.nodes.key_mismatch import refusal
-from dws.nodes.keys import ClientKey, ClusterKeys, Secret
 from dws.roles import ALLOWED, CLIENT_ROLES, NODE, ROLES
+from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket
 from tests.cluster.conftest import ClusterUnderTest, Wire, running_cluster

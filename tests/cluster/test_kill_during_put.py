@@ -34,8 +34,8 @@ from dws.messages import (
     Staged,
     StagePart,
 )
-from dws.nodes import dispatcher, runner
-from dws.nodes.client import Progress, PutResult
+from dws.sdk.client import Progress, PutResult
+from dws.sdk.transport import dispatcher, thread_runner
 from patterns.zeromq.calls import Calls
 from tests.cluster.conftest import ClusterUnderTest, Wire, until
 
@@ -114,7 +114,7 @@ class Kills:
         self._ahead_s = 0.0
         self._files_before: dict[str, set[str]] = {}
         clock = SimpleNamespace(monotonic=lambda: time.monotonic() + self._ahead_s)
-        for module in (dispatcher, runner):
+        for module in (dispatcher, thread_runner):
             monkeypatch.setattr(module, "time", clock)
 
     def put(

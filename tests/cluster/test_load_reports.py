@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import dws
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.supervisor import Supervisor
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from loadgen.cli import main
 from loadgen.reports.report import from_json
 

@@ -17,8 +17,8 @@ import pytest
 import dws
 from dws.config import Config
 from dws.limits import MIB
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.supervisor import Supervisor
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from loadgen import demo
 from loadgen.cli import main
 from loadgen.clients import RunError

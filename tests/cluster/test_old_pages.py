@@ -6,7 +6,7 @@ import pytest
 
 import dws
 from dws.limits import MIB
-from dws.nodes.supervisor import BALANCER
+from dws.supervisor.supervisor import BALANCER
 from tests.cluster.conftest import ClusterUnderTest
 
 pytestmark = pytest.mark.slow

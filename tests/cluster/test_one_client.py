@@ -20,7 +20,7 @@ import pytest
 import dws
 from dws.limits import MIB
 from dws.messages import ABSENT
-from dws.nodes.sources import SizedStream
+from dws.sdk.sources import SizedStream
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 pytestmark = pytest.mark.slow

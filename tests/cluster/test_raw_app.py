@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dws.client.apps import AppSummary, summarize_apps
+from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from tests.http.real_cluster import RealCluster, eventually
 from tests.raw_app import PART_BYTES, RawApp
 

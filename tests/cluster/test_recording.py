@@ -10,9 +10,9 @@ import pytest
 import dws
 from dws.config import Config
 from dws.errors import NotFound
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.supervisor import Supervisor
 from dws.sim.incident import Player, ReplayResult
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 
 ROOT = Path(__file__).resolve().parents[2]
 #: Reports of state come sooner, and a server is dead soon enough for copies to be made elsewhere.

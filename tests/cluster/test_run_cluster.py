@@ -30,10 +30,10 @@ from dws.cli.program import program
 from dws.cli.settings import Settings
 from dws.config import Config, impatient
 from dws.errors import ConfigError, DwsError, Refused, TimedOut
-from dws.nodes import supervisor
-from dws.nodes.cluster_options import ClusterOptions, check, config_flags, webservers_in
-from dws.nodes.processes import LOG_MAX_BYTES, Backoff, NodeProcess
-from dws.nodes.supervisor import Supervisor
+from dws.runtime.processes import LOG_MAX_BYTES, Backoff, NodeProcess
+from dws.supervisor import supervisor
+from dws.supervisor.options import ClusterOptions, check, config_flags, webservers_in
+from dws.supervisor.supervisor import Supervisor
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -13,9 +13,9 @@ import pytest
 from dws import __version__
 from dws.errors import ConfigError, TryAgain
 from dws.messages import Ping
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.processes import Backoff, NodeProcess
-from dws.nodes.supervisor import Supervisor
+from dws.runtime.processes import Backoff, NodeProcess
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from tests.cluster.conftest import Wire
 from tests.waiting import until
 

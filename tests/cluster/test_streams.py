@@ -15,7 +15,7 @@ import pytest
 
 import dws
 from dws.limits import CHUNK_BYTES
-from dws.nodes.sources import SizedStream
+from dws.sdk.sources import SizedStream
 from tests.cluster.conftest import running_cluster
 
 pytestmark = pytest.mark.slow

@@ -14,12 +14,12 @@ from click.testing import CliRunner
 
 import dws
 from dws.cli.program import program
-from dws.http.passwords import auth_rule_for
-from dws.http.rules import Rules
+from dws.http.auth.basic_auth import auth_rule_for
+from dws.http.sites.rules import Rules
 from dws.limits import CHUNK_BYTES
-from dws.nodes import client_calls
-from dws.nodes.runner import Runner
-from dws.nodes.write_order import removal_order
+from dws.sdk import calls
+from dws.sdk.transport.thread_runner import Runner
+from dws.sdk.write_order import removal_order
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 pytestmark = pytest.mark.slow
@@ -66,8 +66,8 @@ def exposed(client: dws.Client, monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
     monkeypatch.setattr(Runner, "begin", checked_begin)
     monkeypatch.setattr(Runner, "result", checked_result)
-    monkeypatch.setattr(client_calls, "BATCH_MAX_PAGES", 2)
-    monkeypatch.setattr(client_calls, "_UPLOAD_WINDOW", 1)
+    monkeypatch.setattr(calls, "BATCH_MAX_PAGES", 2)
+    monkeypatch.setattr(calls, "_UPLOAD_WINDOW", 1)
     return found
 
 
@@ -163,7 +163,7 @@ def test_no_other_batch_starts_before_the_headers_file_is_visible(
         begin(runner, operation)
 
     monkeypatch.setattr(Runner, "begin", recorded_begin)
-    monkeypatch.setattr(client_calls, "_UPLOAD_WINDOW", 4)
+    monkeypatch.setattr(calls, "_UPLOAD_WINDOW", 4)
     with running.client() as uploader:
         uploader.upload(write_tree(tmp_path, folder("/x", SECRET, PASSWORD)))
     assert started_early == ["/x/_headers"]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from dws.errors import BehindCatalog
-from dws.nodes.processes import Backoff, NodeProcess
+from dws.runtime.processes import Backoff, NodeProcess
 from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, until
 from tests.cluster.test_doctor import doctor
 

@@ -5,7 +5,7 @@ import pytest
 import dws
 from dws.addresses import endpoint_error, host_port, is_loopback
 from dws.errors import ConfigError
-from dws.nodes.endpoints import endpoints_of, with_offset
+from dws.runtime.endpoints import endpoints_of, with_offset
 
 
 @pytest.mark.parametrize("text", ["tcp://127.0.0.1:1", "tcp://a-b.example_c:65535", "tcp://h:05600"])

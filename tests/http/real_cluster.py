@@ -16,8 +16,8 @@ from types import TracebackType
 from typing import Any, Self
 
 import dws
+from dws.auth.keys import ClusterKeys
 from dws.messages import ClusterStatus
-from dws.nodes.keys import ClusterKeys
 from dws.roles import ADMIN
 from tests.waiting import until
 

@@ -22,8 +22,8 @@ from urllib.parse import urljoin, urlsplit
 import requests
 
 import dws
+from dws.auth.keys import ClusterKeys
 from dws.config import MODES, Config
-from dws.nodes.keys import ClusterKeys
 from dws.roles import ADMIN
 from loadgen.drill.cluster import WEBSERVER, DrillCluster
 from tests.http.real_cluster import ROOT, WITHIN_S

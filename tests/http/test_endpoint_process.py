@@ -17,7 +17,7 @@ import dws
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import ServerStatus
 from dws.names import format_version
-from dws.nodes.processes import Backoff, NodeProcess
+from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.page_reader import SharedPageReader
 from tests.waiting import until
 

@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 from dws import messages
-from dws.http.pages import code, not_found
+from dws.http.content.builtin_pages import code, not_found
 from dws.messages import (
     Because,
     Choice,
@@ -31,7 +31,7 @@ from dws.messages import (
     Why,
 )  # fmt: skip
 from dws.names import make_version
-from dws.nodes.processes import Backoff, NodeProcess
+from dws.runtime.processes import Backoff, NodeProcess
 from patterns.request_reply import Replier
 from tests.waiting import until
 

@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
-from dws.http.body_budget import BODIES_MAX_BYTES
-from dws.http.memory import TEXT_MAX
+from dws.http.static.body_budget import BODIES_MAX_BYTES
+from dws.http.static.page_cache import TEXT_MAX
 from dws.limits import KIB, MIB
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.test_proxy_gateway import ask

@@ -17,12 +17,12 @@ import brotli
 import pytest
 
 from dws.config import MODES
-from dws.http.memory import TEXT_MAX
-from dws.http.rules import FILE_MAX_BYTES
+from dws.http.sites.rules import FILE_MAX_BYTES
+from dws.http.static.page_cache import TEXT_MAX
 from dws.names import format_version
+from tests.http.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
-from tests.http.test_passwords import basic
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

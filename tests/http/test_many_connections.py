@@ -20,7 +20,8 @@ WITHIN_S = 60.0
 
 #: Where nothing is asked for, nobody is let go: what the test sees does not depend on how long it takes.
 APP = """
-from dws.http import connection, server
+from dws.httpd import connection
+from dws.httpd import server
 from patterns.zeromq.process import prepare_process
 
 class App:
@@ -49,7 +50,7 @@ def soft_limit(files: int) -> Iterator[None]:
 def connected(port: int, count: int, sends: bytes = b"") -> Iterator[list[socket.socket]]:
     """So many connections of this machine to itself; each has sent this and got an answer to it."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # The server needs two for each, see dws/http/server.py.
+    # The server needs two for each, see dws/httpd/server.py.
     if most < 2 * count + USUAL_FILES:
         pytest.skip(f"this user may open {most} files, and this needs more")
     with soft_limit(most), ExitStack() as opened:

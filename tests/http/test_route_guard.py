@@ -11,10 +11,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from dws.auth.keyring import Keyring
+from dws.auth.keys import ClusterKeys
+from dws.auth.tokens import Grant, issue
 from dws.http.application import Application
-from dws.http.tokens import Grant, issue
-from dws.nodes.keyring import Keyring
-from dws.nodes.keys import ClusterKeys
 
 HOST = "127.0.0.1:8080"
 OWN, FOREIGN = f"http://{HOST}", "http://other.test"

@@ -29,12 +29,12 @@ PAGE_MAX_BYTES = 16 * MIB
 
 APP = """
 import json, sys
-from dws.http.bodies import BodyBounds
-from dws.http.server import listen, run_http
+from dws.httpd.bodies import BodyBounds
+from dws.httpd.server import listen, run_http
 from dws.http.uploads import UploadBounds, UploadHandler
-from dws.nodes.async_client import AsyncClient
-from dws.nodes.leader_calls import LeaderCalls
-from dws.nodes.loop_runner import LoopRunner
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.leader_rpc import LeaderCalls
+from dws.sdk.transport.asyncio_runner import LoopRunner
 
 class App:
     def __rsgi_init__(self, loop):

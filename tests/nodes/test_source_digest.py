@@ -20,6 +20,6 @@ for name, module in sorted(sys.modules.items()):
 def test_the_digest_is_over_all_that_the_machines_load() -> None:
     done = subprocess.run([sys.executable, "-c", LOAD], cwd=ROOT, capture_output=True, text=True, check=True)
     loaded = {Path(line) for line in done.stdout.splitlines()}
-    assert ROOT / "dws/balancer/batches.py" in loaded
+    assert ROOT / "dws/balancer/requests/batches.py" in loaded
     assert ROOT / "dws/webserver/staging.py" in loaded
     assert loaded - set(sources()) == {ROOT / "dws/stores/__init__.py"}, "it says nothing but where to start"

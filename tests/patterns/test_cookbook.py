@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.nodes.cluster_options import fault_of_port
+from dws.supervisor.options import fault_of_port
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -14,17 +14,17 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from dws.errors import Unreachable
-from dws.http.heads import HeaderFields
+from dws.httpd.headers import HeaderFields
 from dws.limits import MIB
 from dws.messages import Record
-from dws.s3 import known
-from dws.s3.answers import respond_when_done
+from dws.s3 import object_cache
 from dws.s3.checksums import digest_of
 from dws.s3.errors import S3Error
 from dws.s3.hosts import suspected_buckets
 from dws.s3.metadata import overrides_of, sent_metadata
 from dws.s3.multipart import named_parts
 from dws.s3.names import is_bucket, key_of, name_of, span_of
+from dws.s3.responses import respond_when_done
 from dws.s3.upload_checks import check_object
 from dws.s3.xml import fields, parse
 from tests.balancer.desk import record
@@ -99,7 +99,7 @@ def test_the_longest_keys_can_be_deleted_in_one_request() -> None:
 
 
 def test_the_metadata_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(known, "_CACHE_MAX_BYTES", MIB // 4)
+    monkeypatch.setattr(object_cache, "_CACHE_MAX_BYTES", MIB // 4)
     extra = msgpack.encode({f"x-amz-meta-{number}": "ab" for number in range(150)})
 
     async def require_object(bucket: str, key: str) -> Record:
@@ -107,7 +107,7 @@ def test_the_metadata_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch)
 
     async def cached_bytes() -> int:
         storage: Any = SimpleNamespace(require_object=require_object)
-        cache = known.ObjectCache(storage, Mock(), "")
+        cache = object_cache.ObjectCache(storage, Mock(), "")
         before = tracemalloc.get_traced_memory()[0]
         for number in range(50):
             await cache.find("bucket", str(number))

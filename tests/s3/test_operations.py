@@ -22,9 +22,9 @@ from botocore.exceptions import ClientError
 
 import dws
 from dws.limits import MIB
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.supervisor import Supervisor
 from dws.s3.names import PARTS, UPLOADS
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
 from tests.http.real_cluster import RealCluster, eventually
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.nodes.processes import node_environment
+from dws.runtime.processes import node_environment
 from tests.waiting import until
 
 

@@ -19,9 +19,9 @@ import psutil
 import pytest
 
 from dws.limits import MIB
-from dws.nodes.cluster_options import ClusterOptions
-from dws.nodes.processes import Backoff, NodeProcess, tls_flags
-from dws.nodes.supervisor import WEBSERVER, Supervisor
+from dws.runtime.processes import Backoff, NodeProcess, tls_flags
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import WEBSERVER, Supervisor
 from tests.s3 import daily_work
 from tests.s3.daily_work import WITHIN_S, User, program
 from tests.waiting import until

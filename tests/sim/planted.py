@@ -65,7 +65,7 @@ PLANTED = [
     Planted(
         name="acknowledge-before-fsync",
         breaks="what is told to be visible is durable",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="state = OPEN if batch.state in (DECIDING, DOOMED) else batch.state",
         new="state = {DECIDING: VISIBLE, DOOMED: OPEN}.get(batch.state, batch.state)",
         found_by={"acknowledged"},
@@ -73,7 +73,7 @@ PLANTED = [
     Planted(
         name="told-never-while-it-is-written",
         breaks="a deadline that falls into the write waits for its result",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="state = OPEN if batch.state in (DECIDING, DOOMED) else batch.state",
         new="state = {DECIDING: NEVER, DOOMED: OPEN}.get(batch.state, batch.state)",
         found_by={"told-failed", "decided-once"},
@@ -90,7 +90,7 @@ PLANTED = [
     Planted(
         name="decide-with-one-copy",
         breaks="a batch is decided when as many servers have stored it as it asked for",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        if len(holders) < batch.copies and batch.pages:",
         new="        if len(holders) < 1 and batch.pages:",
         found_by={"copies"},
@@ -98,7 +98,7 @@ PLANTED = [
     Planted(
         name="conditions-only-at-reserve",
         breaks="conditions are checked when the batch is decided",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        failing = self._failing(batch.conditions, visible_only=False)",
         new="        failing: list[str] = []",
         found_by={"condition", "skipped"},
@@ -106,7 +106,7 @@ PLANTED = [
     Planted(
         name="conditions-overlook-what-is-being-written",
         breaks="conditions see the decisions already handed to the writer",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        failing = self._failing(batch.conditions, visible_only=False)",
         new="        failing = self._failing(batch.conditions, visible_only=True)",
         found_by={"condition", "skipped"},
@@ -115,7 +115,7 @@ PLANTED = [
     Planted(
         name="conflict-before-its-cause-is-durable",
         breaks="a conflict that rests on a handed decision is told only after its fsync",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="            if unwritten:",
         new="            if not failing:",
         found_by={"conflict"},
@@ -124,7 +124,7 @@ PLANTED = [
     Planted(
         name="a-skip-is-no-condition",
         breaks="that a skipped page stays as it is is a condition of the batch",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="            conditions[name] = self._catalog.pages[name].version",
         new="            assert name in self._catalog.pages",
         found_by={"skipped"},
@@ -132,7 +132,7 @@ PLANTED = [
     Planted(
         name="versions-begin-anew",
         breaks="a version is never used again, whatever happens to the balancer",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="restart the balancer\")\n        return make_version(self._head.epoch, self._counter)",
         new="restart the balancer\")\n        return make_version(1, self._counter)",
         found_by={"version-reused", "earlier-epoch"},
@@ -141,7 +141,7 @@ PLANTED = [
     Planted(
         name="a-visible-batch-is-forgotten",
         breaks="the catalog remembers decided batch ids beyond a restart",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        remembered = self._outcome_of(batch_id)",
         new="        remembered = None",
         found_by={"told-failed", "decided-once"},
@@ -150,7 +150,7 @@ PLANTED = [
     Planted(
         name="a-removal-is-not-looked-up",
         breaks="a request that is sent twice is decided once",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        refusal: Outcome | Error | None = self._ended(request.batch)",
         new="        refusal: Outcome | Error | None = None",
         found_by={"decided-once", "told-failed", "version-reused"},
@@ -159,7 +159,7 @@ PLANTED = [
     Planted(
         name="never-is-not-remembered",
         breaks="an id once told never stays refused",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        self._remember(batch_id, outcome)\n        return outcome",
         new="        return outcome",
         found_by={"told-failed"},
@@ -168,7 +168,7 @@ PLANTED = [
     Planted(
         name="an-earlier-epoch-is-decided",
         breaks="a removal of an earlier epoch is refused",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        if refusal is None and request.epoch != self._head.epoch:",
         new="        if refusal is None and request.epoch > self._head.epoch:",
         found_by={"told-failed"},
@@ -178,7 +178,7 @@ PLANTED = [
     Planted(
         name="half-a-batch-is-shown",
         breaks="a batch becomes visible whole",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        for record in batch.records.values():\n            # Include servers",
         new="        for record in list(batch.records.values())[:1]:\n            # Include servers",
         found_by={"located", "batch-whole"},
@@ -186,7 +186,7 @@ PLANTED = [
     Planted(
         name="a-removed-page-stays",
         breaks="with its decision a removed page is gone",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="            if not self._catalog.hide(name, now):",
         new="            if name not in self._catalog.pages:",
         found_by={"revived"},
@@ -194,7 +194,7 @@ PLANTED = [
     Planted(
         name="a-manifest-revives-what-was-removed",
         breaks="a record that the catalog does not name is not shown again when it turns up",
-        module="dws/balancer/sync.py",
+        module="dws/balancer/members/anti_entropy.py",
         old="        self._catalog.hold_all(number, records, now)\n        if mine",
         new="        self._catalog.hold_all(number, records, now)\n"
         "        for record in records:\n"
@@ -207,7 +207,7 @@ PLANTED = [
     Planted(
         name="a-page-without-holders-is-not-found",
         breaks="not found is the catalog's word alone",
-        module="dws/balancer/lookup.py",
+        module="dws/balancer/requests/lookup.py",
         old="            if packed is None:",
         new="            if packed is None or not groups[unpack_head(packed)[-1]].holders:",
         found_by={"linearizable"},
@@ -243,7 +243,7 @@ PLANTED = [
     Planted(
         name="an-abandoned-batch-comes-last",
         breaks="what nobody waits for any more never replaces what was decided since",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        if self._decisions.decided_since(batch.changes, batch.alive):",
         new="        if self._decisions.decided_since(batch.changes, batch.alive) and batch.removes:",
         found_by={"abandoned"},
@@ -252,7 +252,7 @@ PLANTED = [
     Planted(
         name="what-was-there-already-was-not-put",
         breaks="who put the bytes that a page had already has put them after what was abandoned before",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        batch.after, effects = self._decisions.submit(decision, done, batch.conditions)",
         new="        batch.after, effects = self._decisions.submit(decision, done)",
         found_by={"abandoned"},
@@ -261,7 +261,7 @@ PLANTED = [
     Planted(
         name="an-old-sign-of-life-counts",
         breaks="a client shows that it outlived the last decision on its pages, not an earlier one",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="            answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)",
         new="            answered = batch.asked",
         found_by={"abandoned"},
@@ -270,7 +270,7 @@ PLANTED = [
     Planted(
         name="a-removal-comes-late",
         breaks="a removal that was long on its way is decided only if its client is still there",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        batch.alive = min(request.decision, self._decisions.handed)",
         new="        batch.alive = self._decisions.handed",
         found_by={"abandoned"},
@@ -279,7 +279,7 @@ PLANTED = [
     Planted(
         name="a-deadline-is-forgotten",
         breaks="a batch that is not decided by its deadline ends",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="            if batch.state == OPEN and now >= batch.deadline:",
         new="            if batch.state == OPEN and now < 0:",
         found_by={RESTLESS, "deadline"},
@@ -297,7 +297,7 @@ PLANTED = [
     Planted(
         name="a-backup-copies-from-itself",
         breaks="the copies of a page are on different servers",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/requests/placement.py",
         old="        taken = {*holders, *batch.ordered, *resting}",
         new="        taken = {*batch.ordered, *resting}",
         found_by={"twice"},
@@ -305,7 +305,7 @@ PLANTED = [
     Planted(
         name="an-open-batch-is-garbage",
         breaks="nothing of an open batch is dropped",
-        module="dws/balancer/garbage.py",
+        module="dws/balancer/replication/garbage.py",
         old="            elif not self._is_open(version) and not self._is_visible(name, version):",
         new="            elif not self._is_visible(name, version):",
         found_by={"drop-open"},
@@ -314,7 +314,7 @@ PLANTED = [
     Planted(
         name="what-is-superseded-stays",
         breaks="a record that the catalog does not name is dropped",
-        module="dws/balancer/garbage.py",
+        module="dws/balancer/replication/garbage.py",
         old="        return visible is not None and visible[0] == version",
         new="        return visible is not None and visible[0] != version",
         found_by={RESTLESS},
@@ -322,7 +322,7 @@ PLANTED = [
     Planted(
         name="a-copy-under-drop-counts",
         breaks="from the moment its drop is ordered a copy counts no more",
-        module="dws/balancer/surplus.py",
+        module="dws/balancer/replication/over_replicated.py",
         old="            self._catalog.disown(check.server, name, version, now)",
         new="            assert now >= 0",
         found_by={"machine", "presence"},
@@ -331,7 +331,7 @@ PLANTED = [
     Planted(
         name="a-new-life-is-taken-to-have-dropped-nothing",
         breaks="what was under drop when its server ended counts again when the manifest shows it, no sooner",
-        module="dws/balancer/surplus.py",
+        module="dws/balancer/replication/over_replicated.py",
         old="                    self._catalog.release(number, name, version)",
         new="                    page = self._catalog.pages.get(name)\n"
         "                    if self._catalog.release(number, name, version) and page is not None:\n"
@@ -342,7 +342,7 @@ PLANTED = [
     Planted(
         name="surplus-is-dropped-unverified",
         breaks="a surplus copy is dropped after those that stay were read again",
-        module="dws/balancer/surplus.py",
+        module="dws/balancer/replication/over_replicated.py",
         old="        check.good[number] = {names[index] for index in answer.good if index < len(names)}",
         new="        check.good[number] = set(names)",
         found_by={"last-copy"},
@@ -351,7 +351,7 @@ PLANTED = [
     Planted(
         name="a-page-is-moved-before-its-new-copy-is-durable",
         breaks="pages are spread by copies too many: what was there goes when the new copy is on a disk",
-        module="dws/balancer/repair.py",
+        module="dws/balancer/replication/repair.py",
         old="        source = self._members.by_number[job.source].ref()",
         new="        source = self._members.by_number[job.source].ref()\n"
         "        if job.queue is self.uneven:\n"
@@ -365,7 +365,7 @@ PLANTED = [
     Planted(
         name="who-cannot-talk-is-placed-together",
         breaks="pages are placed on servers that can copy them from each other",
-        module="dws/balancer/pairs.py",
+        module="dws/balancer/members/partitions.py",
         old="        return bool(self.blocked) and _pair(one, other) in self.blocked",
         new="        return bool(self.blocked) and one == other",
         found_by={"pair"},
@@ -403,7 +403,7 @@ PLANTED = [
     Planted(
         name="an-older-incarnation-is-welcome",
         breaks="a hello of an earlier incarnation is refused",
-        module="dws/balancer/membership.py",
+        module="dws/balancer/members/membership.py",
         old="        if known is not None and hello.incarnation < known.incarnation:",
         new="        if known is not None and hello.incarnation < 0:",
         found_by={"incarnation", CRASH},
@@ -432,7 +432,7 @@ PLANTED = [
     Planted(
         name="an-old-catalog-is-accepted",
         breaks="a balancer whose catalog is behind what a server was told refuses it",
-        module="dws/balancer/membership.py",
+        module="dws/balancer/members/membership.py",
         old="        if hello.decision > decision:",
         new="        if hello.decision < 0:",
         found_by={"wrong-catalog"},
@@ -450,7 +450,7 @@ PLANTED = [
     Planted(
         name="an-old-catalog-decides",
         breaks="nothing is removed before a server that the catalog knows has joined",
-        module="dws/balancer/membership.py",
+        module="dws/balancer/members/membership.py",
         old="        if not self._vouching:",
         new="        if self._vouching is not None:",
         found_by={"wrong-catalog"},
@@ -495,7 +495,7 @@ PLANTED = [
     Planted(
         name="an-answer-is-given-twice",
         breaks="a request gets one reply",
-        module="dws/balancer/batches.py",
+        module="dws/balancer/requests/batches.py",
         old="        batch.waiters.append((token, request.seen, now + request.patience_s))",
         new="        batch.waiters += [(token, request.seen, now + request.patience_s)] * 2",
         found_by={CRASH},
@@ -503,7 +503,7 @@ PLANTED = [
     Planted(
         name="a-lease-fences-alone",
         breaks="an entry is put only if its writer leads, and nobody has put one since",
-        module="dws/balancer/appending.py",
+        module="dws/balancer/ha/log_writer.py",
         old="            (Has(LEADER, self._leader), Has(END, end_at(number - 1))),",
         new="            (),",
         found_by={CRASH, "earlier-epoch", "catalog"},
@@ -512,7 +512,7 @@ PLANTED = [
     Planted(
         name="a-stale-leader-answers",
         breaks="a leader answers only while no other one can have taken over",
-        module="dws/balancer/succession.py",
+        module="dws/balancer/ha/election.py",
         old="            if now < self._serves_until:",
         new="            if now >= 0:",
         found_by={"located", "linearizable", "version-reused", "conflict"},
@@ -522,7 +522,7 @@ PLANTED = [
     Planted(
         name="a-lease-begins-with-its-answer",
         breaks="a lease is counted from the question, which the others may have seen long before its answer",
-        module="dws/balancer/succession.py",
+        module="dws/balancer/ha/election.py",
         old="        self._serves_until = max(self._serves_until, tag.at + ANSWERS_S)",
         new="        self._serves_until = now + 2 * ANSWERS_S",
         found_by={"located", "linearizable", "version-reused", "conflict"},
@@ -532,7 +532,7 @@ PLANTED = [
     Planted(
         name="a-word-has-only-a-share-of-its-time",
         breaks="etcd may take as long to answer a leader as the others wait for it",
-        module="dws/balancer/succession.py",
+        module="dws/balancer/ha/election.py",
         old="_LEASE_TIMEOUT_S: Final = ANSWERS_S",
         new="_LEASE_TIMEOUT_S: Final = ANSWERS_S / 7",
         found_by={RESTLESS},
@@ -541,7 +541,7 @@ PLANTED = [
     Planted(
         name="entries-are-given-up-before-they-come",
         breaks="a balancer that stands by has the time for the entries that it lacks",
-        module="dws/balancer/log_reader.py",
+        module="dws/balancer/ha/log_reader.py",
         old="_TIMEOUT_S: Final = 3.0",
         new="_TIMEOUT_S: Final = 0.2",
         found_by={RESTLESS},
@@ -550,7 +550,7 @@ PLANTED = [
     Planted(
         name="an-entry-is-skipped",
         breaks="a balancer that stands by takes in every decision",
-        module="dws/balancer/standby.py",
+        module="dws/balancer/ha/standby.py",
         old="        for decision in event.decisions:",
         new="        for decision in event.decisions[1:]:",
         found_by={"located", "catalog", "revived", "linearizable", CRASH, "machine"},
@@ -559,7 +559,7 @@ PLANTED = [
     Planted(
         name="an-entry-is-taken-in-twice",
         breaks="each entry follows the one before it",
-        module="dws/balancer/succession.py",
+        module="dws/balancer/ha/election.py",
         old="        if self._reader.is_asking or self._is_applying:",
         new="        if self._reader.is_asking:",
         found_by={CRASH, RESTLESS},
@@ -568,7 +568,7 @@ PLANTED = [
     Planted(
         name="it-leads-without-the-tail",
         breaks="whoever takes over has the whole log",
-        module="dws/balancer/succession.py",
+        module="dws/balancer/ha/election.py",
         old="            Has(END, end_at(number)),\n        )  # fmt: skip\n        then = (\n",
         new="        )  # fmt: skip\n        then = (\n",
         more=("        if not self._has_all or self._is_applying:", "        if self._identity is None:"),
@@ -579,7 +579,7 @@ PLANTED = [
     Planted(
         name="a-commit-without-an-answer-is-taken-for-refused",
         breaks="whether a decision took effect is read from the log",
-        module="dws/balancer/appending.py",
+        module="dws/balancer/ha/log_writer.py",
         old="            if not found or found[0].value != group.value:\n                return None",
         new="            self._group = None\n            return self.poll(now)",
         found_by={"machine", "catalog", RESTLESS, "deadline", "told-failed", "decided-once", CRASH},
@@ -588,7 +588,7 @@ PLANTED = [
     Planted(
         name="a-late-entry-fills-a-trimmed-place",
         breaks="the last entry's number is the condition, not that a position is empty",
-        module="dws/balancer/appending.py",
+        module="dws/balancer/ha/log_writer.py",
         old="            (Has(LEADER, self._leader), Has(END, end_at(number - 1))),",
         new="            (Has(LEADER, self._leader), Unchanged(key, 0)),",
         more=("import Has, Put, ReadRange,", "import Has, Put, ReadRange, Unchanged,"),
@@ -599,7 +599,7 @@ PLANTED = [
     Planted(
         name="a-gap-behind-the-trimmed-log-is-overlooked",
         breaks="a balancer that the log was trimmed past takes a copy of the catalog",
-        module="dws/balancer/log_reader.py",
+        module="dws/balancer/ha/log_reader.py",
         old="        if number_of(item) != position.number + 1:",
         new="        if number_of(item) <= position.number:",
         found_by={CRASH},
@@ -608,7 +608,7 @@ PLANTED = [
     Planted(
         name="an-old-picture-counts-at-once",
         breaks="what a balancer has heard while it stood by counts when the server's changes since are known",
-        module="dws/balancer/sync.py",
+        module="dws/balancer/members/anti_entropy.py",
         old="        if session.awaited is None:\n"
         "            return [self._ask(number, session, Sums(session.incarnation))]\n",
         new="        session.follower.compare(answer.number + 1, [])\n        return []\n",
@@ -627,7 +627,7 @@ PLANTED = [
     Planted(
         name="rooms-do-not-count",
         breaks="copies lie apart at every level",
-        module="dws/balancer/spread.py",
+        module="dws/balancer/members/failure_domains.py",
         old="range(max(map(len, parts.values()), default=0))",
         new="range(1)",
         found_by={"apart"},
@@ -645,7 +645,7 @@ PLANTED = [
     Planted(
         name="nothing-is-too-near",
         breaks="the status tells of copies that lie too near",
-        module="dws/balancer/separation.py",
+        module="dws/balancer/replication/misplaced.py",
         old="len(holders) >= wanted and",
         new="len(holders) > wanted and",
         found_by={"apart"},
@@ -654,7 +654,7 @@ PLANTED = [
     Planted(
         name="the-far-copy-is-dropped",
         breaks="of too many copies one goes that is nearest to the others",
-        module="dws/balancer/spread.py",
+        module="dws/balancer/members/failure_domains.py",
         old="        most = max(crowding.values())",
         new="        most = min(crowding.values())",
         found_by={RESTLESS},
@@ -663,7 +663,7 @@ PLANTED = [
     Planted(
         name="hot-never-cools",
         breaks="a page that nobody visits is not hot for long",
-        module="dws/balancer/hot.py",
+        module="dws/balancer/replication/hot_pages.py",
         old=" and now < heat.until:",
         new=":",
         found_by={RESTLESS},
@@ -672,7 +672,7 @@ PLANTED = [
     Planted(
         name="one-copy-too-many-stays",
         breaks="a page that has cooled has as many copies as before",
-        module="dws/balancer/surplus.py",
+        module="dws/balancer/replication/over_replicated.py",
         old="if count > 0 and",
         new="if count > 1 and",
         found_by={"surplus"},
@@ -681,7 +681,7 @@ PLANTED = [
     Planted(
         name="lease-that-nobody-waits-for",
         breaks="a decision is shown when holders have confirmed it",
-        module="dws/balancer/leases.py",
+        module="dws/balancer/requests/leases.py",
         old="if any(now < first.awaited[holder] for holder in silent):",
         new="if False:",
         found_by={"linearizable", "batch-whole", "history"},
@@ -690,7 +690,7 @@ PLANTED = [
     Planted(
         name="lease-outlives-its-leader",
         breaks="a lease is over before another balancer leads",
-        module="dws/balancer/succession.py",
+        module="dws/balancer/ha/election.py",
         old="lease_s = min(lease_s, self._serves_until - now)",
         new="pass",
         found_by={"linearizable", "batch-whole", "history"},
@@ -700,7 +700,7 @@ PLANTED = [
     Planted(
         name="lease-outlives-a-restart",
         breaks="a balancer that starts again waits for the leases of its last life",
-        module="dws/balancer/front.py",
+        module="dws/balancer/request_router.py",
         old="self._old_leases_until = now + LEASE_MAX_S",
         new="self._old_leases_until = now",
         found_by={"linearizable", "batch-whole", "history"},
@@ -709,7 +709,7 @@ PLANTED = [
     Planted(
         name="change-heard-after-the-answer",
         breaks="a holder confirms only what it has heard",
-        module="dws/balancer/leases.py",
+        module="dws/balancer/requests/leases.py",
         old="max(holder.confirmed, hold.heard.decision)",
         new="self._position().decision",
         found_by={"linearizable", "batch-whole", "history"},
@@ -727,7 +727,7 @@ PLANTED = [
     Planted(
         name="dead-apps-get-requests",
         breaks="the process of an app that is silent gets no requests",
-        module="dws/balancer/front.py",
+        module="dws/balancer/request_router.py",
         old="self.apps.poll(now)",
         new="pass",
         found_by={RESTLESS},
@@ -736,7 +736,7 @@ PLANTED = [
     Planted(
         name="out-of-touch-and-answering",
         breaks="a leader that may have been replaced answers no client",
-        module="dws/balancer/front.py",
+        module="dws/balancer/request_router.py",
         old="isinstance(message, Status | NodeStats) and ",
         new="",
         found_by={"located", "linearizable", "version-reused", "presence"},
@@ -745,7 +745,7 @@ PLANTED = [
     Planted(
         name="joining-a-lookup-that-is-sent",
         breaks="a name joins only a lookup that is not sent yet",
-        module="dws/client/gathering.py",
+        module="dws/client/batching/coalescer.py",
         old="        self._waiting.append(reader)",
         new="        for sent in self._sent:\n"
         "            if sent.is_looking and sent.callers and set(reader.names) <= set(sent._names):\n"
@@ -757,7 +757,7 @@ PLANTED = [
     Planted(
         name="a-batch-is-wanted-while-anybody-waits",
         breaks="the pages of a caller who has left are not carried on by the others",
-        module="dws/client/shared_put.py",
+        module="dws/client/batching/shared_put.py",
         old="all(writer.waits for writer in writers)",
         new="any(writer.waits for writer in writers)",
         found_by={"abandoned", "told-failed", "history"},
@@ -766,7 +766,7 @@ PLANTED = [
     Planted(
         name="a-late-caller-is-told-that-it-failed",
         breaks="a caller hears that its put failed only when the shared batch cannot be decided",
-        module="dws/client/shared_put.py",
+        module="dws/client/batching/shared_put.py",
         old="        if not self._may_be_decided:",
         new="        if len(self.callers) > 1 or not self._may_be_decided:",
         found_by={"told-failed"},

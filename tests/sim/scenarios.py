@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dws import messages
 from dws.balancer.balancer import Balancer
-from dws.balancer.events import ClientAsked, Event, ServerAsked
+from dws.balancer.core.events import ClientAsked, Event, ServerAsked
 from dws.effects import Answer
 from dws.limits import MIB
 from dws.messages import Await, Hello, Outcome, Rebalance, Remove, RemovePage, Stored, encode

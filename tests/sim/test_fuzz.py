@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.succession import LeaderElection
+from dws.balancer.ha.election import LeaderElection
 from dws.errors import ConfigError
 from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, run, settle
 from dws.sim.observer import BrokenInvariant, ClientCall, Observer

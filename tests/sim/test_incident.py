@@ -14,8 +14,8 @@ from msgspec import Raw
 import dws.sim.balancer_node
 import dws.sim.server_node
 from dws.balancer.balancer import Balancer
-from dws.balancer.events import Unanswered
-from dws.balancer.health import Probe
+from dws.balancer.core.events import Unanswered
+from dws.balancer.members.health import Probe
 from dws.cli.program import program
 from dws.config import Config
 from dws.effects import Effects
@@ -349,7 +349,7 @@ def balancer_of(recorder_sink: MemorySink) -> tuple[Balancer, Recorder]:
 
 
 def test_a_full_sink_ends_the_recording_and_not_the_node() -> None:
-    from dws.balancer.events import Tick
+    from dws.balancer.core.events import Tick
 
     sink = MemorySink(room=2_000)
     machine, recorder = balancer_of(sink)
@@ -363,7 +363,7 @@ def test_a_full_sink_ends_the_recording_and_not_the_node() -> None:
 
 
 def test_a_machine_that_fails_fails_in_the_replay_too() -> None:
-    from dws.balancer.events import Persisted, Tick
+    from dws.balancer.core.events import Persisted, Tick
 
     sink = MemorySink()
     _, recorder = balancer_of(sink)
@@ -399,7 +399,7 @@ def test_a_complaint_is_recorded_and_no_other_lookup() -> None:
 
 def test_what_a_server_reads_of_its_store_comes_from_the_recording() -> None:
     from dws.webserver.events import ProcessMetrics, Tick
-    from dws.webserver.following import Endpoints
+    from dws.webserver.registration import Endpoints
 
     disk = PageDisk(Random(1))
     sink = MemorySink()

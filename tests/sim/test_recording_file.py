@@ -9,8 +9,8 @@ import pytest
 
 from dws.errors import ConfigError
 from dws.nodes import recording
-from dws.nodes.cluster_options import ClusterOptions, check
 from dws.nodes.recording import BYTES_MIN, RecordingFile, RecordSettings, open_file
+from dws.supervisor.options import ClusterOptions, check
 
 ROOT = Path(__file__).resolve().parents[2]
 

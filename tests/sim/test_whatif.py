@@ -10,14 +10,14 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from dws.balancer.load import Loads
+from dws.balancer.members.load import Loads
 from dws.cli.program import program
 from dws.config import Config
 from dws.errors import ConfigError
 from dws.sim import layout
 from dws.sim.demand import RequestSchedule, generate, recorded, top_page_share
-from dws.sim.farm import ServerQueues
 from dws.sim.layout import PlacedBatch
+from dws.sim.queue_model import ServerQueues
 from dws.sim.whatif import PolicyResult, Study, StudyResult, run
 
 

@@ -10,13 +10,13 @@ import pytest
 import dws
 from dws.errors import Refused
 from dws.names import epoch_of
-from dws.nodes.archive import Archive
 from dws.stores import catalog_tables, page_tables
+from dws.stores.backup_archive import Archive
 from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.consistency_check import look, walk
 from dws.stores.interface import GOOD, Part
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
-from dws.stores.store_walk import look, walk
 from tests.stores.earlier_stores import (
     ARCHIVES,
     BACKUP,

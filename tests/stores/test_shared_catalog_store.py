@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.balancer.log import next_step
+from dws.balancer.ha.log import next_step
 from dws.errors import Refused, Stale
 from dws.limits import RECORD_FORMAT
 from dws.messages import Record, encode

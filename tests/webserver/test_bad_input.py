@@ -8,7 +8,7 @@ from dws.errors import OverBound
 from dws.messages import NO_ROOM, NOT_HELD, Drop, Dropped, Fetch
 from dws.stores.interface import Identity
 from dws.webserver.events import JobCame
-from dws.webserver.following import Endpoints
+from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
 
 

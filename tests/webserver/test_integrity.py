@@ -23,7 +23,7 @@ from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepCursor,
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
 from dws.webserver.readback import GROUP_BYTES, RECORD_BYTES, Job, Pieces, Readback, Scrubber, parts_of
-from dws.webserver.suspects import AGAIN_S, SUSPECTS_MAX, TRANSITIONS, PageSetAside
+from dws.webserver.suspect_pages import AGAIN_S, SUSPECTS_MAX, TRANSITIONS, PageSetAside
 
 VERSION = 7
 

@@ -18,7 +18,7 @@ from dws.webserver.events import (
     ReportAnswered,
     ReportUnanswered,
 )
-from dws.webserver.following import REPORT_TIMEOUT_S
+from dws.webserver.registration import REPORT_TIMEOUT_S
 from tests.balancer.desk import record
 from tests.webserver.test_webserver import EPOCH, NONCE, Bench, welcome
 

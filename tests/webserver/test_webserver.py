@@ -71,7 +71,7 @@ from dws.webserver.events import (
     Tick,
     Written,
 )
-from dws.webserver.following import Endpoints
+from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
 from patterns.jobs import Dispatcher
 from tests.balancer.desk import batch_id, record

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from dws import errors
 from dws.config import Config
-from dws.nodes.client import PutResult, RemoveResult
+from dws.sdk.client import PutResult, RemoveResult
 from dws.sim.operations import HistoryOp
 from loadgen.drill import cli, readback, workload
 from loadgen.drill.bodies import HEAD_BYTES, WrongBytesError, body, number_of

@@ -1,0 +1,1 @@
+"""Cluster keys, signed tokens, and the CURVE authentication of ZeroMQ sockets."""

@@ -1,0 +1,98 @@
+"""Diagnosis of nodes that do not respond because of a key mismatch, such as keys on one side only."""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from queue import Empty, SimpleQueue
+from typing import Final
+
+from dws.addresses import host_port, split_list
+from dws.auth.keys import ClientKey
+from dws.errors import NotAllowed
+from patterns.zeromq.handshake import Handshake, look
+
+_log = logging.getLogger("dws.keys")
+
+_PROBE_INTERVAL_S: Final = 5.0
+_PROBE_TIMEOUT_S: Final = 2.0
+
+
+def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllowed | None:
+    """Probe the balancers, and return the error that explains why `key` (or having no key) is rejected. The
+    first balancer that responds decides. Return None if it accepts the key, or if none responds in time."""
+    found: SimpleQueue[tuple[str, Handshake]] = SimpleQueue()
+    until = time.monotonic() + timeout_s
+    balancers = split_list(endpoints)
+    for endpoint in balancers:
+        # Use threads, because the system resolver can block for longer than the timeout.
+        threading.Thread(
+            target=lambda endpoint=endpoint: found.put((endpoint, _probe(endpoint, key, timeout_s))),
+            name="dws-refused",
+            daemon=True,
+        ).start()
+    for _ in balancers:
+        try:
+            endpoint, how = found.get(timeout=max(0.0, until - time.monotonic()))
+        except Empty:
+            return None
+        if how is not Handshake.SILENT:
+            text = _text(how, endpoint, key)
+            return NotAllowed(text) if text else None
+    return None
+
+
+def _probe(endpoint: str, key: ClientKey | None, timeout_s: float) -> Handshake:
+    server, secure = (key.server, key.secure) if key else (b"", None)
+    return look(*host_port(endpoint), server, secure, timeout_s)
+
+
+def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
+    """Return the error message for a handshake result, or "" if the handshake was not rejected."""
+    role = key.role if key else ""
+    where = f"the cluster at {endpoint}"
+    hint = "to get a key, run `dws keys show ROLE` on a cluster host"
+    return {
+        Handshake.WANTS_KEY: f"{where} requires a key, but no key was given; {hint}",
+        Handshake.HAS_NO_KEYS: f"{where} has no keys, but a {role} key was given; connect without it",
+        Handshake.OTHER_SERVER: f"this {role} key is of another cluster, not the one at {endpoint}; {hint}",
+        Handshake.UNKNOWN_KEY: f"{where} rejected this {role} key: it is expired or invalid; {hint}",
+    }.get(found, "")
+
+
+class KeyMismatchLog:
+    """A logger that reports, once, why another node rejects this node's key. It probes in one background
+    thread, so the event loop never blocks. `key` returns the current key."""
+
+    def __init__(self, key: Callable[[], ClientKey] | None) -> None:
+        self._key = key
+        self._next_probe_at = 0.0
+        self._last_logged = ""
+        self._given_up = self._had_no_keys = False
+
+    def silent(self, endpoint: str) -> None:
+        """Start a probe of `endpoint` after a request to it timed out, unless a probe ran recently."""
+        now = time.monotonic()
+        if now >= self._next_probe_at:
+            self._next_probe_at = now + _PROBE_INTERVAL_S
+            threading.Thread(target=self._diagnose, args=[endpoint], name="dws-refused", daemon=True).start()
+
+    def given_up(self) -> bool:
+        """Return True if the caller must recreate its socket, and reset that flag. libzmq never reconnects a
+        socket with keys after it has met a peer without keys."""
+        given_up, self._given_up = self._given_up, False
+        return given_up
+
+    def _diagnose(self, endpoint: str) -> None:
+        key = self._key() if self._key else None
+        found = _probe(endpoint, key, _PROBE_TIMEOUT_S)
+        if found is Handshake.SILENT:
+            return
+        text = _text(found, endpoint, key)
+        if text and text != self._last_logged:
+            _log.error("refused: %s", text)
+        self._last_logged = text
+        had_no_keys = found is Handshake.HAS_NO_KEYS
+        # The peer may have been given keys since the socket was last recreated.
+        self._given_up = had_no_keys or self._had_no_keys
+        self._had_no_keys = had_no_keys

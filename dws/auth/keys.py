@@ -1,0 +1,230 @@
+"""Cluster keys: a key file for the nodes, and a one-line key for each client role.
+
+The key file holds the cluster's identity, with which clients authenticate the nodes, and one or more secrets.
+The keys of all roles and the token signing key are derived from each secret. After a rotation, nodes accept
+the new secret at once, but start using it only later, when all of them should have the new file. Old and new
+keys overlap, so nobody is rejected during a rotation.
+
+A client key holds the cluster's public key and one role's secret key. Other roles cannot be derived from it.
+"""
+
+import binascii
+import stat
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from secrets import token_bytes
+from typing import Any, Final, Self
+
+import zmq
+from blake3 import blake3
+from zmq.utils import z85
+
+from dws.errors import ConfigError
+from dws.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
+from dws.stores.atomic_files import write_atomic
+from patterns.zeromq.curve import KeyPair, dial
+from patterns.zeromq.rotation import Rotating
+
+_SECRET_BYTES: Final = 32
+_CHECK_BYTES: Final = 4
+#: The context prefix for key derivation. Each purpose is appended to it, so no two purposes share a key.
+_PURPOSE: Final = "dws cluster keys 1: "
+_NEVER_EXPIRES: Final = datetime(9999, 1, 1, tzinfo=UTC)
+_HEADING: Final = """\
+# The keys of a dws cluster. This file grants full access. Copy it only to the hosts of the nodes, readable
+# only by the user that runs them. To get a key for a client, run `dws keys show ROLE`.
+"""
+
+
+@dataclass(frozen=True)
+class ClientKey:
+    """A client's credentials for one role. `server` is the public key of the cluster's nodes."""
+
+    role: str
+    server: bytes
+    pair: KeyPair
+
+    @classmethod
+    def parse(cls, line: str) -> Self:
+        """Parse a one-line key. Raise ConfigError if it is invalid, without quoting the key."""
+        role, _, encoded = line.strip().partition("-")
+        if role not in ROLES:
+            raise ConfigError(f"invalid key: it must start with a role ({', '.join(CLIENT_ROLES)}) and '-'")
+        try:
+            data = urlsafe_b64decode(encoded)
+        except (binascii.Error, ValueError):
+            data = b""
+        body, check = data[:-_CHECK_BYTES], data[-_CHECK_BYTES:]
+        if len(body) != 2 * _SECRET_BYTES or check != _check(role, body):
+            raise ConfigError(
+                f"this {role} key is truncated or mistyped; `dws keys show {role}` prints the full key"
+            )
+        return cls(role, z85.encode(body[:_SECRET_BYTES]), KeyPair.of(body[_SECRET_BYTES:]))
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        """Load a key from a file that contains only the one-line key."""
+        return cls.parse(_secret_text(path))
+
+    def secure(self, socket: "zmq.Socket[bytes]") -> None:
+        """Set this key on a socket. Call this before the socket connects."""
+        dial(socket, self.server, self.pair)
+
+    def line(self) -> str:
+        body = z85.decode(self.server) + z85.decode(self.pair.secret)
+        return f"{self.role}-{urlsafe_b64encode(body + _check(self.role, body)).decode()}"
+
+
+@dataclass(frozen=True)
+class RotatingKey:
+    """A key that changes when the cluster's keys are rotated. Calling it returns the current key."""
+
+    current: Callable[[], ClientKey]
+
+    def __call__(self) -> ClientKey:
+        return self.current()
+
+    @property
+    def secure(self) -> Rotating:
+        """The function that gives a socket the current key."""
+        return Rotating(self.current().server, lambda: self.current().pair)
+
+
+@dataclass(frozen=True)
+class Secret:
+    """A cluster secret, valid until `until` (exclusive). Nodes connect with it from `used_from` onwards."""
+
+    value: bytes = field(repr=False)
+    used_from: datetime
+    until: datetime = _NEVER_EXPIRES
+
+    def pair(self, role: str) -> KeyPair:
+        return KeyPair.of(_derived(self.value, role))
+
+    def signing(self) -> bytes:
+        """Return the key that signs and verifies tokens."""
+        return _derived(self.value, "tokens")
+
+    def for_s3(self) -> bytes:
+        """Return the key from which S3 secret access keys are derived."""
+        return _derived(self.value, "s3")
+
+    def key_id(self) -> str:
+        """Return the id that identifies this secret in a token without revealing the secret."""
+        return _derived(self.value, "key id").hex()[:16]
+
+
+@dataclass(frozen=True)
+class ClusterKeys:
+    """The contents of the cluster key file: the cluster's identity and one or more secrets, newest first."""
+
+    identity: KeyPair
+    secrets: tuple[Secret, ...]
+
+    @classmethod
+    def new(cls, now: datetime) -> Self:
+        return cls(KeyPair.of(token_bytes(_SECRET_BYTES)), (Secret(token_bytes(_SECRET_BYTES), now),))
+
+    def rotated(self, now: datetime, overlap: timedelta) -> Self:
+        """Return a copy with a new secret, in which the old secrets expire after `overlap`. Nodes switch to
+        the new secret halfway through, which leaves time to distribute the file."""
+        new = Secret(token_bytes(_SECRET_BYTES), now + overlap / 2)
+        before = (replace(secret, until=min(secret.until, now + overlap)) for secret in self.valid(now))
+        return type(self)(self.identity, (new, *before))
+
+    def valid(self, now: datetime) -> list[Secret]:
+        return [secret for secret in self.secrets if now < secret.until]
+
+    def roles(self, now: datetime) -> dict[bytes, str]:
+        """Return the role of each public key that is valid at `now`."""
+        return {secret.pair(role).public: role for secret in self.valid(now) for role in ROLES}
+
+    def client(self, role: str, now: datetime) -> ClientKey:
+        """Return the client key for `role`, derived from the newest secret, which stays valid longest."""
+        return ClientKey(role, self.identity.public, self.valid(now)[0].pair(role))
+
+    def node(self, now: datetime) -> ClientKey:
+        """Return the key that a node connects with. It avoids secrets that other nodes may not have yet."""
+        valid = self.valid(now)
+        known = next((secret for secret in valid if secret.used_from <= now), valid[-1])
+        return ClientKey(NODE, self.identity.public, known.pair(NODE))
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        """Load the cluster key file. Raise ConfigError if it is invalid, without quoting its contents."""
+        import tomllib  # imported lazily, because most users of this module have no key file
+
+        text = _secret_text(path)
+        try:
+            return cls._parsed(tomllib.loads(text))
+        except (KeyError, TypeError, ValueError):
+            # Hide the original exception, because its message may contain a secret.
+            raise ConfigError(f"{path} is not a complete key file as written by `dws keys init`") from None
+
+    @classmethod
+    def _parsed(cls, table: Mapping[str, Any]) -> Self:
+        secrets = tuple(
+            Secret(
+                _decoded(entry["secret"]), *(entry[time].astimezone(UTC) for time in ("used_from", "until"))
+            )
+            for entry in table["secrets"]
+        )
+        if not secrets:
+            raise ValueError("no secret")
+        return cls(KeyPair.of(_decoded(table["identity"])), secrets)
+
+    @classmethod
+    def load_or_make(cls, path: Path) -> Self:
+        """Load the cluster key file, first creating it with new keys if it does not exist."""
+        if not path.exists():
+            cls.new(datetime.now(UTC)).save(path)
+        return cls.load(path)
+
+    def save(self, path: Path) -> None:
+        """Write the key file durably, with access for its owner only."""
+        lines = [_HEADING, f'identity = "{_encoded(z85.decode(self.identity.secret))}"']
+        for secret in self.secrets:
+            lines += [
+                "", "[[secrets]]", f'secret = "{_encoded(secret.value)}"',
+                f"used_from = {secret.used_from.isoformat()}", f"until = {secret.until.isoformat()}",
+            ]  # fmt: skip
+        write_atomic(path, "\n".join([*lines, ""]), mode=0o600, keep_owner=True)
+
+
+def _secret_text(path: Path) -> str:
+    """Return the text of a key file. Raise ConfigError if it is unreadable or other users have access."""
+    try:
+        if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+            raise ConfigError(f"{path} is accessible to other users; run: chmod 600 {path}")
+        return path.read_text("utf-8-sig")
+    except OSError as error:
+        raise ConfigError(f"cannot read the keys in {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"{path} is not a key file: it is not UTF-8 text") from None
+
+
+def admin_key(path: Path) -> ClientKey:
+    """Return the admin client key that is derived from the cluster key file at `path`."""
+    return ClusterKeys.load(path).client(ADMIN, datetime.now(UTC))
+
+
+def _derived(secret: bytes, purpose: str) -> bytes:
+    return blake3(secret, derive_key_context=_PURPOSE + purpose).digest()
+
+
+def _check(role: str, body: bytes) -> bytes:
+    return blake3(role.encode() + body).digest(_CHECK_BYTES)
+
+
+def _encoded(data: bytes) -> str:
+    return urlsafe_b64encode(data).decode()
+
+
+def _decoded(text: str) -> bytes:
+    data = urlsafe_b64decode(text)
+    if len(data) != _SECRET_BYTES:
+        raise ValueError("wrong secret length")
+    return data

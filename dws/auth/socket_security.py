@@ -1,0 +1,79 @@
+"""CURVE encryption and authentication for a node's sockets."""
+
+import logging
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import zmq
+
+from dws.addresses import is_loopback
+from dws.auth.keyring import keyring_of
+from dws.key_refusals import GROUP, Reason
+from patterns.zeromq.curve import Secure
+from patterns.zeromq.handshake import ForeignKeyMonitor
+from patterns.zeromq.reactor import Reactor
+from patterns.zeromq.zap import ZapHandler
+
+_log = logging.getLogger("dws.keys")
+
+_ROUND: Final = 16
+_FAILURES_PER_ROUND: Final = 1024
+
+
+class SocketSecurity:
+    """The security setup of one node's sockets. Create it before the sockets. `path` is the cluster key file,
+    or None to run without keys. An invalid file raises ConfigError."""
+
+    def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", path: Path | None) -> None:
+        self.keyring = keyring_of(path)
+        self._zap = ZapHandler(context, self.keyring.admit) if self.keyring is not None else None
+        self._monitors: list[ForeignKeyMonitor] = []
+
+    @property
+    def counters(self) -> dict[str, Mapping[str, int]]:
+        """The counts of refused keys, by their group name, to be added to the node's counters."""
+        return {GROUP: self.keyring.refusals} if self.keyring is not None else {}
+
+    @property
+    def connecting(self) -> Secure | None:
+        """The function that secures a socket before it connects to another node, or None without keys."""
+        return self.keyring.secure if self.keyring is not None else None
+
+    def listening(self, port: str) -> Secure | None:
+        """Return the function that secures a listening socket, or None. `port` is keyring.ALL or NODES."""
+        return self.keyring.listening(port) if self.keyring is not None else None
+
+    def attend(self, reactor: Reactor) -> None:
+        """Register the authentication (ZAP) handler with the node's event loop."""
+        if self._zap is not None:
+            reactor.add(self._zap.socket, self._zap.drain, _ROUND)
+
+    def count_foreign_keys(self, reactor: Reactor, socket: "zmq.Socket[bytes]") -> None:
+        """Count the peers that connect to a listening socket with the keys of another cluster."""
+        if self.keyring is not None:
+            monitor = ForeignKeyMonitor(socket, partial(self.keyring.refusals.add, Reason.FOREIGN))
+            self._monitors.append(monitor)
+            reactor.add(monitor.socket, monitor.drain, _FAILURES_PER_ROUND, is_told=True)
+
+    def refresh(self) -> None:
+        """Reload the keys if they have changed. Call this on every event loop iteration."""
+        if self.keyring is not None:
+            self.keyring.refresh()
+
+    def warn(self, bind: str) -> None:
+        """Log a warning if the node listens on a non-loopback address without keys."""
+        if self.keyring is None and not is_loopback(bind):
+            _log.warning(
+                "listening on %s without keys: anyone who can reach these ports can read, change and delete"
+                " every page; see `dws keys --help`",
+                bind,
+            )
+
+    def close(self) -> None:
+        """Call this before a socket given to `count_foreign_keys` is closed."""
+        for monitor in self._monitors:
+            monitor.close()
+        if self._zap is not None:
+            self._zap.close()

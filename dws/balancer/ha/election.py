@@ -1,0 +1,644 @@
+"""Leader election among HA balancers through etcd, and replication of the catalog to the followers.
+
+Guarantees:
+  - At most one balancer serves clients at a time. The leader serves only until ANSWERS_S after it *sent* its
+    last successful lease renewal. A follower takes over only after it has *seen* no renewal for LEASE_S.
+  - A new leader has the whole log: the takeover transaction also appends a start entry, and succeeds only if
+    the candidate has applied the last entry.
+  - Safety does not rest on the lease alone: each log entry is written only if its writer is still the leader.
+  - The leader keeps its lease if etcd responds within ANSWERS_S - ALIVE_EVERY_S, because renewals overlap.
+
+Clocks must drift by less than LEASE_S - ANSWERS_S per LEASE_S, and must keep running while a host sleeps.
+
+    effects = election.poll(now)      call whenever wake_at() is reached
+    election.refusal(now)             the error to send to a client, or None if it may be served
+"""
+
+from collections.abc import Sequence
+from math import inf
+from random import Random
+from typing import Final
+
+from msgspec import Struct
+
+from dws import __version__
+from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.ha.followers import AWAY_S, Followers
+from dws.balancer.ha.log import (
+    ALIVE,
+    BALANCERS,
+    CLUSTER,
+    END,
+    GONE,
+    LEADER,
+    LOG,
+    EntrySizes,
+    FollowerStatus,
+    Leader,
+    LogIdentity,
+    decode_leader,
+    decode_log_identity,
+    end_at,
+    key_of,
+    number_of,
+)
+from dws.balancer.ha.log_reader import LogRead, LogReader
+from dws.balancer.ha.log_writer import Appended, LogWriter
+from dws.effects import Effects, Log, Purpose
+from dws.errors import TryAgain
+from dws.limits import BALANCERS_MAX, EPOCH_BITS, MIB
+from dws.messages import BalancerStatus, Error, Maintained, encode
+from dws.stores.interface import Decision, LogEntry, LogStep, Position
+from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
+
+#: A follower takes over after LEASE_S without a renewal. The leader serves for ANSWERS_S after sending one.
+LEASE_S: Final = 1.5
+ANSWERS_S: Final = 1.4
+#: The interval between the leader's lease renewals, and between a follower's polls of etcd.
+ALIVE_EVERY_S: Final = 0.25
+POLL_EVERY_S: Final = 0.2
+#: A follower polls again after this long without a response, because the etcd member may be down.
+POLL_RETRY_S: Final = 0.5
+#: After this long without a renewal the leader may be down, so clients are no longer redirected to it.
+SILENT_S: Final = 0.9
+#: The interval between quorum reads, which also verify the local position in the log.
+CHECK_EVERY_S: Final = 5.0
+#: The next such check waits at least this multiple of the previous check's duration.
+_CHECKED_SHARE: Final = 10
+STATUS_EVERY_S: Final = 1.0
+#: A leader steps down after this long without a response from etcd. Its renewals might still be arriving,
+#: which would keep the other balancers from taking over.
+LOST_S: Final = 5.0
+#: A leader steps down after this long without web server heartbeats, if another balancer receives some. A
+#: follower that receives none waits this much longer before it takes over.
+DEAF_S: Final = 1.5
+#: A leader steps down if a write to its local catalog is stalled for this long.
+STUCK_S: Final = 10.0
+
+
+class Pace(Struct, frozen=True):
+    """Settings for log retention and cluster bootstrap.
+
+    At least `kept_least` entries are kept for balancers that restart. Up to `kept_bytes` are kept for a
+    lagging follower; one that lags further must copy the catalog. A balancer with an empty catalog waits
+    `found_after_s` before it creates the log, in case a balancer with pages is about to create it.
+    """
+
+    kept_least: int = 1_000
+    kept_bytes: int = 256 * MIB
+    trim_every_s: float = 10.0
+    found_after_s: float = 2.0
+
+
+_PACE: Final = Pace()
+
+#: Lease requests and log requests use separate worker pools, so the lease never waits for the log.
+LEASE_LANE: Final = 0
+LOG_LANE: Final = 1
+#: Worker pool → maximum requests in flight. Renewals fill the lease pool if etcd does not respond.
+LANES: Final = {LEASE_LANE: 6, LOG_LANE: 6}
+#: A slower response to a lease request is useless, because the lease has expired by then.
+_LEASE_TIMEOUT_S: Final = ANSWERS_S
+#: etcd itself abandons a write after this long.
+_LOG_TIMEOUT_S: Final = 5.0
+_RETRY_S: Final = 0.05
+
+FOLLOWING, LEADING, LEFT = "following", "leading", "left"
+
+#: (state, event) → next state.
+TRANSITIONS: Final[dict[tuple[str, str], str]] = {
+    (FOLLOWING, "own start taken in"): LEADING,
+    (FOLLOWING, "leaves"): LEFT,
+    (LEADING, "leaves"): LEFT,
+}
+
+
+class LeaderPoll(Purpose, frozen=True):
+    """Tags a read of the current leader and the end of the log. `checks` is True for a quorum read."""
+
+    checks: bool
+    asked_at: float
+
+
+class Takeover(Purpose, frozen=True):
+    """Tags this balancer's attempt to become the leader."""
+
+
+class LeaseRenewal(Purpose, frozen=True):
+    """Tags a lease renewal sent at time `at`. `is_sure` is True if the sender knew it was the leader."""
+
+    at: float
+    is_sure: bool
+
+
+class StatusUpdate(Purpose, frozen=True):
+    """Tags a follower's write of its status to etcd, which the leader reads."""
+
+
+class Housekeeping(Purpose, frozen=True):
+    """Tags a transaction whose result nothing waits for: trimming the log, or resigning as leader."""
+
+
+class _Proposal(Struct, frozen=True):
+    """A bid to lead from `position`. `leader_value` and `start` are the encoded values to write to etcd."""
+
+    position: Position
+    epoch: int
+    nonce: int
+    leader_value: bytes
+    start: bytes
+    at: float
+
+
+class LeaderElection:
+    """The election state machine for one run of a balancer. The run ends with the `EndRun` effect.
+
+    `me` identifies this run. `position`, `cluster` and `epoch` come from the local catalog, and `is_new` is
+    True if that catalog is empty.
+    """
+
+    def __init__(
+        self,
+        me: FollowerStatus,
+        position: Position,
+        cluster: bytes,
+        epoch: int,
+        is_new: bool,
+        rng: Random,
+        now: float,
+        pace: Pace = _PACE,
+    ) -> None:
+        self.state = FOLLOWING
+        self.leader: Leader | None = None
+        """The last known leader."""
+        self.hears = 0
+        """The number of web servers whose heartbeats arrive. The caller of `poll` keeps it up to date."""
+        self._heard_servers_at = now
+        self._me = me
+        self._status_key = BALANCERS[0] + me.endpoint
+        self._position = position
+        self._cluster = cluster
+        self._epoch = epoch
+        self._is_new = is_new
+        self._rng = rng
+        self._began_at = now
+        self._identity: LogIdentity | None = None
+        self._founded: bytes = b""
+        """The id of the log that this balancer tried to create."""
+        self._oldest = 0
+        self._revisions = (-1, -1)
+        """The last seen etcd revisions of the `leader` and `alive` keys."""
+        self._heard_at = now
+        self._is_gone = False
+        self._in_flight = 0
+        """The number of lease requests in flight."""
+        self._reader = LogReader(LOG_LANE)
+        self._is_applying = False
+        self._poll_at = now
+        self._check_at = now
+        self._log_seen_at = -inf
+        self._has_all = False
+        """True if the last poll found no new log entries."""
+        self._proposal: _Proposal | None = None
+        self._claims_until = -inf
+        """A candidate renews the lease until this time, because it may have won without knowing it yet."""
+        self._serves_until = -inf
+        self._granted_until = -inf
+        self._renew_at = now
+        self._unanswered_since: float | None = None
+        self._writer: LogWriter | None = None
+        self._followers = Followers(me)
+        self._publish_at = now
+        self._is_publishing = False
+        self._pace = pace
+        self._sizes = EntrySizes()
+        self._trim_at = now + pace.trim_every_s
+        self._error = ""
+
+    def _step(self, event: str) -> None:
+        self.state = TRANSITIONS[self.state, event]
+
+    def wake_at(self) -> float:
+        if self.state == LEFT:
+            return inf
+        waits = [self._trim_at] if self.state == LEADING else []
+        if self._should_publish():
+            waits.append(self._publish_at)
+        if self._in_flight < LANES[LEASE_LANE]:
+            if self.state == FOLLOWING:
+                waits.append(self._poll_at)
+            if self._should_renew():
+                waits.append(self._renew_at)
+        if self._writer is not None and (again_at := self._writer.wake_at()) is not None:
+            waits.append(again_at)
+        return min(waits, default=inf)
+
+    def poll(self, now: float) -> Effects:
+        """Return the effects that are due: renewals, polls, takeover attempts and log maintenance."""
+        if self.state == LEFT:
+            return []
+        effects: Effects = []
+        if self.state == LEADING:
+            assert self._writer is not None
+            if reason := self._step_down_reason(now):
+                return [*self.resign(now), *self._leave(reason)]
+            effects += self._writer.poll(now)
+            if now >= self._trim_at:
+                effects += self._trim(now)
+        if self._should_publish() and now >= self._publish_at:
+            self._publish_at = now + STATUS_EVERY_S
+            self._is_publishing = True
+            status = Put(self._status_key, encode(self._own_status()))
+            effects.append(self._transact(Transaction(then=(status,)), StatusUpdate()))
+        if self._should_renew() and now >= self._renew_at and self._in_flight < LANES[LEASE_LANE]:
+            effects += self._renew(now)
+        if self.state == FOLLOWING and now >= self._poll_at and self._in_flight < LANES[LEASE_LANE]:
+            effects += self._take_over(now) if self._may_take_over(now) else self._poll_leader(now)
+        return effects
+
+    def _should_publish(self) -> bool:
+        return self.state == FOLLOWING and self._identity is not None and not self._is_publishing
+
+    def _should_renew(self) -> bool:
+        return self.state == LEADING or self._renew_at < self._claims_until
+
+    def answered(self, tag: Purpose, answer: Transacted, now: float) -> Effects:
+        """Handle etcd's response to a `Transact` effect."""
+        if self.state == LEFT:
+            return []
+        if isinstance(tag, LeaderPoll | Takeover | LeaseRenewal):
+            self._in_flight -= 1
+        match tag:
+            case LeaderPoll():
+                return self._polled(tag, answer, now) if self.state == FOLLOWING else []
+            case Takeover():
+                return self._takeover_done(answer, now) if self.state == FOLLOWING else []
+            case LeaseRenewal():
+                return self._renewed(tag, answer, now)
+            case LogRead():
+                return self._have_read(tag, answer, now)
+            case Appended():
+                assert self._writer is not None
+                effects = self._writer.answered(tag.number, answer, now)
+                return self._deposed() if effects is None else effects
+            case StatusUpdate():
+                self._is_publishing = False
+                return []
+            case Housekeeping():
+                return [Compact(answer.revision)] if self.state == LEADING and answer.done else []
+        raise AssertionError(f"no response handler for {type(tag).__name__}")
+
+    def unanswered(self, tag: Purpose, trouble: str, is_refused: bool, now: float) -> Effects:
+        """Handle a failed `Transact` effect. It may still have taken effect, unless `is_refused` is True."""
+        if self.state == LEFT or isinstance(tag, Housekeeping):
+            return []
+        if isinstance(tag, StatusUpdate):
+            self._is_publishing = False
+            return []
+        effects: Effects = []
+        if trouble != self._error:
+            effects.append(Log("warning", f"request to the shared log in etcd failed: {trouble}; retrying"))
+            self._error = trouble
+        if isinstance(tag, Appended):
+            assert self._writer is not None
+            return effects + self._writer.unanswered(tag.number, is_refused, now)
+        if isinstance(tag, LogRead):
+            self._reader.unanswered()
+            self._check_at = now if tag.checks else self._check_at
+        else:
+            self._in_flight -= 1
+        if isinstance(tag, LeaseRenewal):
+            # Count from this request, not from the last response: this balancer itself may have stalled.
+            self._unanswered_since = tag.at if self._unanswered_since is None else self._unanswered_since
+            self._renew_at = min(self._renew_at, now + _RETRY_S)
+        else:
+            self._poll_at = min(self._poll_at, now + _RETRY_S)
+        if isinstance(tag, Takeover):
+            self._check_at = now
+        return effects
+
+    def entries_applied(self, steps: Sequence[LogStep], now: float) -> Effects:
+        """Continue after these log entries have been written durably to the local catalog."""
+        self._position = steps[-1].position
+        self._sizes.add(steps)
+        self._epoch = max(self._epoch, steps[-1].entry.epoch)
+        self._is_new = False
+        if self.state == LEADING:
+            assert self._writer is not None
+            self._writer.entries_applied(len(steps), now)
+            return self._writer.poll(now)
+        if self.state == LEFT:
+            return []
+        self._is_applying = False
+        own, last = self._proposal, steps[-1].entry
+        if own is None or (last.epoch, last.nonce) != (own.epoch, own.nonce):
+            return self._read(False, now)
+        self._step("own start taken in")
+        # This is safe because the others count from when they saw the takeover, which was later.
+        self._serves_until = max(self._serves_until, own.at + ANSWERS_S)
+        self._renew_at = now
+        # Renewals that failed during an earlier takeover attempt do not count against this term.
+        self._unanswered_since = None
+        self._writer = LogWriter(LOG_LANE, own.leader_value, last, self._position)
+        return [Lead(), *self.poll(now)]
+
+    def append(self, decision: Decision, now: float) -> Effects:
+        """Append one of the leader's decisions to the log. `entries_applied` later reports it as durable."""
+        if self.state == LEFT:
+            return []
+        assert self._writer is not None
+        self._writer.add(decision)
+        return self._writer.poll(now)
+
+    def refusal(self, now: float) -> Error | None:
+        """Return the error to send to clients, or None if this balancer holds a valid leader lease."""
+        if self.state == LEADING:
+            if now < self._serves_until:
+                return None
+            text = self.trouble(now) or "this balancer has just become the leader and is not ready yet"
+            return Error(TryAgain.code, text, 0.1, leader="")
+        leader = self.leader
+        if leader is None or self._is_gone or now - self._heard_at >= SILENT_S or leader.id == self._me.id:
+            return Error(TryAgain.code, self.trouble(now) or "no leader is elected yet", 0.1, leader="")
+        return Error(TryAgain.code, f"the leader is {leader.endpoint}", 0.01, leader=leader.endpoint)
+
+    def trouble(self, now: float) -> str:
+        """Return the last etcd error if the leader lease is overdue, otherwise ""."""
+        silent = now >= self._serves_until if self.state == LEADING else now - self._heard_at >= 2 * LEASE_S
+        return self._error if silent else ""
+
+    def grant(self, lease_s: float, now: float) -> float:
+        """Shorten a cache lease so that it expires before another balancer can become the leader."""
+        lease_s = min(lease_s, self._serves_until - now)
+        self._granted_until = max(self._granted_until, now + lease_s)
+        return lease_s
+
+    def resign(self, now: float) -> Effects:
+        """Release the leader lease so that followers can take over at once. The caller must stop serving.
+        Nothing is released while a cache lease granted by this leader is still valid."""
+        if self.state != LEADING or now < self._granted_until:
+            return []
+        transaction = Transaction((self._leads(),), (Put(ALIVE, GONE),))
+        return [Transact(LEASE_LANE, transaction, Housekeeping(), _LEASE_TIMEOUT_S)]
+
+    def status(self, now: float) -> list[BalancerStatus]:
+        """Return the status of all balancers, as the leader sees them."""
+        own = BalancerStatus(self._me.name, self._me.endpoint, self.state, dws_version=__version__)
+        return [own, *self._followers.status(self._position.number, now)][:BALANCERS_MAX]
+
+    def forget(self, name: str, now: float) -> Maintained | Error | None:
+        """Handle a request to forget an offline balancer. See `Followers.forget` for the result."""
+        answer = self._followers.forget(name, now)
+        if isinstance(answer, Error) and answer.code == TryAgain.code:
+            self._trim_at = now
+        return answer
+
+    def _poll_leader(self, now: float) -> Effects:
+        checks = now >= self._check_at
+        if checks:
+            self._check_at = now + CHECK_EVERY_S
+        reads = (
+            ReadRange(CLUSTER),
+            ReadRange(LEADER),
+            ReadRange(ALIVE),
+            ReadRange(END),
+            ReadRange(*LOG, 1, keys_only=True),
+        )
+        transaction = Transaction(then=reads, may_lag=not checks)
+        return [self._ask(transaction, LeaderPoll(checks, now), now)]
+
+    def _polled(self, tag: LeaderPoll, answer: Transacted, now: float) -> Effects:
+        self._poll_at = now + POLL_EVERY_S
+        cluster, leader, alive, end, oldest = answer.found
+        if not cluster:
+            if not tag.checks or tag.asked_at <= self._log_seen_at:
+                # The etcd member may be lagging, or this response may be out of order. Confirm with a quorum.
+                self._check_at = self._poll_at = now
+                return []
+            return self._no_log(now)
+        self._log_seen_at = now
+        self._error = ""
+        self._observe_leader(leader, alive, now)
+        if fault := self._check_log(decode_log_identity(cluster[0].value), leader, oldest):
+            return fault
+        self._oldest = number_of(oldest[0]) if oldest else 0
+        self._has_all = bool(end) and int(end[0].value, 16) <= self._position.number
+        return self._read(tag.checks, now) if tag.checks or not self._has_all else []
+
+    def _no_log(self, now: float) -> Effects:
+        """Handle a missing log in etcd: create it, or fail if this catalog has already followed one."""
+        if self._position.digest:
+            return self._leave(
+                f"etcd has no log any more, but this catalog has applied {self._position.number} entries "
+                "from it: etcd lost its data, or this is a different etcd. Nothing was dropped. Start the "
+                "balancer with the newest catalog once with `--peers none`, then again with --peers",
+                error=True,
+            )
+        if self._is_new and now < self._began_at + self._pace.found_after_s:
+            return []
+        if self._proposal is None:
+            self._founded = self._rng.randbytes(16)
+            self._cluster = self._cluster or self._rng.randbytes(16)
+            # Followers can replay the log from its start only if the founding catalog was empty.
+            self._position = Position(self._founded, 0 if self._is_new else 1)
+        self._identity = LogIdentity(self._cluster, self._founded)
+        own = self._propose(now)
+        first = self._position.number + 1
+        then = (
+            Put(CLUSTER, encode(self._identity)), Put(LEADER, own.leader_value), Put(ALIVE, b""),
+            Put(key_of(first), own.start), Put(END, end_at(first)),
+        )  # fmt: skip
+        return self._claim(Transaction((Unchanged(CLUSTER, 0),), then), now)
+
+    def _check_log(self, identity: LogIdentity, leader: Sequence[Item], oldest: Sequence[Item]) -> Effects:
+        """Return [] if the local catalog can follow the log in etcd, otherwise an `EndRun` effect."""
+        self._identity = identity
+        if self._founded and identity.log != self._founded:
+            # Another balancer created the log first.
+            self._founded, self._proposal = b"", None
+            self._claims_until = -inf
+            self._position = Position()
+        if self._position.log == identity.log:
+            return []
+        if self._is_new and not self._position.log:
+            if oldest and number_of(oldest[0]) == 1:
+                self._position = Position(identity.log)
+                self._cluster = identity.cluster
+                return []
+            return self._leave("the log in etcd is incomplete: copying the leader's catalog", copy=True)
+        if identity.cluster != self._cluster:
+            return self._leave(
+                f"the log in etcd belongs to cluster {identity.cluster.hex()}, but this catalog belongs to "
+                f"{self._cluster.hex()}: give each cluster its own etcd prefix, as in "
+                "etcd://HOST:2379/PREFIX",
+                error=True,
+            )
+        if self._position.log and leader and decode_leader(leader[0].value).epoch >= self._epoch:
+            return self._leave("the log was recreated from another catalog: copying that catalog", copy=True)
+        return self._leave(
+            "this catalog has diverged from its cluster's log in etcd. To keep this catalog, stop the other "
+            "balancers and delete the log (`etcdctl del --prefix`). Otherwise, move this catalog away",
+            error=True,
+        )
+
+    def _observe_leader(self, leader: Sequence[Item], alive: Sequence[Item], now: float) -> None:
+        revisions = leader[0].revision if leader else 0, alive[0].revision if alive else 0
+        if revisions > self._revisions:
+            self._revisions = revisions
+            self._heard_at = now
+            self._is_gone = bool(alive) and alive[0].value == GONE
+            self.leader = decode_leader(leader[0].value) if leader else None
+
+    def _read(self, checks: bool, now: float) -> Effects:
+        """Request the next log entries. If `checks` is set, also verify the last applied entry."""
+        if self._reader.is_asking or self._is_applying:
+            return []
+        assert self._identity is not None
+        return [self._reader.ask(self._identity, self._position, checks, now)]
+
+    def _have_read(self, tag: LogRead, answer: Transacted, now: float) -> Effects:
+        found = self._reader.answered(tag, answer, now)
+        if tag.checks:
+            # The verified entry may be large and the link slow, so leave bandwidth for other requests.
+            self._check_at = max(self._check_at, now + _CHECKED_SHARE * (now - tag.asked_at))
+        if self.state != FOLLOWING:
+            return []
+        if isinstance(found, EndRun):
+            self._step("leaves")
+            return [found]
+        if not found.is_known:
+            self._poll_at = self._check_at = now
+        if not found.steps:
+            return []
+        self._has_all = False
+        self._is_applying = True
+        return [ApplyEntries(found.steps)]
+
+    def _may_take_over(self, now: float) -> bool:
+        if not self._has_all or self._is_applying:
+            return False
+        silent_s = now - self._heard_at
+        if not self.hears and silent_s < LEASE_S + DEAF_S and self.leader is not None:
+            return False  # defer to a balancer that may be receiving web server heartbeats
+        return self.leader is None or self._is_gone or silent_s >= LEASE_S
+
+    def _take_over(self, now: float) -> Effects:
+        assert self._identity is not None
+        own = self._propose(now)
+        leader, alive = self._revisions
+        number = self._position.number
+        conditions = (
+            Has(CLUSTER, encode(self._identity)), Unchanged(LEADER, leader), Unchanged(ALIVE, alive),
+            Has(END, end_at(number)),
+        )  # fmt: skip
+        then = (
+            Put(LEADER, own.leader_value), Put(ALIVE, b""), Put(key_of(number + 1), own.start),
+            Put(END, end_at(number + 1)),
+        )  # fmt: skip
+        return self._claim(Transaction(conditions, then), now)
+
+    def _claim(self, transaction: Transaction, now: float) -> Effects:
+        """Send a takeover transaction. Its result is later read from the log.
+
+        Meanwhile the lease is renewed, or slow responses would let another balancer take over. These renewals
+        stop after LOST_S, because the delay may be caused by this balancer's own disk.
+        """
+        self._has_all = False
+        self._claims_until = now + LOST_S
+        self._renew_at = now + ALIVE_EVERY_S
+        effect = self._ask(transaction, Takeover(), now)
+        self._check_at = now
+        return [effect]
+
+    def _propose(self, now: float) -> _Proposal:
+        """Return this balancer's bid for leadership, which is reused until the log position changes."""
+        if self._proposal is None or self._proposal.position != self._position:
+            epoch = max(self._epoch, self.leader.epoch if self.leader else 0) + 1
+            if epoch >= 1 << EPOCH_BITS:
+                raise OverflowError(f"epochs are used up: {epoch} would not fit in {EPOCH_BITS} bits")
+            nonce = self._rng.getrandbits(63)
+            leader_value = encode(Leader(self._me.id, epoch, nonce, self._me.name, self._me.endpoint))
+            start = encode(LogEntry(self._position.digest, self._cluster, epoch, nonce, []))
+            # Keep the time of the first attempt: a request without a response may have succeeded then.
+            self._proposal = _Proposal(self._position, epoch, nonce, leader_value, start, now)
+        return self._proposal
+
+    def _takeover_done(self, answer: Transacted, now: float) -> Effects:
+        if answer.done:
+            return self._read(True, now)
+        self._claims_until = -inf
+        self._poll_at = self._check_at = now
+        return []
+
+    def _leads(self) -> Has:
+        """Return the transaction condition that this balancer is the leader."""
+        assert self._proposal is not None
+        return Has(LEADER, self._proposal.leader_value)
+
+    def _step_down_reason(self, now: float) -> str:
+        """Return the reason why this leader should step down, or "" if there is none."""
+        assert self._writer is not None
+        if self._writer.stalled_s(now) >= STUCK_S:
+            return "stepping down as leader: writes to the local catalog are stalled"
+        if self._unanswered_since is not None and now - self._unanswered_since >= LOST_S:
+            return "stepping down as leader: etcd is not responding"
+        if self.hears:
+            self._heard_servers_at = now
+        others = [other.hears for other in self._followers.heard_within(DEAF_S, now)]
+        if now - self._heard_servers_at >= DEAF_S and any(others):
+            return f"stepping down as leader: no web server is reachable; a standby reaches {max(others)}"
+        return ""
+
+    def _renew(self, now: float) -> Effects:
+        self._renew_at = now + ALIVE_EVERY_S
+        transaction = Transaction((self._leads(),), (Put(ALIVE, b""), ReadRange(*BALANCERS)))
+        self._in_flight += 1
+        return [Transact(LEASE_LANE, transaction, LeaseRenewal(now, self.state == LEADING), _LEASE_TIMEOUT_S)]
+
+    def _renewed(self, tag: LeaseRenewal, answer: Transacted, now: float) -> Effects:
+        if not answer.done:
+            # A candidate's renewal may have reached etcd before its takeover did.
+            return self._deposed() if tag.is_sure else []
+        self._unanswered_since = None
+        self._serves_until = max(self._serves_until, tag.at + ANSWERS_S)
+        self._error = ""
+        self._followers.read([item for item in answer.found[0] if item.key != self._status_key], now)
+        return []
+
+    def _deposed(self) -> Effects:
+        return self._leave("another balancer has become the leader")
+
+    def _trim(self, now: float) -> Effects:
+        """Delete log entries that all followers have applied or that exceed the retention limit."""
+        pace = self._pace
+        self._trim_at = now + pace.trim_every_s
+        there = [other.number for other in self._followers.heard_within(AWAY_S, now)]
+        least, number = min([self._position.number, *there]), self._position.number
+        keep = max(self._oldest, min(least, number - pace.kept_least), self._sizes.oldest(pace.kept_bytes))
+        gone = self._followers.trim(now)
+        old = (Delete(key_of(self._oldest), key_of(keep)),) if keep > self._oldest else ()
+        self._oldest = keep
+        transaction = Transaction((self._leads(),), (*old, *map(Delete, gone), ReadRange(LEADER)))
+        return [self._transact(transaction, Housekeeping())]
+
+    def _leave(self, text: str, *, error: bool = False, copy: bool = False) -> Effects:
+        self._step("leaves")
+        return [EndRun(text, error, copy)]
+
+    def _own_status(self) -> FollowerStatus:
+        me = self._me
+        return FollowerStatus(me.id, me.name, me.endpoint, self._position.number, self.hears, __version__)
+
+    def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
+        self._in_flight += 1
+        self._poll_at = now + POLL_RETRY_S
+        return Transact(LEASE_LANE, transaction, tag, _LEASE_TIMEOUT_S)
+
+    def _transact(self, transaction: Transaction, tag: Purpose) -> Transact:
+        return Transact(LOG_LANE, transaction, tag, _LOG_TIMEOUT_S)
+
+    def check(self) -> None:
+        if self._writer is not None:
+            self._writer.check()
+        assert (self.state == LEADING) <= (self._writer is not None)
+        assert 0 <= self._in_flight <= LANES[LEASE_LANE]

@@ -1,0 +1,88 @@
+"""The leader's view of the follower balancers, based on the status records that they write to etcd.
+
+A request to forget a balancer succeeds only once its record is confirmed deleted, so no later leader reports
+it as missing. A forgotten balancer that writes its status again is tracked again.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from dws.balancer.ha.log import FollowerStatus, decode_follower_status
+from dws.errors import Refused, TryAgain
+from dws.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
+from dws.stores.shared_log import Item
+
+#: A follower without a status update for this long is away. Log trimming no longer waits for it.
+AWAY_S: Final = 10.0
+FORGET_S: Final = 86_400.0
+#: The retry delay for a forget request. By then the leader has read the status records again.
+_ASK_AGAIN_S: Final = 0.3
+
+
+class _Follower(Struct):
+    """A tracked follower. It is kept after being forgotten, to handle late reads and repeated requests."""
+
+    status: FollowerStatus
+    revision: int
+    heard_at: float
+    is_given_up: bool = False
+    is_forgotten: bool = False
+
+
+class Followers:
+    def __init__(self, leader: FollowerStatus) -> None:
+        self._leader = leader
+        self._by_key: dict[str, _Follower] = {}
+
+    def read(self, records: Sequence[Item], now: float) -> None:
+        """Update the followers from all status records in etcd, excluding the leader's own."""
+        for item in records:
+            known = self._by_key.get(item.key)
+            if known is None or known.revision != item.revision:
+                self._by_key[item.key] = _Follower(decode_follower_status(item.value), item.revision, now)
+        for key in self._by_key.keys() - {item.key for item in records}:
+            self._by_key[key].is_forgotten = self._by_key[key].is_given_up
+
+    def heard_within(self, age_s: float, now: float) -> list[FollowerStatus]:
+        return [each.status for each in self._by_key.values() if now - each.heard_at < age_s]
+
+    def status(self, last_entry: int, now: float) -> list[BalancerStatus]:
+        statuses = [
+            BalancerStatus(
+                each.status.name, each.status.endpoint,
+                FOLLOWING if now - each.heard_at < AWAY_S else AWAY,
+                max(0, last_entry - each.status.number), max(0.0, now - each.heard_at),
+                each.status.dws_version,
+            )
+            for each in self._by_key.values()
+            if not each.is_forgotten
+        ]  # fmt: skip
+        return sorted(statuses, key=lambda each: each.name)
+
+    def forget(self, name: str, now: float) -> Maintained | Error | None:
+        """Forget the offline balancers with this name or endpoint. Return None if no balancer matches."""
+        meant = [each for each in self._by_key.values() if _is_called(each.status, name)]
+        if not meant and not _is_called(self._leader, name):
+            return None
+        away = [each for each in meant if now - each.heard_at >= AWAY_S]
+        if not away:
+            text = f"balancer {name} is not offline: stop it first, and wait {AWAY_S:.0f} s"
+            return Error(Refused.code, text)
+        for each in away:
+            each.is_given_up = True
+        if not all(each.is_forgotten for each in away):
+            return Error(TryAgain.code, f"balancer {name} is still being removed from etcd", _ASK_AGAIN_S)
+        return Maintained(0, away[0].status.name, "forgotten", False, 0, 0)
+
+    def trim(self, now: float) -> list[str]:
+        """Drop followers that have been offline for FORGET_S, and return the etcd keys to delete."""
+        old = [key for key, each in self._by_key.items() if now - each.heard_at >= FORGET_S]
+        for key in old:
+            del self._by_key[key]
+        return old + [key for key, each in self._by_key.items() if each.is_given_up and not each.is_forgotten]
+
+
+def _is_called(balancer: FollowerStatus, name: str) -> bool:
+    return name in (balancer.name, balancer.endpoint, balancer.endpoint.removeprefix("tcp://"))

@@ -1,0 +1,215 @@
+"""The state machine of a standby balancer, which keeps a warm copy of the leader's state.
+
+It follows the catalog through the shared log and reads inventories from the web servers, but makes no
+decisions and issues no jobs. A server's Hello is held and answered as soon as this balancer becomes the
+leader. Inventories may be slightly stale, so the new leader fetches recent changes before it counts replicas.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
+
+from msgspec import Struct
+
+from dws.balancer.core.effects import Ask, Connect
+from dws.balancer.core.events import (
+    Answered,
+    Beaten,
+    ClientAsked,
+    DecisionsApplied,
+    Event,
+    ServerAsked,
+    Tick,
+    Unanswered,
+)
+from dws.balancer.members.anti_entropy import Reading, Summing, Sync
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.config import Config
+from dws.effects import Answer, Effects, Purpose
+from dws.errors import TryAgain
+from dws.limits import SERVERS_MAX
+from dws.messages import Changes, ChangesAre, Error, Hello, Locate, ManifestPage, SumsAre
+from dws.stores.interface import CatalogHead, Decision, KnownServer
+
+_TICK_S: Final = 0.1
+_TIMEOUT_S: Final = 2.0
+#: A server counts as reachable for this long after its last heartbeat.
+_HEARD_S: Final = 1.0
+#: The number of pages from which a forgotten server is removed per call.
+_FORGET_PAGES: Final = 10_000
+
+
+class WarmState(Struct):
+    """The state that a standby hands over when it becomes the leader. `shown` maps each server number to the
+    (incarnation, change number) that its inventory reflects."""
+
+    catalog: Catalog
+    shown: dict[int, tuple[int, int]]
+
+
+class RecentChanges(Purpose, frozen=True):
+    """Tags a request for a server's latest changes, sent when its heartbeat shows that there are some."""
+
+    server: int
+
+
+class Standby:
+    """The state machine of a standby balancer. `head` and `records` come from the local catalog."""
+
+    def __init__(self, head: CatalogHead, records: Iterable[Any], config: Config, now: float) -> None:
+        self.counters: Counter[str] = Counter()
+        self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
+        self.catalog = Catalog(records)
+        self._sync = Sync(self.catalog, config)
+        self._by_id: dict[bytes, Server] = {}
+        self._by_number: dict[int, Server] = {}
+        self._held: dict[bytes, ServerAsked] = {}
+        """Server id → its latest unanswered Hello."""
+        self._asking: set[int] = set()
+        self._heard_at: dict[int, float] = {}
+        """Server number → the time of its last heartbeat."""
+        self._next_tick = now
+        for known in head.servers:
+            self._know(known)
+        self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
+            ClientAsked: lambda event, now: [Answer(event.token, not_leading())],
+            ServerAsked: self._server_asked,
+            Beaten: self._beaten,
+            Answered: lambda event, now: self._asked(event.tag, event.message, now),
+            Unanswered: lambda event, now: self._asked(event.tag, None, now),
+            DecisionsApplied: self._decided,
+            Tick: self._tick,
+        }
+
+    def handle(self, event: Event | DecisionsApplied, now: float) -> Effects:
+        handler = self._handlers.get(type(event))
+        return handler(event, now) if handler else []
+
+    def wake_at(self) -> float:
+        return self._next_tick
+
+    def locate(self, request: Locate, now: float) -> Error:
+        return not_leading()
+
+    def warm(self) -> WarmState:
+        """Return the state with which this balancer starts as the leader."""
+        numbers = {number: self._sync.applied(number) for number in self._by_number}
+        return WarmState(
+            self.catalog,
+            {
+                each: (self._by_number[each].incarnation, shown)
+                for each, shown in numbers.items()
+                if shown >= 0
+            },
+        )
+
+    def held(self) -> list[ServerAsked]:
+        """Remove and return the unanswered Hello requests. The caller must reply to them."""
+        held, self._held = list(self._held.values()), {}
+        return held
+
+    def hears(self, now: float) -> int:
+        """Return the number of web servers whose heartbeats are arriving."""
+        return sum(now - at < _HEARD_S for at in self._heard_at.values())
+
+    def _decided(self, event: DecisionsApplied, now: float) -> Effects:
+        for decision in event.decisions:
+            self._follow(decision, now)
+        return []
+
+    def _follow(self, decision: Decision, now: float) -> None:
+        all_strays = [(n, each.strays) for n, each in self.catalog.inventories.items() if each.strays]
+        for record in decision.puts:
+            if self.catalog.visible(record.name) == (record.version, record.digest):
+                self.catalog.renew(record)
+                continue
+            page = record.name, record.version
+            self.catalog.show(record, [number for number, strays in all_strays if page in strays], now)
+        for name in decision.removes:
+            self.catalog.hide(name, now)
+        if decision.server is not None:
+            self._know(decision.server)
+        forgotten = self._by_number.pop(decision.forget, None)
+        if forgotten is not None:
+            del self._by_id[forgotten.id]
+            self._heard_at.pop(forgotten.number, None)
+            self._sync.stop(forgotten.number)
+            while not self.catalog.forget(forgotten.number, _FORGET_PAGES):
+                pass
+
+    def _know(self, known: KnownServer) -> None:
+        if known.server not in self._by_id:
+            server = Server(known.number, known.server, known.name)
+            self._by_id[known.server] = self._by_number[known.number] = server
+            self.catalog.add_server(known.number)
+            self._sync.add_server(known.number)
+
+    def _server_asked(self, event: ServerAsked, now: float) -> Effects:
+        hello = event.message
+        if not isinstance(hello, Hello) or (
+            hello.server not in self._held and len(self._held) >= SERVERS_MAX
+        ):
+            return [Answer(event.token, not_leading())]
+        effects: Effects = []
+        before = self._held.pop(hello.server, None)
+        if before is not None:
+            # The server is no longer waiting for the reply to its previous Hello.
+            effects.append(Answer(before.token, not_leading()))
+        self._held[hello.server] = event
+        server = self._by_id.get(hello.server)
+        if server is not None and (hello.incarnation != server.incarnation or not server.is_at(hello)):
+            server.join(hello, now)
+            effects.append(Connect(server.number, hello.pages_endpoint, hello.jobs_endpoint))
+            effects += self._sync.begin(server)
+        return effects
+
+    def _beaten(self, event: Beaten, now: float) -> Effects:
+        server = self._by_id.get(event.peer)
+        if server is None or not server.incarnation or server.incarnation != event.incarnation:
+            return []
+        self._heard_at[server.number] = now
+        effects = self._sync.beat(server, event.beat.number, event.beat.sums_digest, now)
+        return effects + self._ask_newer(server, event.beat.number)
+
+    def _ask_newer(self, server: Server, number: int) -> Effects:
+        shown = self._sync.applied(server.number)
+        if not 0 <= shown < number or server.number in self._asking:
+            return []
+        self._asking.add(server.number)
+        request = Changes(server.incarnation, shown)
+        return [Ask(server.number, request, RecentChanges(server.number), _TIMEOUT_S)]
+
+    def _asked(self, purpose: Any, answer: Any, now: float) -> Effects:
+        server = self._by_number.get(purpose.server)
+        if isinstance(purpose, RecentChanges):
+            self._asking.discard(purpose.server)
+        if server is None:
+            return []
+        match purpose:
+            case RecentChanges() if isinstance(answer, ChangesAre) and answer.changes:
+                self._sync.stored(server.number, server.incarnation, answer.changes, now)
+                return self._ask_newer(server, answer.number)
+            case RecentChanges():
+                return []  # if the server no longer has the changes, its heartbeats trigger a full comparison
+            case Summing() if isinstance(answer, SumsAre):
+                return self._sync.sums(server.number, purpose.comparison, answer)
+            case Reading() if isinstance(answer, ManifestPage):
+                return self._sync.page(server.number, purpose.comparison, answer, now)[0]
+            case _:
+                self._sync.unanswered(server.number, purpose.comparison, now)
+                return []
+
+    def _tick(self, event: Tick, now: float) -> Effects:
+        self._next_tick = now + _TICK_S
+        return [effect for server in self._by_number.values() for effect in self._sync.retry(server, now)]
+
+    def check(self) -> None:
+        self._sync.check()
+        assert set(self._by_number) <= set(self.catalog.inventories)
+        assert len(self._by_id) == len(self._by_number)
+
+
+def not_leading() -> Error:
+    """Return the error for a balancer that is not the leader and does not know which one is."""
+    return Error(TryAgain.code, "this balancer is not the leader", 0.1, leader="")

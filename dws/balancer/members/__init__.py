@@ -1,0 +1,1 @@
+"""Cluster membership: the state, health and load of each node, and the policies that choose a server."""

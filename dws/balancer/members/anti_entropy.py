@@ -1,0 +1,270 @@
+"""Anti-entropy: keeps the balancer's inventory of each server in sync with that server's manifest.
+
+Per-bucket checksums are compared first, and only the buckets that differ are read, page by page. The first
+pages of a few buckets are prefetched, because a round trip takes longer than processing a page. A record that
+is missing from the manifest is removed only at the end of its bucket, so a bad reply in the middle removes
+nothing. If the inventory is known to be correct up to some change number, only the later changes are fetched
+before the checksums are compared.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from msgspec import Struct
+
+from dws.balancer.core.effects import Ask
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.config import Config
+from dws.effects import Effects, Purpose
+from dws.limits import MANIFEST_MAX_RECORDS
+from dws.messages import Applied, Change, Changes, ChangesAre, Manifest, ManifestPage, Record, Sums, SumsAre
+from dws.names import bucket_of, sums_digest
+from patterns.snapshot import APPLY, COMPARING, EMPTY, GAP, LIVE, LOADING, Follower
+
+#: The timeout for a manifest page, after which it is requested again.
+_TIMEOUT_S = 5.0
+_RETRY_S = 0.2
+#: The number of buckets whose first page is prefetched.
+_AHEAD = 4
+
+
+class Summing(Purpose, frozen=True):
+    """Tags a request for a server's checksums. `comparison` numbers the attempt, to detect late replies."""
+
+    server: int
+    comparison: int
+
+
+class Reading(Purpose, frozen=True):
+    """Tags a request for a manifest page of a bucket whose checksum differs."""
+
+    server: int
+    comparison: int
+
+
+class Catching(Purpose, frozen=True):
+    """Tags a request for the changes that a server has made since its inventory was last up to date."""
+
+    server: int
+    comparison: int
+
+
+_PURPOSES: Final[dict[type[Any], type[Summing | Reading | Catching]]] = {
+    Sums: Summing,
+    Manifest: Reading,
+    Changes: Catching,
+}
+
+
+class _Session(Struct):
+    follower: Follower
+    incarnation: int = 0
+    asked: int = 0  # the number of the current comparison; replies to earlier ones are ignored
+    to_ask: list[int] = []  # differing buckets not yet requested, the next one last
+    ahead: dict[int, ManifestPage] = {}  # prefetched first pages of later buckets
+    cursor: bytes = b""
+    mine: dict[int, set[tuple[str, int]]] = {}
+    retry_at: float | None = None
+    shown: int = -1  # the last change applied to the inventory while catching up
+    awaited: SumsAre | None = None  # checksums to compare once the inventory has reached their change number
+    digest: tuple[int, int] = (-1, 0)  # (change number, digest of our checksums at that change)
+
+
+class Sync:
+    """Keeps server inventories in sync. `shown` maps preloaded servers to (incarnation, change number)."""
+
+    def __init__(
+        self, catalog: Catalog, config: Config, shown: Mapping[int, tuple[int, int]] | None = None
+    ) -> None:
+        self._catalog = catalog
+        self._shown = dict(shown or {})
+        self._config = config
+        self._sessions: dict[int, _Session] = {}
+
+    def add_server(self, number: int) -> None:
+        self._sessions.setdefault(number, _Session(Follower(self._config.behind_s)))
+
+    def is_live(self, number: int) -> bool:
+        return self._sessions[number].follower.state == LIVE
+
+    def has_begun(self, number: int) -> bool:
+        """Return True if a comparison with the server is running or has finished."""
+        return self._sessions[number].follower.state != EMPTY
+
+    def applied(self, number: int) -> int:
+        """Return the last change number in the server's inventory, or -1 if it is not in sync."""
+        follower = self._sessions[number].follower
+        return follower.applied if follower.state == LIVE else -1
+
+    def begin(self, server: Server) -> Effects:
+        """Start a new comparison, after a server registers, comes back or reports different checksums."""
+        session = self._sessions[server.number]
+        session.incarnation = server.incarnation
+        session.follower.begin()
+        session.retry_at = None
+        session.mine = {}
+        session.digest = (-1, 0)
+        session.to_ask = []
+        session.ahead = {}
+        session.asked += 1
+        session.shown, session.awaited = -1, None
+        incarnation, number = self._shown.pop(server.number, (0, 0))
+        if incarnation == server.incarnation:
+            session.shown = number
+            return [self._ask(server.number, session, Changes(incarnation, number))]
+        return [self._ask(server.number, session, Sums(session.incarnation))]
+
+    def stop(self, number: int) -> None:
+        """Stop following a dead server and ignore its pending replies."""
+        session = self._sessions[number]
+        session.follower.reset()
+        session.asked += 1
+        session.retry_at = None
+
+    def caught_up(self, number: int, asked: int, answer: ChangesAre, now: float) -> Effects:
+        """Apply fetched changes to an inventory, up to the change number of the checksums if known."""
+        session = self._sessions[number]
+        if asked != session.asked or session.follower.state != COMPARING:
+            return []
+        until = session.awaited.number if session.awaited is not None else answer.number
+        changes = [change for change in answer.changes if session.shown < change.number <= until]
+        for change in changes:
+            self._apply(number, change, now)
+            session.shown = change.number
+        if changes and session.shown < until:
+            return [self._ask(number, session, Changes(session.incarnation, session.shown))]
+        if session.awaited is None:
+            return [self._ask(number, session, Sums(session.incarnation))]
+        session.shown = -1
+        return self.sums(number, asked, session.awaited)
+
+    def sums(self, number: int, asked: int, answer: SumsAre) -> Effects:
+        session = self._sessions[number]
+        if asked != session.asked or session.follower.state != COMPARING:
+            return []
+        if 0 <= session.shown < answer.number:
+            # Catch up first. Comparing now would scan all pages just to find a few new ones.
+            session.awaited = answer
+            return [self._ask(number, session, Changes(session.incarnation, session.shown))]
+        session.shown, session.awaited = -1, None
+        ours = self._catalog.inventories[number].sums
+        differing = [bucket for bucket in range(len(ours)) if ours[bucket] != answer.sums[bucket]]
+        session.mine = self._catalog.held_in(number, set(differing))
+        session.follower.compare(answer.number, differing)
+        session.cursor = b""
+        session.to_ask = differing[::-1]
+        return [effect for _ in range(_AHEAD) for effect in self._ask_ahead(number, session)]
+
+    def page(self, number: int, asked: int, answer: ManifestPage, now: float) -> tuple[Effects, str]:
+        """Process a manifest page. Return the next requests, and a description of any misplaced record.
+        Records that belong to another bucket are skipped. Other invalid replies cause a later retry."""
+        session = self._sessions[number]
+        if asked != session.asked or session.follower.state != LOADING:
+            return [], ""
+        if answer.bucket != session.follower.part:
+            if answer.bucket in session.mine and answer.bucket not in (*session.to_ask, *session.ahead):
+                session.ahead[answer.bucket] = answer
+            else:
+                # An unrequested or duplicate bucket: the requested one will never arrive, so retry.
+                self.unanswered(number, asked, now)
+            return [], ""
+        effects: Effects = []
+        misplaced = ""
+        page: ManifestPage | None = answer
+        while page is not None:
+            if page.after and page.after <= session.cursor:
+                # A cursor that does not advance would loop forever.
+                self.unanswered(number, asked, now)
+                break
+            records, elsewhere = _in_bucket(page)
+            misplaced = elsewhere or misplaced
+            effects += self._apply_page(number, session, page, records, now)
+            page = session.ahead.pop(session.follower.part, None) if not page.after else None
+        return effects, misplaced
+
+    def _apply_page(
+        self, number: int, session: _Session, page: ManifestPage, records: list[Record], now: float
+    ) -> Effects:
+        """Apply a manifest page of the current bucket, and return the next request."""
+        self._catalog.hold_all(number, records, now)
+        if mine := session.mine[page.bucket]:
+            mine.difference_update((record.name, record.version) for record in records)
+        session.cursor = page.after
+        if page.after:
+            request = Manifest(session.incarnation, page.bucket, page.after, MANIFEST_MAX_RECORDS)
+            return [self._ask(number, session, request)]
+        self._catalog.release_all(number, session.mine.pop(page.bucket))
+        session.follower.loaded()
+        return self._ask_ahead(number, session)
+
+    def unanswered(self, number: int, asked: int, now: float) -> None:
+        session = self._sessions[number]
+        if asked == session.asked and session.follower.state in (COMPARING, LOADING):
+            session.retry_at = now + _RETRY_S
+
+    def retry(self, server: Server, now: float) -> Effects:
+        session = self._sessions[server.number]
+        if session.retry_at is None or now < session.retry_at:
+            return []
+        return self.begin(server)
+
+    def _ask_ahead(self, number: int, session: _Session) -> Effects:
+        """Request the first page of the next bucket, if any is left."""
+        if not session.to_ask:
+            return []
+        request = Manifest(session.incarnation, session.to_ask.pop(), b"", MANIFEST_MAX_RECORDS)
+        return [self._ask(number, session, request)]
+
+    def _ask(self, number: int, session: _Session, request: Sums | Manifest | Changes) -> Ask:
+        return Ask(number, request, _PURPOSES[type(request)](number, session.asked), _TIMEOUT_S)
+
+    def stored(
+        self, number: int, incarnation: int, changes: list[Change], now: float
+    ) -> tuple[Applied, list[Change]]:
+        """Apply a server's reported changes in order. Return the reply and the changes that were new."""
+        session = self._sessions[number]
+        follower = session.follower
+        fresh: list[Change] = []
+        if incarnation != session.incarnation or follower.state != LIVE:
+            return Applied(-1), fresh
+        for change in changes:
+            verdict = follower.update(change.number)
+            if verdict == GAP:
+                break
+            if verdict == APPLY:
+                self._apply(number, change, now)
+                fresh.append(change)
+        return Applied(follower.applied), fresh
+
+    def _apply(self, number: int, change: Change, now: float) -> None:
+        self._catalog.release_all(number, [(each.name, each.version) for each in change.dropped])
+        self._catalog.hold_all(number, change.added, now)
+
+    def beat(self, server: Server, number: int, digest: int, now: float) -> Effects:
+        """Check the manifest digest in a heartbeat, and restart the comparison if the inventory is wrong."""
+        session = self._sessions[server.number]
+        if session.follower.state != LIVE:
+            return []  # a partly loaded inventory has no checksums worth comparing or caching
+        agrees = True
+        if number == session.follower.applied:
+            if session.digest[0] != number:
+                session.digest = (number, sums_digest(self._catalog.inventories[server.number].sums))
+            agrees = session.digest[1] == digest
+        if session.follower.seen(number, agrees, now):
+            return self.begin(server)
+        return []
+
+    def check(self) -> None:
+        for session in self._sessions.values():
+            session.follower.check()
+
+
+def _in_bucket(page: ManifestPage) -> tuple[list[Record], str]:
+    """Return the records that belong in the page's bucket, and a description of one that does not, or ""."""
+    buckets = {bucket_of(record.version) for record in page.records}
+    if buckets <= {page.bucket}:
+        return page.records, ""
+    records = [record for record in page.records if bucket_of(record.version) == page.bucket]
+    others = [record for record in page.records if bucket_of(record.version) != page.bucket]
+    return records, f"{others[-1].name} in bucket {page.bucket}"

@@ -1,0 +1,135 @@
+"""Health checks for servers that still send heartbeats: ping probes and detection of stalled disks.
+
+Only the balancer's own observations change a server's state. A client's complaint only triggers an early
+probe. Probes that time out while the balancer itself was stalled are ignored.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.balancer.core.effects import Ask
+from dws.balancer.members.server import Server
+from dws.config import Config
+from dws.effects import Effects, Purpose
+from dws.messages import Beat, Ping, Pong
+
+PROBE_TIMEOUT_S: Final = 1.0
+#: Consecutive failed probes that make a server suspect. A single probe may be lost with a connection.
+_FAILED_MAX: Final = 2
+#: A longer gap between two ticks means that the balancer itself was stalled.
+_ASLEEP_S: Final = 0.5
+
+
+class Probe(Purpose, frozen=True):
+    """Tags a Ping that checks whether a server responds and measures its round-trip time."""
+
+    server: int
+    asked_at: float
+
+
+class _Evidence(Struct):
+    probe_at: float
+    since: float
+    asked: bool = False  # a probe is in flight; only one is sent at a time
+    failed: int = 0  # consecutive failed probes
+    disk: str = ""  # the disk problem reported by the last heartbeat, if any
+
+
+class Health:
+    def __init__(self, config: Config, now: float) -> None:
+        self._config = config
+        self._watched: dict[int, _Evidence] = {}
+        self._ticked = now
+        self._excused_until = now
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._watched
+
+    def watch(self, number: int, now: float) -> None:
+        """Start probing a server, beginning immediately."""
+        self._watched[number] = _Evidence(now, now)
+
+    def unwatch(self, number: int) -> None:
+        self._watched.pop(number, None)
+
+    def complaint(self, number: int, now: float) -> bool:
+        """Probe a server early because a client failed to use it. Return False if it is not monitored."""
+        evidence = self._watched.get(number)
+        if evidence is not None:
+            evidence.probe_at = min(evidence.probe_at, now)
+        return evidence is not None
+
+    def probes(self, now: float) -> Effects:
+        """Return the probes that are due. Call this on every tick."""
+        if now - self._ticked > _ASLEEP_S:
+            self._excused_until = now + PROBE_TIMEOUT_S
+        self._ticked = now
+        watched = self._watched.items()
+        due = [number for number, evidence in watched if evidence.probe_at <= now and not evidence.asked]
+        period = self._config.period_s
+        for number in due:
+            # Probe again at the next configured fraction of the period, or after probe_s if that is sooner.
+            age = now % period
+            waits = [part * period - age for part in self._config.probe_fractions if part * period > age]
+            self._watched[number].probe_at = now + min([self._config.probe_s, *waits])
+            self._watched[number].asked = True
+        return [Ask(number, Ping(), Probe(number, now), PROBE_TIMEOUT_S) for number in due]
+
+    def answered(self, server: Server, now: float) -> bool:
+        """Record a successful probe. Return True if the server's state may have changed."""
+        evidence = self._watched.get(server.number)
+        if evidence is None:
+            return False
+        evidence.asked = False
+        evidence.failed = 0
+        return self._judge(server, evidence, now)
+
+    def counts(self, number: int, asked_at: float) -> bool:
+        """Return True if a probe sent at `asked_at` is relevant: the server has not reconnected since."""
+        evidence = self._watched.get(number)
+        return evidence is not None and asked_at >= evidence.since
+
+    def unanswered(self, server: Server, asked_at: float, now: float) -> bool:
+        """Record a probe timeout. Return True if the server's state may have changed."""
+        if not self.counts(server.number, asked_at):
+            return False
+        evidence = self._watched[server.number]
+        evidence.asked = False
+        if now < self._excused_until:
+            return False
+        evidence.failed += 1
+        # Retry immediately, because it takes two consecutive failures to make the server suspect.
+        evidence.probe_at = min(evidence.probe_at, now)
+        return self._judge(server, evidence, now)
+
+    def unanswered_probes(self, number: int) -> int:
+        """Return the number of consecutive probes that the server has failed."""
+        evidence = self._watched.get(number)
+        return evidence.failed if evidence is not None else 0
+
+    def beat(self, server: Server, beat: Beat, now: float) -> bool:
+        """Check a heartbeat for disk problems. Return True if the server's state may have changed."""
+        evidence = self._watched.get(server.number)
+        if evidence is None:
+            return False
+        evidence.disk = ""
+        for what, wait_s in (("writes", beat.write_wait_s), ("reads", beat.read_wait_s)):
+            if wait_s >= self._config.sick_s:
+                evidence.disk = f"its disk has not completed {what} for {wait_s:.1f} s"
+                if beat.refuses:
+                    evidence.disk = f"its disk refuses {beat.refuses}"
+        return self._judge(server, evidence, now)
+
+    def _judge(self, server: Server, evidence: _Evidence, now: float) -> bool:
+        unhealthy = evidence.disk
+        if evidence.failed >= _FAILED_MAX:
+            unhealthy = f"{evidence.failed} probes in a row were not answered"
+        return server.set_health(unhealthy, now)
+
+
+def is_from(server: Server, pong: Pong) -> bool:
+    """Return True if `pong` is from the server's current incarnation. Older releases send only a name."""
+    if not pong.incarnation:
+        return pong.name == server.name
+    return pong.incarnation == server.incarnation

@@ -1,0 +1,260 @@
+"""Cluster membership: the registry of web servers, validation of their Hello, and failure detection."""
+
+from collections import Counter
+from typing import Final
+
+from dws.addresses import endpoint_error
+from dws.balancer.members.failure_domains import FailureDomains
+from dws.balancer.members.server import Server
+from dws.config import Config
+from dws.errors import BadRequest, BehindCatalog, DwsError, OverBound, Refused, Stale, TryAgain, WrongCluster
+from dws.limits import REBUILD_EPOCH_STEP, SERVER_NUMBER_MAX, SERVERS_MAX
+from dws.messages import ALIVE, DEAD, JOINING, Error, Hello, ServerRef
+from dws.places import full_place, parse_place
+from dws.stores.interface import CatalogHead, KnownServer
+from patterns.heartbeat import Watcher
+
+_RETRY_S: Final = 0.1
+#: A heartbeat from an older incarnation this long after a newer Hello means two processes share an identity.
+_DUPLICATE_AFTER_S: Final = 2.0
+#: The maximum number of server names listed in a message.
+_NAMED_MAX: Final = 5
+
+
+class Members:
+    def __init__(self, head: CatalogHead, config: Config, now: float) -> None:
+        self._head = head
+        self._watcher = Watcher(config.suspect_s, config.down_dead_s, config.dead_s)
+        self.by_number: dict[int, Server] = {}
+        self.by_id: dict[bytes, Server] = {}
+        self.table = head.epoch << 32
+        """The version of the server table that clients cache. It includes the epoch, so that a client never
+        mistakes its old table for the table of a restarted balancer."""
+        self.behind: Error | None = None
+        """The error returned for requests once a server has proved that this catalog is outdated."""
+        self._counters: Counter[str] = Counter()
+        self.places_in_catalog: dict[int, str] = {}
+        """Server number → its failure domain as stored on disk, used after a restart if it is offline."""
+        self._domains: FailureDomains | None = None
+        self._last_number = head.last_number
+        self._vouching = {known.server for known in head.servers}
+        """Servers that could reveal an outdated catalog. Cleared when the first of them joins."""
+        for known in head.servers:
+            server = self._register(known)
+            # Assume that it will register soon. The heartbeat timeout marks it dead otherwise.
+            server.set_liveness(ALIVE)
+            self._watcher.join(server.id, 0, now)
+
+    @property
+    def counters(self) -> dict[str, int]:
+        return dict(self._watcher.counters + self._counters)
+
+    @property
+    def domains(self) -> FailureDomains:
+        """The failure domains of the servers, recomputed when a server's place changes."""
+        if self._domains is None:
+            self._domains = FailureDomains({number: each.place for number, each in self.by_number.items()})
+        return self._domains
+
+    def refs(self) -> list[ServerRef]:
+        return [server.ref() for server in self.by_number.values() if server.incarnation]
+
+    def still_to_sync(self) -> bool:
+        """Return True if a known server is still joining and may therefore hold more replicas."""
+        return any(server.state == JOINING for server in self.by_number.values())
+
+    def doubt(self) -> Error | None:
+        """Return a retryable error until a known server has confirmed that the catalog is not outdated.
+        Return None if the catalog lists no servers, because then no server could confirm it."""
+        if not self._vouching:
+            return None
+        awaited = [self.by_id[peer] for peer in self._vouching if self.by_id[peer].liveness != DEAD]
+        text = "no known web server has connected yet to confirm that the catalog is up to date"
+        advice = (
+            f"waiting for {_names_of(awaited)}" if awaited else "start one, or forget those that are gone"
+        )
+        return Error(TryAgain.code, f"{text}; {advice}", _RETRY_S)
+
+    def examine(self, hello: Hello, knows_start: bool, decision: int) -> DwsError | None:
+        """Return the reason to reject this Hello, or None to accept it.
+
+        Args:
+            knows_start: True if the catalog lists the balancer start that the server saw last.
+            decision: The catalog's highest decision number.
+        """
+        known = self.by_id.get(hello.server)
+        if self.behind is not None:
+            return BehindCatalog(self.behind.text)
+        for endpoint in (hello.pages_endpoint, hello.jobs_endpoint):
+            if fault := endpoint_error(endpoint):
+                return BadRequest(f"{hello.name} announced an invalid endpoint: {fault}")
+        if hello.http_endpoint and (fault := endpoint_error(hello.http_endpoint, ("http", "https"))):
+            return BadRequest(f"{hello.name} announced an invalid endpoint: {fault}")
+        try:
+            parse_place(hello.place)
+        except ValueError as error:
+            return BadRequest(f"{hello.name} announced an invalid place: {error}")
+        if hello.cluster and hello.cluster != self._head.cluster:
+            return WrongCluster(
+                f"server {hello.name} belongs to cluster {hello.cluster.hex()}, but this catalog belongs to "
+                f"{self._head.cluster.hex()}; nothing was dropped. Start the balancer on the right catalog, "
+                f"or with --rebuild if that is lost"
+            )
+        if self._is_from_before_rebuild(hello):
+            # The server's start and decision number refer to the lost catalog and mean nothing here.
+            knows_start, decision = True, max(decision, hello.decision)
+        if hello.cluster and not knows_start:
+            return BehindCatalog(
+                f"this catalog is an old copy: it does not know start {hello.start_epoch} of the balancer, "
+                f"which {hello.name} saw; nothing was dropped. Restore the newest catalog, or use --rebuild"
+            )
+        if hello.decision > decision:
+            return BehindCatalog(
+                f"{hello.name} has seen decision {hello.decision}, but this catalog ends at {decision}, so "
+                f"it is an old copy; nothing was dropped. Restore the newest catalog, or start with --rebuild"
+            )
+        if not hello.cluster and hello.pages:
+            return Refused(f"{hello.name} has {hello.pages} pages but no cluster: adopt them with --rebuild")
+        if known is not None and hello.incarnation < known.incarnation:
+            return Stale(f"a newer run of {hello.name} has registered; is its data directory in use twice?")
+        if any(self._has_same_name(server, hello) for server in self.by_number.values()):
+            return Refused(f"the name {hello.name} is already in use; start this server with another --name")
+        if known is None and len(self.by_id) >= SERVERS_MAX:
+            return OverBound(f"too many servers (limit: {SERVERS_MAX}): remove some with `dws node forget`")
+        if known is None and self._last_number >= SERVER_NUMBER_MAX:
+            return OverBound(f"this catalog has run out of server numbers (limit: {SERVER_NUMBER_MAX})")
+        return None
+
+    def proves_outdated(self, hello: Hello, refusal: DwsError) -> bool:
+        """Return True if a rejected Hello proves that the catalog is outdated. Unknown servers are not
+        trusted, nor is a second process with the identity of a registered server."""
+        known = self.by_id.get(hello.server)
+        return isinstance(refusal, BehindCatalog) and known is not None and not known.incarnation
+
+    def mark_outdated(self, proof: DwsError) -> list[Server]:
+        """Mark the catalog as outdated, unregister all servers, and return those that were registered."""
+        self.behind = Error(BehindCatalog.code, f"the balancer refuses all requests: {proof}")
+        followers = [server for server in self.by_id.values() if server.incarnation]
+        for server in followers:
+            server.end_membership()
+        return followers
+
+    def _has_same_name(self, server: Server, hello: Hello) -> bool:
+        """Return True if `server` is a different, running server with the same name as in `hello`."""
+        return (server.name, bool(server.incarnation)) == (hello.name, True) and (
+            server.id != hello.server and server.liveness != DEAD
+        )
+
+    def _is_from_before_rebuild(self, hello: Hello) -> bool:
+        # A rebuild raises the epoch by REBUILD_EPOCH_STEP, so it shows in the upper bits.
+        theirs, ours = hello.start_epoch // REBUILD_EPOCH_STEP, self._head.epoch // REBUILD_EPOCH_STEP
+        return self._head.rebuilt and theirs < ours
+
+    def know(self, hello: Hello) -> KnownServer | None:
+        """Assign a number to a new server and return the record to persist, or None if it is known."""
+        if hello.server in self.by_id:
+            return None
+        place = full_place(hello.place, hello.pages_endpoint)
+        known = KnownServer(self._last_number + 1, hello.server, hello.name, place=place)
+        self._register(known)
+        return known
+
+    def named(self, name: str, number: int) -> Server | DwsError:
+        """Find the server that an operator named. `number` is 0, or selects among equal names."""
+        same = [
+            server
+            for server in self.by_id.values()
+            if server.name == name and (not number or server.number == number)
+        ]
+        if len(same) == 1:
+            return same[0]
+        if not same:
+            known = ", ".join(sorted(server.name for server in self.by_id.values())) or "none"
+            return Refused(f"no server {name}{f' with number {number}' if number else ''}; known: {known}")
+        numbers = ", ".join(f"{server.number} ({server.state})" for server in same)
+        return Refused(f"several servers are named {name}: specify one of the numbers {numbers}")
+
+    def forget(self, server: Server) -> None:
+        """Remove a server from the cluster. Its number stays reserved, since other state may refer to it."""
+        del self.by_id[server.id]
+        self._vouching.discard(server.id)
+        self._watcher.forget(server.id)
+        server.leave()
+        self.table += 1
+
+    def follows(self, hello: Hello) -> bool:
+        """Return True if the Hello cites this balancer start, which shows that the server got our Welcome.
+        Any other Hello must change nothing: it may have been delayed while its sender saw a newer catalog."""
+        return (hello.start_epoch, hello.start_nonce) == (self._head.epoch, self._head.nonce)
+
+    def join(self, server: Server, hello: Hello, now: float) -> bool:
+        """Register a server after an accepted Hello. Return True if it restarted or its endpoints changed."""
+        if server.id in self._vouching:
+            self._vouching.clear()
+        fresh = hello.incarnation != server.incarnation
+        moved = not server.is_at(hello)
+        if fresh or moved or (hello.name, hello.http_endpoint) != (server.name, server.http_endpoint):
+            self.table += 1
+        place = server.place
+        server.join(hello, now)
+        if server.place != place:
+            self._domains = None
+        self._watcher.join(server.id, hello.incarnation, now)
+        return fresh or moved
+
+    def _register(self, known: KnownServer) -> Server:
+        server = Server(known.number, known.server, known.name, place=known.place, draining=known.draining)
+        self.places_in_catalog[known.number] = known.place
+        self._domains = None
+        self._last_number = max(self._last_number, known.number)
+        self.by_number[known.number] = server
+        self.by_id[known.server] = server
+        return server
+
+    def beat(
+        self, peer: bytes, incarnation: int, sequence: int, now: float
+    ) -> tuple[Server | None, list[Server]]:
+        """Handle a heartbeat. Return its server (None to ignore it) and the servers whose state changed."""
+        server = self.by_id.get(peer)
+        if server is None or not server.incarnation:
+            self._counters["stranger"] += 1
+            return None, []
+        if incarnation != server.incarnation:
+            self._counters["other-incarnation"] += 1
+            is_duplicate = incarnation < server.incarnation and now - server.joined_at > _DUPLICATE_AFTER_S
+            if not is_duplicate or server.contested:
+                return None, []
+            server.contest()
+            return None, [server]
+        return server, self._apply_verdicts(self._watcher.beat(peer, incarnation, sequence, now))
+
+    def link_down(self, number: int, now: float) -> list[Server]:
+        return self._apply_verdicts(self._watcher.down(self.by_number[number].id, now))
+
+    def link_up(self, number: int) -> None:
+        self._watcher.up(self.by_number[number].id)
+
+    def poll(self, now: float) -> list[Server]:
+        return self._apply_verdicts(self._watcher.poll(now))
+
+    def wake_at(self) -> float | None:
+        return self._watcher.wake_at()
+
+    def silence_s(self, server: Server, now: float) -> float:
+        heard_at = self._watcher.heard_at(server.id)
+        return now - heard_at if heard_at is not None else 0.0
+
+    def _apply_verdicts(self, changes: list[tuple[bytes, str]]) -> list[Server]:
+        changed = []
+        for peer, state in changes:
+            server = self.by_id[peer]
+            server.set_liveness(state)
+            changed.append(server)
+        return changed
+
+
+def _names_of(servers: list[Server]) -> str:
+    """Return the first few server names, sorted, for use in a message."""
+    names = sorted(server.name for server in servers)
+    more = len(names) - _NAMED_MAX
+    return ", ".join(names[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

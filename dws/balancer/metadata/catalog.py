@@ -1,0 +1,371 @@
+"""The in-memory catalog: the visible version of each page, and the servers that store it.
+
+It combines the committed pages (`pages`) with the records that each server has reported. A reported record is
+either a replica of a visible version or a *stray*, which is any other record on the server's disk.
+
+Per-bucket checksums of each server's records are updated incrementally, so they can be compared with the
+server's own at any time. Pages are grouped by their servers, so the pages affected by the loss of a server
+are found without a full scan.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from heapq import heapify, heappop, heappush
+from itertools import islice
+
+from dws.balancer.metadata.entries import PageEntry, Pages, pack, regroup, unpack_head, unpack_page
+from dws.balancer.metadata.name_index import NameIndex
+from dws.balancer.metadata.placement_groups import Group, GroupKey, Groups
+from dws.limits import MANIFEST_BUCKETS
+from dws.messages import Record
+from dws.names import RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
+
+_MASK_64 = (1 << 64) - 1
+#: Stands in for the result of unpack_page when a page is not in the catalog. No real version is 0.
+_NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
+#: A pending move of pages between groups: (old group, new group, page slots, page sizes).
+_Move = tuple[Group, Group, list[int], list[int]]
+
+
+class Inventory:
+    """The balancer's view of one server's disk: checksums, a record count and the records that do not count.
+
+    `strays` maps (name, version) to the time when the record was found not to be a valid replica, oldest
+    first. A stray of a visible version is either disowned or has the wrong digest. `disowned` holds the
+    replicas that are about to be deleted. They never count, even if the server reports them again.
+    """
+
+    __slots__ = ("count", "disowned", "strays", "sums")
+
+    def __init__(self) -> None:
+        self.sums = [0] * MANIFEST_BUCKETS
+        self.count = 0
+        self.strays: dict[tuple[str, int], float] = {}
+        self.disowned: set[tuple[str, int]] = set()
+
+    def account(self, name: str, version: int) -> None:
+        sums, bucket = self.sums, bucket_of(version)
+        sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & _MASK_64
+        self.count += 1
+
+
+class _BulkMove:
+    """Collects the pages that gained a replica on one server, and moves them to their new groups in bulk."""
+
+    __slots__ = ("_groups", "_moves", "_server")
+
+    def __init__(self, groups: Groups, server: int) -> None:
+        self._groups = groups
+        self._server = server
+        self._moves: dict[int, _Move] = {}
+
+    def take(self, number: int, slot: int, size: int) -> int | None:
+        """Queue a page's move and return its new group number, or None if the server already had it."""
+        move = self._moves.get(number)
+        if move is None:
+            move = self._moves[number] = self._new_move(self._groups.numbered[number])
+        old, new, slots, sizes = move
+        if old is new:
+            return None
+        slots.append(slot)
+        sizes.append(size)
+        return new.number
+
+    def _new_move(self, group: Group) -> _Move:
+        if self._server in group.holders:
+            return group, group, [], []
+        joined = self._groups.of(group.copies, tuple(sorted((*group.holders, self._server))))
+        return group, joined, [], []
+
+    def end(self) -> None:
+        """Apply the queued moves. Moving earlier could free a group number that `_moves` still uses."""
+        for old, new, slots, sizes in self._moves.values():
+            if slots:
+                self._groups.move(slots, sum(sizes), old, new)
+
+
+class ExpiryIndex:
+    """An index of page expiry times, earliest first. Pages that never expire use no memory here."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, int] = {}
+        """Page name → expiry as Unix time."""
+        self._heap: list[tuple[int, str]] = []
+        """May contain outdated entries, but never more of them than current entries."""
+
+    def note(self, name: str, expires: int) -> None:
+        """Set a page's expiry time. 0 means that the page never expires."""
+        if expires:
+            self.by_name[name] = expires
+            heappush(self._heap, (expires, name))
+        else:
+            self.by_name.pop(name, None)
+        if len(self._heap) > 2 * len(self.by_name):
+            self._heap = [(end, each) for each, end in self.by_name.items()]
+            heapify(self._heap)
+
+    def due(self, wall: float, limit: int) -> list[str]:
+        """Return expired pages, examining at most `limit` entries. They stay in the index until changed."""
+        found: dict[str, int] = {}
+        for _ in range(limit):
+            if not self._heap or self._heap[0][0] > wall:
+                break
+            expires, name = heappop(self._heap)
+            if self.by_name.get(name) == expires:
+                found[name] = expires
+        for name, expires in found.items():
+            heappush(self._heap, (expires, name))
+        return list(found)
+
+    def check(self) -> None:
+        assert {(end, name) for name, end in self.by_name.items()} <= set(self._heap)
+        assert len(self._heap) <= 2 * len(self.by_name)
+
+
+class Catalog:
+    def __init__(self, records: Iterable[Record] = ()) -> None:
+        self.packed: dict[str, bytes] = {}
+        """Name → page, packed as described in entries.py. Lookups read this directly."""
+        self.groups = Groups()
+        """All pages, grouped by the servers that store them. Used to count replicas."""
+        self.pages: Mapping[str, PageEntry] = Pages(self.packed, self.groups.numbered)
+        """An unpacked view of `packed`, for all code except lookups."""
+        self.inventories: dict[int, Inventory] = {}
+        self.expiries = ExpiryIndex()
+        self.reservations: set[str] = set()
+        """The pages that reserve app prefixes. Listing them instead would force all names to be sorted."""
+        self.bytes_visible = 0
+        self._order: NameIndex | None = None
+        for record in records:
+            self._insert(record.name, record, ())
+
+    def show(self, record: Record, holders: Iterable[int], now: float) -> None:
+        """Make a version visible. Servers in `holders` that reported it as a stray become its holders."""
+        name = self._retire(record.name, now) or record.name
+        holding = []
+        for server in holders:
+            inventory = self.inventories.get(server)
+            if inventory is not None and inventory.strays.pop((name, record.version), None) is not None:
+                holding.append(server)
+        self._insert(name, record, tuple(sorted(holding)))
+
+    def renew(self, record: Record) -> None:
+        """Change the expiry time of a page's visible version, keeping its replicas."""
+        version, _, _, _, number, _, slot = unpack_page(self.packed[record.name])
+        assert version == record.version
+        self.packed[record.name] = pack(record, number, slot)
+        self.expiries.note(record.name, record.expires)
+
+    def hide(self, name: str, now: float) -> bool:
+        """Remove a page from the catalog. Return False if it did not exist."""
+        kept = self._retire(name, now)
+        if kept is None:
+            return False
+        del self.packed[name]
+        self.reservations.discard(name)
+        if self._order is not None:
+            self._order.note(kept, False)
+        return True
+
+    def _insert(self, name: str, record: Record, holders: tuple[int, ...]) -> None:
+        is_new = name not in self.packed
+        group = self.groups.of(record.copies, holders)
+        self.packed[name] = pack(record, group.number, self.groups.add(name, record.size, group))
+        self.bytes_visible += record.size
+        if name.startswith(RESERVATIONS_PREFIX):
+            self.reservations.add(name)
+        if record.expires:
+            self.expiries.note(name, record.expires)
+        if self._order is not None and (is_new or not self._order.is_complete):
+            self._order.note(name, is_new)
+
+    def _retire(self, name: str, now: float) -> str | None:
+        """Turn all replicas of the page's visible version into strays. Return the catalog's own string object
+        for the name, or None if the page does not exist."""
+        packed = self.packed.get(name)
+        if packed is None:
+            return None
+        version, size, _, _, number, _, slot = unpack_page(packed)
+        group = self.groups.numbered[number]
+        name = self.groups.remove(slot, size, group)
+        for server in group.holders:
+            self.inventories[server].strays[(name, version)] = now
+        self.bytes_visible -= size
+        if name in self.expiries.by_name:
+            self.expiries.note(name, 0)
+        return name
+
+    def visible(self, name: str) -> tuple[int, bytes] | None:
+        """Return a page's (version, digest), or None if it does not exist. Cheaper than `pages[name]`."""
+        packed = self.packed.get(name)
+        if packed is None:
+            return None
+        version, _, digest, _, _ = unpack_head(packed)
+        return version, digest
+
+    def group_of(self, name: str) -> GroupKey | None:
+        """Return the key of the page's placement group, or None if the page does not exist."""
+        packed = self.packed.get(name)
+        return None if packed is None else self.groups.numbered[unpack_head(packed)[-1]].key
+
+    def hold(self, server: int, record: Record, now: float) -> bool:
+        """Record that a server stores this record. Return False if that was already known. A record of the
+        visible version becomes a stray if its digest is wrong or it was disowned."""
+        return self.hold_all(server, [record], now) == 1
+
+    def hold_all(self, server: int, records: Iterable[Record], now: float) -> int:
+        """Record that a server stores these records, and return how many of them were new. This is a bulk
+        operation because a balancer loads millions of records when it starts."""
+        inventory, pages = self.inventories[server], self.packed
+        strays, disowned, sums = inventory.strays, inventory.disowned, inventory.sums
+        known = inventory.count
+        moves = _BulkMove(self.groups, server)
+        move = moves.take
+        for record in records:
+            name, version = record.name, record.version
+            if strays and (name, version) in strays:
+                continue
+            packed = pages.get(name)
+            visible, size, digest, _, number, known_hash, slot = (
+                unpack_page(packed) if packed is not None else _NO_PAGE
+            )
+            if packed is None or visible != version or digest != record.digest or (name, version) in disowned:
+                strays[name, version] = now
+                known_hash = record_hash(page_key(name), version)
+            else:
+                joined = move(number, slot, size)
+                if joined is None:
+                    continue
+                known_hash = known_hash or record_hash(page_key(name), version)
+                pages[name] = regroup(packed, joined, known_hash)
+            inventory.count += 1
+            bucket = bucket_of(version)
+            sums[bucket] = (sums[bucket] + known_hash) & _MASK_64
+        moves.end()
+        return inventory.count - known
+
+    def release(self, server: int, name: str, version: int) -> bool:
+        """Record that a server no longer stores this record. Return False if that was already known."""
+        return self.release_all(server, [(name, version)]) == 1
+
+    def release_all(self, server: int, copies: Iterable[tuple[str, int]]) -> int:
+        """Record that a server no longer stores these records, and return how many were removed."""
+        inventory = self.inventories[server]
+        strays, sums = inventory.strays, inventory.sums
+        known = inventory.count
+        for name, version in copies:
+            # Most are deleted garbage. A record is never both a stray and a replica.
+            if strays.pop((name, version), None) is None:
+                if not self._is_copy(server, name, version):
+                    continue
+                self._take_from(server, name)
+            inventory.count -= 1
+            bucket = bucket_of(version)
+            sums[bucket] = (sums[bucket] - record_hash(page_key(name), version)) & _MASK_64
+        return known - inventory.count
+
+    def holds(self, server: int, name: str, version: int) -> bool:
+        return self._is_copy(server, name, version) or (name, version) in self.inventories[server].strays
+
+    def _is_copy(self, server: int, name: str, version: int) -> bool:
+        """Return True if this version is the visible one and the server holds a replica of it."""
+        packed = self.packed.get(name)
+        if packed is None:
+            return False
+        visible, _, _, _, number = unpack_head(packed)
+        return visible == version and server in self.groups.numbered[number].holders
+
+    def disown(self, server: int, name: str, version: int, now: float) -> None:
+        """Stop counting a replica of the visible version, because it is about to be deleted."""
+        assert self._is_copy(server, name, version)
+        self.inventories[server].disowned.add((name, version))
+        self.inventories[server].strays[(name, version)] = now
+        self._take_from(server, name)
+
+    def drop_over(self, server: int, name: str, version: int) -> None:
+        """Let a disowned replica count again if it is reported. Call this once its delete job has ended."""
+        self.inventories[server].disowned.discard((name, version))
+
+    def add_server(self, server: int) -> None:
+        self.inventories.setdefault(server, Inventory())
+
+    def forget(self, server: int, limit: int) -> bool:
+        """Remove a forgotten server from up to `limit` pages. Return True when no pages are left."""
+        self.inventories[server] = Inventory()
+        for key in [key for key in self.groups if server in key.holders]:
+            for name in list(islice(self.groups.names(key), limit)):
+                self._take_from(server, name)
+                limit -= 1
+            if limit <= 0:
+                return False
+        return True
+
+    def held_in(self, server: int, buckets: set[int]) -> dict[int, set[tuple[str, int]]]:
+        """Return the server's known records in each of the given buckets. This scans the whole catalog, but
+        is needed only in the rare case that an inventory is wrong."""
+        held: dict[int, set[tuple[str, int]]] = {bucket: set() for bucket in buckets}
+        if buckets and self.inventories[server].count:
+            for name, version in self._records_of(server):
+                bucket = bucket_of(version)
+                if bucket in held:
+                    held[bucket].add((name, version))
+        return held
+
+    def _records_of(self, server: int) -> Iterator[tuple[str, int]]:
+        for key in self.groups:
+            if server in key.holders:
+                for name in self.groups.names(key):
+                    yield name, unpack_head(self.packed[name])[0]
+        yield from list(self.inventories[server].strays)
+
+    def _take_from(self, server: int, name: str) -> None:
+        """Remove the server from the holders of a page."""
+        packed = self.packed[name]
+        _, size, _, _, number, known_hash, slot = unpack_page(packed)
+        old = self.groups.numbered[number]
+        new = self.groups.of(old.copies, tuple(holder for holder in old.holders if holder != server))
+        self.packed[name] = regroup(packed, new.number, known_hash)
+        self.groups.move([slot], size, old, new)
+
+    def order_names(self) -> bool:
+        """Do one step of sorting the page names for listings. Return True if the index is up to date."""
+        if self._order is None:
+            self._order = NameIndex(self.packed, self.groups)
+        return self._order.work()
+
+    def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:
+        """Return sorted names that start with `prefix` and follow `after`, and whether there are more. Any
+        remaining sorting is done first. A delimiter groups names as in `NameIndex.folded_from`."""
+        while not self.order_names():
+            pass
+        assert self._order is not None
+        if delimiter:
+            return self._order.folded_from(prefix, after, limit, delimiter)
+        return self._order.names_from(prefix, after, limit)
+
+    def check(self) -> None:
+        """Assert that the catalog is consistent. This scans every page, so use it only in tests."""
+        inventories = {server: Inventory() for server in self.inventories}
+        for name, entry in self.pages.items():
+            assert list(entry.holders) == sorted(set(entry.holders))
+            for server in entry.holders:
+                assert (name, entry.version) not in self.inventories[server].strays
+                assert (name, entry.version) not in self.inventories[server].disowned
+                inventories[server].account(name, entry.version)
+        for server, inventory in self.inventories.items():
+            for name, version in inventory.strays:
+                inventories[server].account(name, version)
+            assert inventories[server].sums == inventory.sums
+            assert inventories[server].count == inventory.count
+        self.groups.check()
+        self.expiries.check()
+        assert self.expiries.by_name == {name: e.expires for name, e in self.pages.items() if e.expires}
+        if self._order is not None:
+            self._order.check()
+        kept = {name: name for name in self.packed}
+        for key, group in self.groups.items():
+            entries = [self.pages[name] for name in self.groups.names(key)]
+            assert all((entry.copies, entry.holders) == key for entry in entries)
+            assert all(kept[name] is name for name in self.groups.names(key)), "name is stored twice"
+            assert group.size_bytes == sum(entry.size for entry in entries)
+        assert sum(group.pages for group in self.groups.values()) == len(self.packed)
+        assert sum(entry.size for entry in self.pages.values()) == self.bytes_visible

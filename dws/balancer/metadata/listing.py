@@ -1,0 +1,65 @@
+"""Serves `list` requests: sorted page names, one result page at a time.
+
+Lookups have priority, so listings run in steps, one per Tick, and request the next Tick immediately. A lookup
+waits for at most one step or one reply's records. A reply without a delimiter is a consistent snapshot. A
+reply with a delimiter may take several steps, between which pages can change.
+"""
+
+from collections import deque
+from math import inf
+
+from dws.balancer.metadata.catalog import Catalog
+from dws.effects import Answer, Effects
+from dws.limits import LIST_MAX_ENTRIES
+from dws.messages import List, Listing
+
+
+class Listings:
+    """The queue of listings. `due` is the time of its next step; `is_ordering` is True while it sorts."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._waiting: deque[tuple[int, List, Listing]] = deque()
+        """Requests with their partial replies. The node's limit on pending replies also limits this queue."""
+        self._listed = 0
+        """The number of names listed since the last step."""
+        self.due = inf
+        self.is_ordering = False
+
+    def asked(self, token: int, message: List, now: float) -> Effects:
+        listing = Listing([], False, [], message.delimiter)
+        can_start = not self._waiting and self._listed < LIST_MAX_ENTRIES
+        if can_start and self._order() and self._fill(listing, message):
+            return [Answer(token, listing)]
+        self._waiting.append((token, message, listing))
+        self.due = now
+        return []
+
+    def step(self, now: float) -> Effects:
+        self._listed = 0
+        effects: Effects = []
+        if self._waiting and self._order():
+            token, message, listing = self._waiting[0]
+            if self._fill(listing, message):
+                self._waiting.popleft()
+                effects.append(Answer(token, listing))
+        self.due = now if self._waiting else inf
+        return effects
+
+    def _order(self) -> bool:
+        is_done = self._catalog.order_names()
+        self.is_ordering = not is_done
+        return is_done
+
+    def _fill(self, listing: Listing, message: List) -> bool:
+        """Add one step's results to the listing. Return True if the reply is complete."""
+        prefix, delimiter = message.prefix, message.delimiter
+        left = message.limit - len(listing.records) - len(listing.folders)
+        names, listing.more = self._catalog.names_from(prefix, listing.last or message.after, left, delimiter)
+        self._listed += len(names)
+        for name in names:
+            if delimiter and name.endswith(delimiter, len(prefix)):
+                listing.folders.append(name)
+            else:
+                listing.records.append(self._catalog.pages[name].record(name))
+        return len(names) == left or not listing.more

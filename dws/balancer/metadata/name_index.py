@@ -1,0 +1,186 @@
+"""A sorted index of page names for listings, maintained in small steps.
+
+Names are kept in sorted blocks, which are found by binary search. Python sorts strings by code point, which
+matches UTF-8 byte order. An added or removed name goes into its block's buffer, and the block is rebuilt when
+the buffer reaches half the block's size. A step therefore takes the same time for any number of names. A
+buffered name only marks a change: the catalog says whether it exists. The index is created by the first
+listing, so writes cost nothing extra until then.
+
+Blocks are tuples and the buffer lists are reused, because Python's garbage collector repeatedly scans every
+item of a list unless the list already existed at `gc.freeze()`.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Container
+from typing import Final
+
+from dws.balancer.metadata.placement_groups import Groups
+from dws.limits import NAME_MAX_BYTES
+
+#: The names buffered per step, if no block is rebuilt. Lookups are served between steps.
+STEP: Final = 250
+#: The cost of rebuilding a block, measured in buffered names.
+_RENEWAL: Final = 300
+#: A block is split above _MANY names, and merged into the previous block below _FEW.
+_MANY: Final = 2048
+_FEW: Final = 512
+#: The number of block rebuilds after which one step of a folder listing returns.
+_RENEWALS: Final = 4
+#: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
+_AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
+
+
+class NameIndex:
+    """A sorted index of page names. `pages` tests whether a name exists; `groups` is scanned to fill it."""
+
+    def __init__(self, pages: Container[str], groups: Groups) -> None:
+        self._pages = pages
+        self._groups = groups
+        self._blocks: list[tuple[str, ...]] = [()]
+        self._buffers: list[list[str]] = [[]]
+        self._firsts = [""]
+        """The lower bound of each block. All names in the previous block sort before it."""
+        self._needs_check = [False]
+        """For each block, True if a buffered name may have been removed or may already be in the block."""
+        self._noted: deque[str] = deque()
+        self._are_new: deque[bool] = deque()
+        """Parallel to `_noted`. Allocating hundreds of pairs would trigger the garbage collector."""
+        self._seen = 0
+        self.is_complete = False
+        """True after the initial scan. Before that, overwritten pages must be noted too, because they may
+        have moved to a slot that was already scanned."""
+
+    def note(self, name: str, is_new: bool) -> None:
+        """Note that a page was added or removed. Pass the catalog's own string object as `name`."""
+        self._noted.append(name)
+        self._are_new.append(is_new)
+        if len(self._noted) % STEP == 0:
+            self.work()
+
+    def work(self) -> bool:
+        """Do one step of indexing. Return True if the index is up to date with the catalog."""
+        left = STEP
+        while self._noted or self._scan_more():
+            if left <= 0:
+                return False
+            left -= self._buffer(self._noted.popleft(), self._are_new.popleft())
+        return True
+
+    def _scan_more(self) -> bool:
+        """Queue more names from the initial scan of the catalog. Return False if none are left."""
+        while not self._noted and not self.is_complete:
+            names = self._groups.names_at(self._seen, self._seen + STEP)
+            self._noted.extend(names)
+            self._are_new.extend([True] * len(names))
+            self._seen += STEP
+            self.is_complete = self._seen >= self._groups.slots
+        return bool(self._noted)
+
+    def _buffer(self, name: str, is_new: bool) -> int:
+        """Add a name to its block's buffer, and return the cost of doing so."""
+        at = bisect_right(self._firsts, name) - 1
+        buffer = self._buffers[at]
+        buffer.append(name)
+        if not is_new:
+            self._needs_check[at] = True
+        if len(buffer) < _buffer_limit(self._blocks[at]):
+            return 1
+        self._rebuild(at)
+        return _RENEWAL
+
+    def _names(self, at: int) -> tuple[str, ...] | list[str]:
+        """Return the sorted names of a block, with its buffered changes applied."""
+        if not self._buffers[at]:
+            return self._blocks[at]
+        buffer = self._buffers[at][::-1]
+        if self._needs_check[at]:
+            changed = set(buffer)
+            names = [name for name in buffer if name in self._pages]
+            names += [name for name in self._blocks[at] if name not in changed]
+        else:
+            names = [*buffer, *self._blocks[at]]
+        names.sort()
+        # If a name was removed and added again, the first object is the newest, which the catalog also holds.
+        return list(dict.fromkeys(names))
+
+    def _rebuild(self, at: int) -> None:
+        names = self._names(at)
+        if len(names) < _FEW and at:
+            names = [*self._names(at - 1), *names]
+            del self._blocks[at], self._buffers[at], self._needs_check[at], self._firsts[at]
+            at -= 1
+        if len(names) > _MANY:
+            half = len(names) // 2
+            self._blocks.insert(at + 1, tuple(names[half:]))
+            self._buffers.insert(at + 1, [])
+            self._needs_check.insert(at + 1, False)
+            self._firsts.insert(at + 1, names[half])
+            names = names[:half]
+        self._blocks[at] = tuple(names)
+        self._buffers[at].clear()
+        self._needs_check[at] = False
+
+    def names_from(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
+        """Return sorted names that start with `prefix` and follow `after`, and whether there are more. Call
+        this only after `work` has returned True."""
+        find, start = (bisect_right, after) if after >= prefix else (bisect_left, prefix)
+        found: list[str] = []
+        for at in range(bisect_right(self._firsts, start) - 1, len(self._blocks)):
+            names = self._names(at)
+            first = 0 if found else find(names, start)
+            for name in names[first : first + limit + 1 - len(found)]:
+                if not name.startswith(prefix):
+                    return found, False
+                found.append(name)
+            if len(found) > limit:
+                return found[:limit], True
+        return found, False
+
+    def folded_from(self, prefix: str, after: str, limit: int, delimiter: str) -> tuple[list[str], bool]:
+        """List names like `names_from`, but collapse each folder (up to the next delimiter) into one name.
+
+        A folder costs one search, whatever its size. To limit the work per call, the result may be shorter
+        than `limit` although more names follow, but it is never empty in that case.
+        """
+        found: list[str] = []
+        start, rebuilds = max(prefix, after), 0
+        while True:
+            at = bisect_right(self._firsts, start) - 1
+            if self._buffers[at]:
+                # Rebuild the block now, or every listing would sort each block in which a folder begins.
+                self._rebuild(at)
+                rebuilds += 1
+                continue
+            block = self._blocks[at]
+            index = bisect_left(block, start)
+            if index == len(block) and at + 1 < len(self._blocks):
+                start = self._firsts[at + 1]
+                continue
+            if index == len(block) or not block[index].startswith(prefix):
+                return found, False
+            if len(found) == limit or (found and rebuilds >= _RENEWALS):
+                return found, True
+            head, cut, _ = block[index][len(prefix) :].partition(delimiter)
+            name = prefix + head + cut
+            if name > after:
+                found.append(name)
+            start = name + (_AFTER_FOLDER if cut else "\0")
+
+    def check(self) -> None:
+        """Assert that every name is in the correct block. This scans the whole index."""
+        assert self._firsts[0] == "" and self._firsts == sorted(set(self._firsts))
+        assert len(self._firsts) == len(self._blocks) == len(self._buffers)
+        for at, first in enumerate(self._firsts):
+            block = self._blocks[at]
+            assert list(block) == sorted(set(block)) and len(block) <= _MANY
+            assert at == 0 or len(block) >= _FEW
+            assert len(self._buffers[at]) < _buffer_limit(block)
+            end = self._firsts[at + 1] if at + 1 < len(self._firsts) else None
+            assert all(first <= name and (end is None or name < end) for name in (*block, *self._buffers[at]))
+
+
+def _buffer_limit(block: tuple[str, ...]) -> int:
+    """Return the buffer size at which a block is rebuilt. A smaller size makes inserts slower. A larger one
+    could make listings skip many blocks of deleted names."""
+    return max(_FEW, len(block)) // 2

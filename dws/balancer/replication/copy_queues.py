@@ -1,0 +1,86 @@
+"""Queues of pages that are waiting to be copied, with rate limiting and throughput measurement."""
+
+from collections import deque
+from typing import Final
+
+from msgspec import Struct
+
+from dws.balancer.metadata.placement_groups import GroupKey
+
+#: Rates are averaged over this many seconds, in one-second steps.
+_WINDOW_S: Final = 5
+#: The burst size of a rate limit, in seconds at the full rate.
+_SAVED_S: Final = 0.25
+
+
+class QueueItem(Struct):
+    """Pages of one placement group that are waiting to be copied.
+
+    `names` is consumed from the end. None means the whole group, which is listed on first use. `to` is the
+    target server, or 0 for any server.
+    """
+
+    key: GroupKey
+    names: list[str] | None = None
+    to: int = 0
+
+
+class Budget:
+    """A token bucket that limits bytes per second. A job may overdraw it, so any page size can proceed."""
+
+    def __init__(self, bytes_s: int, job_bytes: int) -> None:
+        self.left_bytes = 0.0
+        self.bytes_s = bytes_s
+        self._most_bytes = max(job_bytes, bytes_s * _SAVED_S)
+
+    def earn(self, past_s: float) -> None:
+        self.left_bytes = min(self._most_bytes, self.left_bytes + self.bytes_s * past_s)
+
+
+class CopyQueue:
+    """The pages that need copying for one reason, such as repair. Several queues may share a budget."""
+
+    def __init__(self, budget: Budget) -> None:
+        self.budget = budget
+        self.pending: list[QueueItem] = []
+        """The most urgent item is last. Items may contain pages that have already been copied."""
+        self.meter = Meter()
+        self.jobs = 0
+        """The number of copy jobs in flight."""
+        self.passed = 0
+        """The number of items that the last search skipped without finding a job."""
+        self.why = ""
+        """The reason why the last examined page could not be copied, or ""."""
+
+
+class Meter:
+    """Measures the total pages and bytes copied, and the recent throughput."""
+
+    def __init__(self) -> None:
+        self.pages = 0
+        self.size_bytes = 0
+        self._steps: deque[tuple[float, int, int]] = deque()  # (start of a second, pages, bytes)
+
+    def add(self, pages: int, size_bytes: int, now: float) -> None:
+        self.pages += pages
+        self.size_bytes += size_bytes
+        if self._steps and now < self._steps[-1][0] + 1:
+            begin, before, before_bytes = self._steps.pop()
+            self._steps.append((begin, before + pages, before_bytes + size_bytes))
+        else:
+            self._steps.append((now, pages, size_bytes))
+        self._forget(now)
+
+    def rates(self, now: float) -> tuple[float, float]:
+        """Return the recent (pages per second, bytes per second), or zeros if nothing was copied."""
+        self._forget(now)
+        if not self._steps:
+            return 0.0, 0.0
+        # An interval below one second would give a misleading rate.
+        past_s = max(1.0, now - self._steps[0][0])
+        pages = sum(step[1] for step in self._steps)
+        return pages / past_s, sum(step[2] for step in self._steps) / past_s
+
+    def _forget(self, now: float) -> None:
+        while self._steps and self._steps[0][0] < now - _WINDOW_S:
+            self._steps.popleft()

@@ -1,0 +1,102 @@
+"""Garbage collection: deletes stray records, which are stored on a server but not listed in the catalog.
+
+A stray is kept while its batch is open, while it is younger than garbage_s, or if its epoch is in the future.
+After --rebuild, a stray from before the rebuild is also kept unless the catalog has a newer version of its
+page, because it may be the only trace of a page whose server was offline. That exception does not apply to
+deploy locks or to parts of multipart uploads.
+"""
+
+from collections.abc import Callable
+from itertools import islice
+
+from dws.balancer.core.jobs import Orders
+from dws.balancer.metadata.catalog import Catalog
+from dws.config import Config
+from dws.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
+from dws.messages import Dropped
+from dws.names import epoch_of
+from dws.stores.interface import CatalogHead
+from dws.temporary_pages import is_temporary
+
+#: The maximum number of strays examined per server and sweep. This limits the duration of a sweep.
+_SWEEP_MAX = 20_000
+
+
+class Garbage:
+    """The garbage collector for stray records. `is_open` tests whether a version's batch may still commit."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        dispatcher: Orders,
+        head: CatalogHead,
+        config: Config,
+        is_open: Callable[[int], bool],
+    ) -> None:
+        self._catalog = catalog
+        self._dispatcher = dispatcher
+        self._head = head
+        self._config = config
+        self._is_open = is_open
+        self._serial = 0
+        self._dropping: dict[int, dict[int, list[tuple[str, int]]]] = {}  # server → serial → (name, version)
+        self._reached: dict[int, tuple[int, int]] = {}  # server → strays (skipped, kept) so far in this pass
+        self.spared: dict[int, int] = {}
+        """Server → the number of strays kept because they predate a rebuild or have a future epoch."""
+
+    def sweep(self, number: int, decision: int, now: float) -> None:
+        """Send a delete job for the collectable strays on one server, which must be in sync."""
+        if self._dropping.get(number) or not self._dispatcher.has_room(number):
+            return
+        due: list[tuple[str, int]] = []
+        begin, spared = self._reached.get(number, (0, 0))
+        strays = islice(self._catalog.inventories[number].strays.items(), begin, begin + _SWEEP_MAX)
+        looked_at = 0
+        for copy, since in strays:
+            if since + self._config.garbage_s > now or len(due) == BATCH_MAX_PAGES:
+                break
+            looked_at += 1
+            name, version = copy
+            if epoch_of(version) > self._head.epoch or self._from_before_rebuild(name, version):
+                spared += 1
+            elif not self._is_open(version) and not self._is_visible(name, version):
+                due.append(copy)
+        if looked_at == _SWEEP_MAX:
+            # Resume here next time, so that strays which are kept do not block those behind them.
+            self._reached[number] = (begin + looked_at - len(due), spared)
+        else:
+            self._reached.pop(number, None)
+            self.spared[number] = spared
+        if due:
+            self._serial += 1
+            self._dropping.setdefault(number, {})[self._serial] = due
+            records = [Dropped(*copy) for copy in due]
+            self._dispatcher.drop(number, ("drop", self._serial), records, decision)
+
+    def reported(self, number: int) -> None:
+        """Complete the delete jobs whose records have disappeared from the server's inventory."""
+        drops = self._dropping.get(number, {})
+        # A record that is neither visible nor in an open batch can never become a replica again.
+        strays = self._catalog.inventories[number].strays.keys()
+        for serial, copies in list(drops.items()):
+            if strays.isdisjoint(copies):
+                del drops[serial]
+                self._dispatcher.done(number, ("drop", serial))
+
+    def _is_visible(self, name: str, version: int) -> bool:
+        """Return True if this is the page's visible version. A stray of the visible version is kept even if
+        its digest differs, since either copy may be the corrupt one."""
+        visible = self._catalog.visible(name)
+        return visible is not None and visible[0] == version
+
+    def _from_before_rebuild(self, name: str, version: int) -> bool:
+        if not self._head.rebuilt or is_temporary(name):
+            return False
+        visible = self._catalog.visible(name)
+        superseded = visible is not None and visible[0] > version
+        # A rebuild raises the epoch by REBUILD_EPOCH_STEP, so it shows in the upper bits.
+        older = epoch_of(version) // REBUILD_EPOCH_STEP < self._head.epoch // REBUILD_EPOCH_STEP
+        return older and not superseded
+
+    def count(self) -> int:
+        return sum(len(inventory.strays) for inventory in self._catalog.inventories.values())

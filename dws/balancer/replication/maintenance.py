@@ -1,0 +1,171 @@
+"""Handles the operator commands drain, pause, resume and forget for a web server.
+
+A draining server still serves reads, but gets no new pages and its replicas do not count, so repair copies
+all its data elsewhere. A paused server may be offline without triggering repair. A forgotten server is
+removed from the catalog a limited number of pages per tick. Changes are durable before the reply is sent,
+except for a pause, because a restarted balancer waits for all servers anyway.
+"""
+
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Final
+
+from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.members.membership import Members
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.replication.under_replicated import Shortage
+from dws.balancer.requests.batch import Batch
+from dws.balancer.requests.placement import Placement
+from dws.effects import Answer, Effects, Log
+from dws.errors import DwsError, Refused, TooFewServers
+from dws.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume
+from dws.stores.interface import Decision, KnownServer
+
+#: The pages from which a forgotten server is removed per tick. This takes a few milliseconds.
+_FORGET_PAGES: Final = 5_000
+
+Request = Drain | Pause | Resume | Forget
+_Done = Callable[[int, float], Effects]
+
+
+class Maintenance:
+    """Executes maintenance commands for web servers.
+
+    `open_batches` is a live view of the uncommitted batches. `changed` is called when a server's drain starts
+    or ends, and `forgotten` when a forgotten server has been removed from all pages.
+    """
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        members: Members,
+        replicas: Shortage,
+        decisions: Decisions,
+        default_copies: int,
+        placement: Placement,
+        open_batches: Collection[Batch],
+        changed: Callable[[Server, float], Effects],
+        forgotten: Callable[[int], None],
+    ) -> None:
+        self._catalog = catalog
+        self._members = members
+        self._replicas = replicas
+        self._decisions = decisions
+        self._default_copies = default_copies
+        self._placement = placement
+        self._open_batches = open_batches
+        self._changed = changed
+        self._on_forgotten = forgotten
+        self._forgotten: list[int] = []  # forgotten servers that pages still refer to
+        self._last_decision = 0
+
+    def asked(self, token: int, request: Request, now: float) -> Effects:
+        server = self._members.named(request.server, request.number)
+        if isinstance(server, DwsError):
+            return [Answer(token, Error(server.code, str(server)))]
+        refusal = self._refusal(server, request)
+        if refusal is not None:
+            return [Answer(token, Error(refusal.code, str(refusal)))]
+        if isinstance(request, Forget):
+            return self._decide(None, server.number, partial(self._forget, token, server))
+        if isinstance(request, Pause):
+            server.pause(now + request.for_s)
+            text = f"{server.name} is paused for {request.for_s:g} s: going offline will not trigger repair"
+            return [Log("info", text), Answer(token, self._maintained(server, now))]
+        draining = isinstance(request, Drain)
+        if not draining:
+            server.pause(0.0)
+        if server.draining == draining:
+            return [Answer(token, self._maintained(server, now))]
+        return self._record(server, draining, partial(self._drain, token, server, draining))
+
+    def record_place(self, server: Server) -> Effects:
+        """Persist a server's place after its Hello, so that a lost region is noticed even after a restart.
+
+        This waits for the next Hello if a drain or forget is being written, because it would undo that write.
+        """
+        is_known = self._members.places_in_catalog[server.number] == server.place
+        if is_known or self._last_decision > self._decisions.durable:
+            return []
+        log = Log("info", f"{server.name} is located in {server.place}")
+        return self._record(server, server.draining, lambda number, now: [log])
+
+    def _record(self, server: Server, draining: bool, done: _Done) -> Effects:
+        self._members.places_in_catalog[server.number] = server.place
+        known = KnownServer(server.number, server.id, server.name, draining, server.place)
+        return self._decide(known, 0, done)
+
+    def _decide(self, server: KnownServer | None, forget: int, done: _Done) -> Effects:
+        decision = Decision(0, bytes(16), 0, [], [], 0.0, server, forget)
+        self._last_decision, effects = self._decisions.submit(decision, done)
+        return effects
+
+    def _refusal(self, server: Server, request: Request) -> DwsError | None:
+        if isinstance(request, Drain) and not server.draining:
+            others = [
+                each
+                for each in self._members.by_id.values()
+                if each is not server and each.live and not each.draining
+            ]
+            if len(others) < self._default_copies:
+                return TooFewServers(
+                    f"{self._default_copies} copies need {self._default_copies} live servers, but only"
+                    f" {len(others)} would remain without {server.name}; start another server first"
+                )
+        if isinstance(request, Forget):
+            return self._refusal_to_forget(server, request)
+        return None
+
+    def _refusal_to_forget(self, server: Server, request: Forget) -> DwsError | None:
+        if server.liveness != DEAD:
+            return Refused(f"{server.name} is {server.state}: stop it first, and wait until it is shown dead")
+        if request.force:
+            return None
+        joining = self._members.still_to_sync()
+        last = sum(
+            group.pages
+            for (_, holders), group in self._catalog.groups.items()
+            # A server that has not been in sync since the balancer started may hold any page.
+            if not self._replicas.live(holders) and (server.number in holders or not server.compared)
+        )
+        if not last:
+            return None
+        which = "; other servers are still syncing" if joining else ""
+        return Refused(
+            f"{last:,} pages have no live copy, and {server.name} may have one{which}. Bring it back, or"
+            f" forget it with --force and accept the loss of these pages"
+        )
+
+    def _drain(self, token: int, server: Server, draining: bool, number: int, now: float) -> Effects:
+        server.drain(draining)
+        effects = self._changed(server, now)
+        what = "is being drained" if draining else "is no longer being drained"
+        return [*effects, Log("info", f"{server.name} {what}"), Answer(token, self._maintained(server, now))]
+
+    def _forget(self, token: int, server: Server, number: int, now: float) -> Effects:
+        if self._members.by_id.get(server.id) is not server:
+            return [Answer(token, self._maintained(server, now))]  # duplicate request
+        self._members.forget(server)
+        self._forgotten.append(server.number)
+        answer = Answer(token, Maintained(server.number, server.name, "forgotten", False, 0, 0))
+        return [Log("info", f"{server.name} is forgotten"), answer, *self._changed(server, now)]
+
+    def _maintained(self, server: Server, now: float) -> Maintained:
+        state = DRAINING if server.draining and server.live else server.state
+        to_move, paused_s = self.to_move(server), server.paused_s(now)
+        return Maintained(server.number, server.name, state, server.draining, *to_move, paused_s)
+
+    def to_move(self, server: Server) -> tuple[int, int]:
+        """Return (pages, bytes) that would be under-replicated if this draining server stopped now."""
+        if not server.draining:
+            return 0, 0
+        pages, size_bytes = self._replicas.on_server(server.number)
+        found = self._replicas.found
+        open_pages, open_bytes = self._placement.undecided_on(server.number, self._open_batches, found)
+        return pages + open_pages, size_bytes + open_bytes
+
+    def tick(self, now: float) -> None:
+        """Remove forgotten servers from the catalog, a limited number of pages per call."""
+        if self._forgotten and self._catalog.forget(self._forgotten[0], _FORGET_PAGES):
+            self._on_forgotten(self._forgotten.pop(0))

@@ -1,0 +1,276 @@
+"""Deletes excess replicas of over-replicated pages, after verifying the replicas that remain.
+
+The servers that keep their replicas first re-read them from disk. Only if all are intact and nothing has
+changed meanwhile is the excess replica disowned and its delete job sent. From then on it does not count. A
+restart of its server cancels the job, and the replica counts again only if the new manifest still lists it.
+
+The work is not urgent. It starts when no replica was missing and no server changed state for garbage_s, and
+runs one check per server at a time.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.effects import Ask
+from dws.balancer.core.jobs import Orders
+from dws.balancer.members.membership import Members
+from dws.balancer.members.partitions import Partitions
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.placement_groups import GroupKey
+from dws.balancer.replication.hot_pages import HotPageTracker
+from dws.balancer.replication.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
+from dws.balancer.replication.under_replicated import Shortage
+from dws.balancer.replication.utilization import share_of_fullest, stored, weight
+from dws.config import Config
+from dws.effects import Effects, Purpose
+from dws.limits import BATCH_MAX_PAGES, VERIFY_MAX_BYTES
+from dws.messages import Dropped, Verified, Verify
+from patterns.errors import LocalError
+
+_REVIEW_S: Final = 1.0
+
+VERIFYING: Final = "verifying"
+DROPPING: Final = "dropping"
+
+#: (state, event) → next state, or None if the check is finished.
+TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
+    (VERIFYING, "all are good"): DROPPING,
+    (VERIFYING, "no proof"): None,
+    (DROPPING, "reported"): None,
+    (DROPPING, "new life"): None,
+}
+
+
+class Proof(Purpose, frozen=True):
+    """Tags a request that a server verify the replicas it will keep. `check` is the check's serial number."""
+
+    server: int
+    check: int
+
+
+class _Check(Struct):
+    """A pending deletion of excess replicas from one server.
+
+    `asked` maps the servers that keep their replicas to their incarnations. `good` maps those that have
+    replied to the pages that they found intact.
+    """
+
+    serial: int
+    server: int
+    key: GroupKey
+    records: dict[str, int]  # name → version
+    asked: dict[int, int]
+    good: dict[int, set[str]] = {}
+    state: str = VERIFYING
+
+
+class Surplus:
+    def __init__(
+        self,
+        catalog: Catalog,
+        members: Members,
+        dispatcher: Orders,
+        partitions: Partitions,
+        replicas: Shortage,
+        hot: HotPageTracker,
+        decisions: Decisions,
+        config: Config,
+        now: float,
+    ) -> None:
+        self._catalog = catalog
+        self._members = members
+        self._dispatcher = dispatcher
+        self._partitions = partitions
+        self._replicas = replicas
+        self._hot = hot
+        self._decisions = decisions
+        self._config = config
+        self._checks: dict[int, _Check] = {}
+        self._serial = 0
+        self._quiet_since = now
+        self._review_at = now
+        self._backoff_until: dict[GroupKey, float] = {}  # group whose check failed → earliest retry time
+        self.quiet_s = config.garbage_s
+        self.dropped = 0
+
+    def groups(self) -> dict[GroupKey, int]:
+        """Return the over-replicated groups, each with its number of excess replicas per page."""
+        wanted, found = self._replicas.wanted, self._replicas.found
+        more = ((key, found(key.holders) - wanted(key.copies)) for key in self._catalog.groups)
+        groups, hot = self._catalog.groups, self._hot.kept()
+        return {key: count for key, count in more if count > 0 and groups[key].pages > hot[key]}
+
+    def count(self) -> int:
+        """Return the number of over-replicated pages."""
+        hot = self._hot.kept()
+        return sum(self._catalog.groups[key].pages - hot[key] for key in self.groups())
+
+    def is_quiet(self, now: float) -> bool:
+        """Return True if the cluster has been stable for long enough to delete excess replicas."""
+        return now >= self._quiet_since + self.quiet_s
+
+    def disturbed(self, now: float) -> None:
+        """Restart the quiet period and cancel verifications, after a state change or a lost replica."""
+        self._quiet_since = now
+        for check in list(self._checks.values()):
+            if check.state == VERIFYING:
+                self._step(check, "no proof")
+
+    def tick(self, now: float) -> Effects:
+        if not self.is_quiet(now) or now < self._review_at:
+            return []
+        self._review_at = now + _REVIEW_S
+        self._backoff_until = {key: until for key, until in self._backoff_until.items() if until > now}
+        effects: Effects = []
+        groups = self.groups()
+        full = stored(self._catalog.groups, self._replicas.counting) if groups else {}
+        busy = {check.server for check in self._checks.values()}
+        verifying = {check.key for check in self._checks.values() if check.state == VERIFYING}
+        for key in groups:
+            if key in self._backoff_until or key in verifying:
+                continue
+            # Delete from the fullest eligible server, preferring one whose removal leaves no partition.
+            counting = [number for number in key.holders if number in full]
+            may_drop = self._members.domains.may_drop(counting)
+            connected = [number for number in may_drop if self._stays_connected(counting, number)]
+            server = max(connected or may_drop, key=lambda number: (full[number], number))
+            if server in busy or not self._members.by_number[server].accepts_writes:
+                continue
+            if not self._dispatcher.has_room(server):
+                continue
+            busy.add(server)
+            group = self._catalog.groups[key]
+            share = share_of_fullest((full[each] for each in may_drop), weight(group.pages, group.size_bytes))
+            effects += self._begin(key, server, share)
+        return effects
+
+    def _stays_connected(self, holders: list[int], number: int) -> bool:
+        """Return True if the other holders can all reach each other, so each can repair any other."""
+        return not self._partitions.any_blocked([holder for holder in holders if holder != number])
+
+    def _begin(self, key: GroupKey, server: int, share: float) -> Effects:
+        """Start verifying the replicas that will remain, in order to delete `share` bytes from `server`."""
+        records: dict[str, int] = {}
+        size_bytes = 0
+        for name in self._catalog.groups.names(key):
+            if self._hot.keeps(name, key):
+                continue
+            entry = self._catalog.pages[name]
+            if (records and size_bytes + entry.size > VERIFY_MAX_BYTES) or len(records) == BATCH_MAX_PAGES:
+                break
+            if records and weight(len(records) + 1, size_bytes + entry.size) > share:
+                break
+            records[name] = entry.version
+            size_bytes += entry.size
+        stay = [number for number in key.holders if number in self._replicas.counting and number != server]
+        asked = {number: self._members.by_number[number].incarnation for number in stay}
+        self._serial += 1
+        self._checks[self._serial] = _Check(self._serial, server, key, records, asked)
+        timeout_s = VERIFY_TIMEOUT_S + size_bytes / VERIFY_BYTES_S
+        return [
+            Ask(
+                number,
+                Verify(incarnation, list(records.items())),
+                Proof(number, self._serial),
+                timeout_s,
+            )
+            for number, incarnation in asked.items()
+        ]
+
+    def verified(self, number: int, serial: int, answer: object, now: float) -> None:
+        """Handle a server's verification result. Anything but a `Verified` reply cancels the check."""
+        check = self._checks.get(serial)
+        if check is None or check.state != VERIFYING or number not in check.asked:
+            return
+        if not isinstance(answer, Verified):
+            self._give_up(check, now)
+            return
+        names = list(check.records)
+        check.good[number] = {names[index] for index in answer.good if index < len(names)}
+        if len(check.good) == len(check.asked):
+            self._drop(check, now)
+
+    def _drop(self, check: _Check, now: float) -> None:
+        """Delete the excess replicas of the pages that passed verification and have not changed since."""
+        proven = [
+            name
+            for name, version in check.records.items()
+            if all(name in ok for ok in check.good.values()) and self._page_unchanged(check, name, version)
+        ]
+        if not proven or not self._servers_unchanged(check):
+            self._give_up(check, now)
+            return
+        if len(proven) < len(check.records):
+            self._backoff_until[check.key] = now + self._config.garbage_s
+        check.records = {name: check.records[name] for name in proven}
+        self._step(check, "all are good")
+        drops = []
+        for name, version in check.records.items():
+            self._catalog.disown(check.server, name, version, now)
+            drops.append(Dropped(name, version))
+        self._dispatcher.drop(check.server, ("surplus", check.serial), drops, self._decisions.durable)
+
+    def _page_unchanged(self, check: _Check, name: str, version: int) -> bool:
+        entry = self._catalog.pages.get(name)
+        return entry is not None and entry.version == version and (entry.copies, entry.holders) == check.key
+
+    def _servers_unchanged(self, check: _Check) -> bool:
+        """Return True if the verifying servers have not restarted, still count, and hold enough replicas."""
+        same = all(
+            number in self._replicas.counting and self._members.by_number[number].incarnation == incarnation
+            for number, incarnation in check.asked.items()
+        )
+        server = self._members.by_number[check.server]
+        return same and server.live and len(check.asked) >= self._replicas.wanted(check.key.copies)
+
+    def _give_up(self, check: _Check, now: float) -> None:
+        self._backoff_until[check.key] = now + self._config.garbage_s
+        self._step(check, "no proof")
+
+    def reported(self, number: int) -> None:
+        """Complete the delete jobs whose records have disappeared from the server's inventory."""
+        for check in list(self._checks.values()):
+            if check.server != number or check.state != DROPPING:
+                continue
+            if not any(self._catalog.holds(number, name, version) for name, version in check.records.items()):
+                self.dropped += len(check.records)
+                self._step(check, "reported")
+
+    def restarted(self, number: int) -> None:
+        """Cancel the delete jobs of a restarted server.
+
+        They may have run without being reported, so the replicas count as absent until the manifest lists
+        them.
+        """
+        for check in list(self._checks.values()):
+            if check.server == number and check.state == DROPPING:
+                self._step(check, "new life")
+                for name, version in check.records.items():
+                    self._catalog.release(number, name, version)
+
+    def _step(self, check: _Check, event: str) -> None:
+        if (check.state, event) not in TRANSITIONS:
+            name = self._members.by_number[check.server].name
+            text = f"replica check {check.serial} on {name}: unexpected {event!r} while {check.state}"
+            raise LocalError(text)
+        after = TRANSITIONS[check.state, event]
+        if after is not None:
+            check.state = after
+            return
+        del self._checks[check.serial]
+        if event in ("reported", "new life"):
+            self._dispatcher.done(check.server, ("surplus", check.serial))
+            for name, version in check.records.items():
+                self._catalog.drop_over(check.server, name, version)
+
+    def check(self) -> None:
+        """Assert that each server has at most one check, and that replicas being deleted do not count."""
+        servers = [check.server for check in self._checks.values()]
+        assert len(servers) == len(set(servers))
+        for check in self._checks.values():
+            for name, version in check.records.items():
+                entry = self._catalog.pages.get(name)
+                if check.state == DROPPING and entry is not None and entry.version == version:
+                    assert check.server not in entry.holders

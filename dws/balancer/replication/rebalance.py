@@ -1,0 +1,249 @@
+"""Rebalancing: redistributes pages until all servers store about the same amount.
+
+A page is never moved directly. When nothing else needs copying, it gets an extra replica on an emptier
+server. The excess replica is then deleted from the fullest server, after the others were verified. A page
+therefore never has fewer replicas than before, and an interruption leaves only excess replicas, which are
+deleted as usual.
+
+Each round plans, copies and deletes. Rebalancing stops after a round that brought little improvement, so it
+ends for any page sizes. Its state is kept in memory only and is lost when the balancer restarts.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.balancer.members.load import Loads
+from dws.balancer.members.membership import Members
+from dws.balancer.members.partitions import Pair, Partitions
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.placement_groups import GroupKey
+from dws.balancer.replication.copy_queues import Meter, QueueItem
+from dws.balancer.replication.over_replicated import Surplus
+from dws.balancer.replication.repair import Repair
+from dws.balancer.replication.utilization import (
+    PAGE_BYTES,
+    Transfer,
+    Utilization,
+    after_drops,
+    fair_shares,
+    plan,
+    stored,
+    unevenness,
+    weight,
+)
+from dws.effects import Answer, Effects, Log
+from dws.messages import Rebalance, RebalanceStatus, Rebalancing
+
+#: The cluster is balanced when every server is within this fraction of its target utilization.
+EVEN: Final = 0.03
+#: Rebalancing stops after a round that reduced the imbalance by less than this.
+_GAIN: Final = 0.01
+#: The minimum interval between scans of the placement groups.
+_REVIEW_S: Final = 1.0
+#: The pages queued per server at a time, and the pages examined per tick, which takes a few milliseconds.
+_SLICE_PAGES: Final = 500
+_LOOK_MAX: Final = 4_000
+#: A plan is abandoned after this long without progress, since a server may be full or unreachable.
+_STALLED_S: Final = 10.0
+
+
+class _Round(Struct):
+    """One round of rebalancing, valid while the target servers and the blocked pairs stay the same. `copied`
+    and `copied_at` record the latest progress. `names` holds each group's pages not yet examined."""
+
+    takers: frozenset[int]
+    blocked: frozenset[Pair]
+    transfers: list[Transfer]
+    copied: int
+    copied_at: float
+    names: dict[GroupKey, list[str]] = {}
+
+
+class Rebalancer:
+    def __init__(
+        self,
+        catalog: Catalog,
+        members: Members,
+        loads: Loads,
+        partitions: Partitions,
+        repair: Repair,
+        surplus: Surplus,
+        now: float,
+    ) -> None:
+        self._catalog = catalog
+        self._members = members
+        self._loads = loads
+        self._partitions = partitions
+        self._repair = repair
+        self._queue = repair.uneven
+        self._surplus = surplus
+        self._running = False
+        self._round: _Round | None = None
+        self._uneven_before: float | None = None  # the imbalance at the start of the last round
+        self._review_at = now
+        self._text = ""
+
+    def asked(self, token: int, request: Rebalance, now: float) -> Effects:
+        effects: Effects = []
+        if request.stop and self._running:
+            effects = self._end("stopped on request")
+        elif not request.stop and not self._running:
+            self._running = True
+            self._uneven_before = None
+            self._text = ""
+            self._queue.meter = Meter()
+            effects = [Log("info", "rebalancing started")]
+        return [*effects, Answer(token, Rebalancing(self.status(now)))]
+
+    def status(self, now: float) -> RebalanceStatus:
+        meter = self._queue.meter
+        pages_s, bytes_s = meter.rates(now)
+        full = self._only(self._takers(), self._stored())
+        uneven = unevenness(full, fair_shares(full, self._catalog.groups, {}, self._members.domains))
+        return RebalanceStatus(
+            self._running, meter.pages, meter.size_bytes, pages_s, bytes_s, uneven, self._text
+        )
+
+    def _end(self, why: str) -> Effects:
+        self._running = False
+        self._text = why
+        self._leave_round()
+        return [Log("info", f"rebalancing ended: {why}")]
+
+    def tick(self, now: float) -> Effects:
+        if not self._running:
+            return []
+        if first := self._blocking_work():
+            self._text = f"{first} are repaired first"
+            self._leave_round()
+            return []
+        if self._round is None:
+            if now < self._review_at:
+                return []
+            self._review_at = now + _REVIEW_S
+            return self._begin_round(now)
+        if (self._round.takers, self._round.blocked) != (self._takers(), self._partitions.blocked):
+            self._leave_round()
+        else:
+            self._advance(self._round, now)
+        return []
+
+    def _blocking_work(self) -> str:
+        if not self._repair.idle:
+            return "pages with too few copies"
+        too_near = self._repair.too_near
+        return "misplaced copies" if too_near.jobs or (too_near.pending and not too_near.why) else ""
+
+    def _may_move(self, key: GroupKey, giver: int, taker: int) -> bool:
+        """Return True if `taker` can fetch the group's pages and `giver` may then delete its replicas."""
+        holders = [*self._repair.replicas.counted(key.holders), taker]
+        is_reachable = self._partitions.reaches(taker, key.holders)
+        return is_reachable and giver in self._members.domains.may_drop(holders)
+
+    def _takers(self) -> frozenset[int]:
+        """Return the servers that take part in rebalancing: those that accept writes."""
+        return frozenset(server.number for server in self._members.by_id.values() if server.accepts_writes)
+
+    def _stored(self) -> Utilization:
+        return stored(self._catalog.groups, self._repair.replicas.counting)
+
+    def _only(self, takers: frozenset[int], full: Utilization) -> Utilization:
+        """Return the utilization of `takers`, omitting servers that are below the mean but out of space."""
+        some = {number: size_bytes for number, size_bytes in full.items() if number in takers}
+        mean = sum(some.values()) / len(some) if some else 0.0
+        return {
+            number: size_bytes
+            for number, size_bytes in some.items()
+            if size_bytes >= mean or self._loads.bytes_free(number) > EVEN * mean
+        }
+
+    def _leave_round(self) -> None:
+        """Discard the current plan, because it is out of date."""
+        self._round = None
+        self._uneven_before = None
+        self._queue.pending.clear()
+
+    def _begin_round(self, now: float) -> Effects:
+        takers = self._takers()
+        if any(self._loads.servers[number].beat is None for number in takers):
+            self._text = "servers that have just joined have not reported their free space yet"
+            return []
+        groups, surplus, domains = self._catalog.groups, self._surplus.groups(), self._members.domains
+        full = self._only(takers, after_drops(self._stored(), groups, surplus, domains))
+        fair = fair_shares(full, groups, surplus, domains)
+        if not surplus:
+            uneven = unevenness(full, fair)
+            if uneven <= EVEN:
+                return self._end(f"the servers are balanced to within {EVEN:.0%}")
+            if self._uneven_before is not None and self._uneven_before - uneven < _GAIN:
+                return self._end(f"the servers are as balanced as page sizes allow, within {uneven:.0%}")
+            self._uneven_before = uneven
+        free_bytes = {number: max(0, self._loads.bytes_free(number)) for number in full}
+        found, wanted = self._repair.replicas.found, self._repair.replicas.wanted
+        # Pages that are hot, or about to lose a replica, are not moved.
+        settled = {key: group for key, group in groups.items() if found(key.holders) <= wanted(key.copies)}
+        transfers = plan(full, fair, free_bytes, settled, self._may_move)
+        self._round = _Round(takers, self._partitions.blocked, transfers, self._queue.meter.pages, now)
+        self._text = ""
+        return []
+
+    def _advance(self, this: _Round, now: float) -> None:
+        copied = self._queue.meter.pages
+        if copied != this.copied or self._queue.jobs:
+            this.copied, this.copied_at = copied, now
+        elif now >= this.copied_at + _STALLED_S:
+            this.transfers.clear()
+            self._queue.pending.clear()
+        self._enqueue(this)
+        if this.transfers or self._queue.pending or self._queue.jobs or now < self._review_at:
+            return
+        self._review_at = now + _REVIEW_S
+        if not self._surplus.groups():
+            self._round = None
+        elif self._surplus.is_quiet(now):
+            self._text = "old copies are being dropped"
+        else:
+            quiet_s = self._surplus.quiet_s
+            self._text = f"old copies are dropped when no server's state has changed for {quiet_s:.0f} s"
+
+    def _enqueue(self, this: _Round) -> None:
+        """Queue more pages for each target server that has none queued."""
+        supplied = {item.to for item in self._queue.pending}
+        look = _LOOK_MAX
+        for transfer in list(this.transfers):
+            if look <= 0:
+                break
+            if transfer.to in supplied:
+                continue
+            if transfer.key not in this.names:
+                this.names[transfer.key] = list(self._catalog.groups.names(transfer.key))
+            names, looked = self._slice(transfer, this.names[transfer.key])
+            look -= looked
+            if names:
+                supplied.add(transfer.to)
+                self._queue.pending.append(QueueItem(transfer.key, names, transfer.to))
+            else:
+                this.transfers.remove(transfer)
+
+    def _slice(self, transfer: Transfer, names: list[str]) -> tuple[list[str], int]:
+        """Pop the next pages for a transfer from `names`. Return them and the number of pages examined. Pages
+        that are too large for the rest of this transfer stay in `names` for other transfers."""
+        found: list[str] = []
+        too_large: list[str] = []
+        looked = 0
+        while (
+            names and len(found) < _SLICE_PAGES and looked < _LOOK_MAX and transfer.size_bytes >= PAGE_BYTES
+        ):
+            name = names.pop()
+            looked += 1
+            if self._catalog.group_of(name) != transfer.key:
+                continue
+            size_bytes = weight(1, self._catalog.pages[name].size)
+            if size_bytes > transfer.size_bytes:
+                too_large.append(name)
+            else:
+                found.append(name)
+                transfer.size_bytes -= size_bytes
+        names.extend(reversed(too_large))
+        return found, looked

@@ -1,0 +1,195 @@
+"""Finds under-replicated pages and queues them for repair in order of urgency.
+
+The set is recomputed from the placement groups periodically, so no page is missed however servers come and
+go. A replica counts if its server is live, not draining and has not been unhealthy for long. Replicas on a
+dead server do not count, but are not replaced until repair_after_s has passed and any pause has ended. Pages
+with the fewest live replicas come first, and among them the most visited, as reported by the servers.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from dws.balancer.core.effects import Ask
+from dws.balancer.members.membership import Members
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.placement_groups import GroupKey
+from dws.balancer.replication.copy_queues import CopyQueue, QueueItem
+from dws.config import Config
+from dws.effects import Effects, Purpose
+from dws.messages import JOINING, NodeStats
+
+#: The usual interval between scans of the placement groups.
+_REVIEW_S: Final = 1.0
+#: The number of most visited pages requested per server, and the number of such lists that are kept.
+_HOT_PAGES: Final = 1000
+_HOT_SERVERS: Final = 10
+_HOT_TIMEOUT_S: Final = 2.0
+
+
+class HotPages(Purpose, frozen=True):
+    """Tags a request for a server's most visited pages, which are repaired first."""
+
+    server: int
+
+
+class Shortage:
+    """Counts the replicas of each placement group, and adds under-replicated groups to the repair queue."""
+
+    def __init__(
+        self, catalog: Catalog, members: Members, queue: CopyQueue, config: Config, now: float
+    ) -> None:
+        self._catalog = catalog
+        self._members = members
+        self._config = config
+        self.counting: frozenset[int] = frozenset()
+        """The servers whose replicas count toward the replication factor."""
+        self._gone: dict[int, float] = {}  # dead or restarting server → when its replicas stopped counting
+        self.awaited: frozenset[int] = frozenset()
+        """The offline servers that are in their grace period, so their replicas are not replaced yet."""
+        self._queue = queue
+        self._review_at = now
+        self._hot: list[str] = []
+        self._hot_at = now
+        self._waiting_since: float | None = None
+
+    def wanted(self, copies: int) -> int:
+        return copies or self._config.copies
+
+    def found(self, holders: Iterable[int]) -> int:
+        """Return how many of these servers count toward the replication factor."""
+        return sum(number in self.counting for number in holders)
+
+    def counted(self, holders: Iterable[int]) -> list[int]:
+        """Return those of the servers that count toward the replication factor."""
+        return [number for number in holders if number in self.counting]
+
+    def live(self, holders: Iterable[int]) -> list[int]:
+        return [number for number in holders if self._members.by_number[number].live]
+
+    def missing(self) -> Iterator[GroupKey]:
+        """Yield the groups that have too few replicas and at least one live holder."""
+        for key in self._catalog.groups:
+            copies, holders = key
+            if self.found(holders) < self.wanted(copies) and self.live(holders):
+                yield key
+
+    def _to_copy(self) -> Iterator[GroupKey]:
+        """Yield the groups that stay under-replicated even if all servers in their grace period return."""
+        for key in self.missing():
+            copies, holders = key
+            if self.found(holders) + len(self.awaited.intersection(holders)) < self.wanted(copies):
+                yield key
+
+    def on_server(self, number: int) -> tuple[int, int]:
+        """Return (pages, bytes) that would be under-replicated without this server."""
+        pages = size_bytes = 0
+        for (copies, holders), group in self._catalog.groups.items():
+            others = [each for each in holders if each != number]
+            if number in holders and self.found(others) < self.wanted(copies):
+                pages += group.pages
+                size_bytes += group.size_bytes
+        return pages, size_bytes
+
+    def settling(self, now: float) -> str:
+        """Return the name of a joining server that repair should wait for, or "" if there is none."""
+        joining = [server for server in self._members.by_number.values() if server.state == JOINING]
+        if not joining:
+            self._waiting_since = None
+            return ""
+        if self._waiting_since is None:
+            self._waiting_since = now
+        return joining[0].name if now - self._waiting_since < self._config.dead_s else ""
+
+    def count(self, now: float) -> bool:
+        """Update the set of servers whose replicas count. Return True if it changed."""
+        before = self.counting
+        servers = self._members.by_number.values()
+        for server in servers:
+            if server.unhealthy:
+                server.expire(self._config.dead_s, now)
+        self.counting = frozenset(server.number for server in servers if server.counts)
+        awaited = self._await_those_gone(before, now)
+        if (self.counting, awaited) != (before, self.awaited):
+            self.look_again(now)
+        self.awaited = awaited
+        return self.counting != before
+
+    def _await_those_gone(self, before: frozenset[int], now: float) -> frozenset[int]:
+        """Return the offline servers that are still in their grace period."""
+        by_number, by_id = self._members.by_number, self._members.by_id
+        for number in before - self.counting:
+            if not by_number[number].synced:
+                self._gone[number] = now
+        for number in [*self._gone]:
+            if number in self.counting or by_number[number].id not in by_id:
+                del self._gone[number]
+        return frozenset(
+            number
+            for number in self._gone
+            if not by_number[number].draining and now < self._awaited_until(number)
+        )
+
+    def _awaited_until(self, number: int) -> float:
+        grace = self._gone[number] + self._config.repair_after_s
+        return max(grace, self._members.by_number[number].paused_until)
+
+    def awaiting(self, now: float) -> str:
+        """Return a status message about the server whose grace period ends last, or "" if there is none."""
+        if not self.awaited:
+            return ""
+        last = max(self.awaited, key=self._awaited_until)
+        left_s = max(0.0, self._awaited_until(last) - now)
+        return f"waiting {left_s:.0f} s more for {self._members.by_number[last].name} to come back"
+
+    def look_again(self, now: float) -> None:
+        self._review_at = now
+
+    def review(self, now: float) -> Effects:
+        """Rebuild the repair queue if a scan is due, and ask servers for their most visited pages."""
+        if now < self._review_at:
+            return []
+        self._review_at = now + _REVIEW_S
+        missing = {key: len(self.live(key.holders)) for key in self._to_copy()}
+        hot = self._hot_of(missing)
+        self._queue.pending = []
+        for live in sorted(set(missing.values()), reverse=True):
+            level = [key for key, count in missing.items() if count == live]
+            self._queue.pending += [QueueItem(key) for key in level]
+            self._queue.pending += [QueueItem(key, hot[key]) for key in level if key in hot]
+        return self._ask_for_hot(now) if missing else []
+
+    def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
+        """Return the most visited under-replicated pages, by group."""
+        hot: dict[GroupKey, list[str]] = {}
+        for name in self._hot:
+            key = self._catalog.group_of(name)
+            if key is not None and key in missing:
+                hot.setdefault(key, []).append(name)
+        return hot
+
+    def _ask_for_hot(self, now: float) -> Effects:
+        if now < self._hot_at:
+            return []
+        self._hot_at = now + self._config.period_s
+        self._hot = []
+        numbers = [server.number for server in self._members.by_number.values() if server.live]
+        request = NodeStats(_HOT_PAGES)
+        return [Ask(number, request, HotPages(number), _HOT_TIMEOUT_S) for number in numbers]
+
+    def heard_hot(self, pages: Iterable[tuple[str, int, int]], now: float) -> None:
+        """Record one server's most visited pages, given as (name, visits, bytes)."""
+        visits: Counter[str] = Counter()
+        for name, count, _ in pages:
+            visits[name] += count
+        # Most visited last, because queues are consumed from the end.
+        names = [name for name, _ in reversed(visits.most_common(_HOT_PAGES))]
+        self._hot = list(dict.fromkeys([*self._hot, *names]))[-_HOT_SERVERS * _HOT_PAGES :]
+        if self._queue.pending:
+            self.look_again(now)
+
+    def names_of(self, item: QueueItem) -> list[str]:
+        """Return a queue item's page names, listing its group on first use. Callers pop from the end."""
+        if item.names is None:
+            item.names = list(self._catalog.groups.names(item.key))
+        return item.names

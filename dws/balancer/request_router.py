@@ -1,0 +1,343 @@
+"""Routes each frame that reaches a balancer, whether it is the leader, a standby or rebuilding its catalog.
+
+A request is rejected, answered directly, forwarded to the leader, or turned into an event for the current
+state machine. The real and the simulated I/O layer only carry out the result. Every request gets one reply,
+except for hellos that this balancer must not answer, which their senders repeat.
+
+Cache leases never outlast the leader lease, so a new leader need not wait for them. A restarted single
+balancer has no such guarantee, and its catalog may contain decisions that lease holders never saw. It
+therefore delays client requests until all leases from its previous run have expired.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from msgspec import Struct
+
+from dws import messages
+from dws.balancer.balancer import Balancer
+from dws.balancer.core.events import Answered, Beaten, ClientAsked, ServerAsked, Unanswered
+from dws.balancer.ha.standby import Standby
+from dws.balancer.members.apps import AppRegistry
+from dws.balancer.rebuild import Rebuild
+from dws.effects import Answer, Effect
+from dws.errors import BadRequest, Refused, TryAgain
+from dws.limits import LEASE_MAX_S, MIB
+from dws.messages import (
+    AppBeat,
+    AppHello,
+    Apps,
+    CatalogData,
+    Drain,
+    Error,
+    Forget,
+    Hello,
+    Hold,
+    Locate,
+    Maintained,
+    NodeStats,
+    Ping,
+    ReadCatalog,
+    Relay,
+    Relayed,
+    RelayReply,
+    Resume,
+    Status,
+    encode,
+)
+from patterns.errors import RemoteError
+from patterns.heartbeat import parse
+from patterns.request_reply import HEADER_BYTES, Replier
+
+#: The two ports for requests.
+CLIENTS, SERVERS = 0, 1
+#: A request's route is its port, or this value for a client request that another balancer forwarded to the
+#: server port. The route is stored in the lowest bits of a token, and the port in the route's lowest bit.
+_RELAYED: Final = 3
+_ROUTE_BITS: Final = 2
+
+#: The memory limit for requests that are delayed after a restart, and the overhead counted per request.
+_HELD_BACK_BYTES: Final = 16 * MIB
+_REQUEST_BYTES: Final = 500
+_STARTING: Final = Error(TryAgain.code, "this balancer has just started, and too many requests wait", 0.1)
+
+_TEXT_MAX: Final = 500
+_ONLY_ONE: Final = Error(Refused.code, "cannot copy the catalog: this balancer does not run with --peers")
+
+Machine = Balancer | Rebuild | Standby
+
+#: The limit on bytes being forwarded, and the overhead per request. Beyond it, clients get `try-again`.
+RELAYED_BYTES: Final = 16 << 20
+_HEAD_BYTES: Final = 500
+#: The maximum wait for the leader's reply, whatever the client asks. No current request waits this long.
+RELAYED_S: Final = 10.0
+
+
+class PendingRelay(Struct, frozen=True):
+    """A request that is being forwarded to the leader. `leader` is the leader's client endpoint."""
+
+    leader: str
+    size_bytes: int
+    within_s: float
+
+
+class Relays:
+    """Limits the client requests that a standby balancer forwards to the leader.
+
+    The leader never forwards, so there are no loops. Each client gets one reply: the leader's, or an Error
+    with an empty `leader` after a timeout.
+    """
+
+    def __init__(self) -> None:
+        self._in_flight_bytes = 0
+
+    def begin(self, relay: Relay, leader: str) -> PendingRelay | Error:
+        """Admit a request for forwarding, or return an error. If admitted, call `end` within `within_s`."""
+        size_bytes = len(relay.request) + _HEAD_BYTES
+        if self._in_flight_bytes + size_bytes > RELAYED_BYTES:
+            text = f"too many requests are being forwarded to the leader (limit: {RELAYED_BYTES >> 20} MiB)"
+            return Error(TryAgain.code, text, 0.1)
+        self._in_flight_bytes += size_bytes
+        return PendingRelay(leader, size_bytes, min(relay.within_s, RELAYED_S))
+
+    def end(self, passed: PendingRelay, body: Any) -> bytes:
+        """Finish a forwarded request and return the client's reply. `body` is None after a timeout."""
+        self._in_flight_bytes -= passed.size_bytes
+        try:
+            answer = None if body is None else messages.decode_server_reply(body)
+        except messages.MalformedMessage:
+            answer = None
+        if type(answer) is RelayReply:
+            return answer.reply
+        # This also happens if the leader runs an older release that does not accept forwarded requests.
+        text = f"the leader at {passed.leader} did not respond to the forwarded request"
+        return encode(Error(TryAgain.code, text, 0.1, leader=""))
+
+
+class SendReply(Effect):
+    """Send a frame and optional data to a peer. `message` is the decoded reply, unless it was relayed."""
+
+    port: int
+    peer: Any
+    frame: bytes
+    message: object = None
+    data: bytes | None = None
+
+
+class Forward(Effect):
+    """Send `body` to the leader's server port, and call `relayed` with the reply or after the timeout."""
+
+    body: bytes
+    passed: PendingRelay
+    peer: Any
+    header: bytes
+
+
+class RequestRouter:
+    """Routes a balancer's incoming requests, and owns the app registry so that it survives a takeover.
+    `repliers` serve the client port and the server port. `table` is passed to `AppRegistry`."""
+
+    def __init__(self, machine: Machine, repliers: Sequence[Replier[Any]], table: int, now: float) -> None:
+        self.apps = AppRegistry(now, table)
+        self.key_refusal: Callable[[str, Any], Error | None] | None = None
+        """If authentication is enabled, returns an error when a user may not send a message."""
+        self.log_refusal: Callable[[], Error | None] | None = None
+        """In HA mode, returns an error when this balancer may not serve clients."""
+        self.grant: Callable[[float], float] = lambda lease_s: lease_s
+        """In HA mode, shortens a cache lease to the rest of the leader lease."""
+        self.read_catalog: Callable[[ReadCatalog], tuple[CatalogData | Error, bytes]] | None = None
+        """In HA mode, reads a chunk of the catalog for another balancer."""
+        self.forget_balancer: Callable[[str], Maintained | Error | None] = lambda name: None
+        """Forgets an HA balancer by name. Returns None if no balancer has that name."""
+        self._repliers = repliers
+        self._relays = Relays()
+        self._old_leases_until = now + LEASE_MAX_S
+        self._held_back: list[Callable[[float], SendReply | ClientAsked | ServerAsked | None]] = []
+        self._held_back_bytes = 0
+        self.take(machine)
+
+    def take(self, machine: Machine) -> None:
+        """Route all further requests to this state machine."""
+        self.machine = machine
+        self.locate: Callable[[Locate, float], Any] = machine.locate
+        """Handles lookups. A recorder may replace it with a wrapper."""
+        self.apps.leads = isinstance(machine, Balancer)
+        if isinstance(machine, Balancer):
+            machine.apps = self.apps.status
+
+    def client_asked(
+        self, peer: Any, frame: bytes, body: bytes | memoryview, user: str, now: float
+    ) -> SendReply | Forward | ClientAsked | ServerAsked | None:
+        """Route a request from the client port. `user` owns the client's key, if keys are in use."""
+        message = self._client_request(body)
+        if type(message) is Relay:
+            relay, message = message, self._unwrap(message, user)
+            if type(message) is PendingRelay:
+                return Forward(encode(Relayed(relay.request, user)), message, peer, frame[:HEADER_BYTES])
+        return self._serve(CLIENTS, peer, frame, message, user, now)
+
+    def relayed(self, asked: Forward, body: bytes | memoryview | None) -> SendReply:
+        """Return the client's reply to a forwarded request. `body` is None if the leader did not respond."""
+        answer = self._relays.end(asked.passed, body)
+        return SendReply(CLIENTS, asked.peer, self._repliers[CLIENTS].reply(asked.header, answer))
+
+    def _client_request(self, body: bytes | memoryview) -> Any:
+        """Decode a client request, or return an Error if it is malformed."""
+        try:
+            return messages.decode_client_request(body)
+        except messages.MalformedMessage as error:
+            self.machine.counters["malformed requests"] += 1
+            text = f"invalid request on the balancer's client port: {error}"
+            return Error(BadRequest.code, text[:_TEXT_MAX])
+
+    def _unwrap(self, relay: Relay, user: str) -> Any:
+        """Return a `PendingRelay` if another balancer is the leader, else the inner request, or an Error."""
+        if self.key_refusal is not None and (refusal := self.key_refusal(user, relay)):
+            return refusal
+        if self.log_refusal is not None and (away := self.log_refusal()) and away.leader:
+            return self._relays.begin(relay, away.leader)
+        return self._client_request(relay.request)
+
+    def _serve(
+        self, route: int, peer: Any, frame: bytes, message: Any, user: str, now: float
+    ) -> SendReply | ClientAsked | ServerAsked | None:
+        """Return a reply or an event for a request, or None if it is delayed until a later `poll`."""
+        if now < self._old_leases_until and self._awaits_old_leases(message):
+            self._held_back_bytes += len(frame) + _REQUEST_BYTES
+            if self._held_back_bytes > _HELD_BACK_BYTES:
+                return self._reply(route, peer, frame, _STARTING)
+            self._held_back.append(partial(self._serve, route, peer, frame, message, user))
+            return None
+        answer = message if type(message) is Error else self._answer_now(message, user, now)
+        if answer is None:
+            return self._defer(route, peer, frame, message)
+        return self._reply(route, peer, frame, answer)
+
+    def _awaits_old_leases(self, message: Any) -> bool:
+        inherits = isinstance(self.machine, Balancer) and self.machine.inherits_leases
+        return inherits and not isinstance(message, Error | Ping | Status | NodeStats | Apps)
+
+    def _answer_now(self, message: Any, user: str, now: float) -> Any:
+        """Return the immediate reply to a request, or None if the state machine has to handle it."""
+        if self.key_refusal is not None and (refusal := self.key_refusal(user, message)):
+            return refusal
+        if self.log_refusal is not None and (refusal := self.log_refusal()) and not self._is_report(message):
+            return refusal
+        if type(message) is Locate:
+            return self.locate(message, now)
+        if type(message) is Hold and message.lease_s:
+            # Shorten the lease in the event, so that recordings include it. Zero would mean "release".
+            message.lease_s = self.grant(message.lease_s)
+            return None if message.lease_s > 0 else Error(TryAgain.code, "the leader lease has expired", 0.1)
+        if type(message) is Relay:
+            return Error(BadRequest.code, "a Relay request must not contain another Relay request")
+        return self._about_others(message, now)
+
+    def _is_report(self, message: Any) -> bool:
+        """Return True for status requests, which a leader serves even without etcd to help operators."""
+        return isinstance(message, Status | NodeStats) and isinstance(self.machine, Balancer)
+
+    def _about_others(self, message: Any, now: float) -> Any:
+        """Return the leader's reply to a request about apps or balancers, or None for other requests."""
+        if not isinstance(self.machine, Balancer):
+            return None
+        if type(message) is Apps:
+            return self.apps.routing_table(message, now, self.machine.catalog.reservations)
+        if not isinstance(message, Drain | Resume | Forget):
+            return None
+        # Apps and balancers can have any name. A web server with the same name takes precedence.
+        if message.number or any(each.name == message.server for each in self.machine.members.by_id.values()):
+            return None
+        if isinstance(message, Forget):
+            return self.forget_balancer(message.server)
+        return self.apps.maintain(message, now) if self.apps.knows(message.server) else None
+
+    def server_asked(
+        self, peer: Any, frame: bytes, body: bytes | memoryview, now: float
+    ) -> SendReply | ClientAsked | ServerAsked | None:
+        try:
+            message = messages.decode_server_request(body)
+        except messages.MalformedMessage as error:
+            self.machine.counters["malformed reports"] += 1
+            port = "the balancer's port for web servers (clients must use the port one below it)"
+            text = f"invalid request on {port}: {error}"
+            return self._reply(SERVERS, peer, frame, Error(BadRequest.code, text[:_TEXT_MAX]))
+        match message:
+            case AppHello():
+                welcome = self.apps.hello(message, now)
+                # Only the leader knows which apps are drained.
+                return self._reply(SERVERS, peer, frame, welcome) if self.apps.leads else None
+            case ReadCatalog():
+                answer, data = self.read_catalog(message) if self.read_catalog else (_ONLY_ONE, b"")
+                return self._reply(SERVERS, peer, frame, answer, data)
+            case Relayed():
+                request = self._client_request(message.request)
+                return self._serve(_RELAYED, peer, frame, request, message.user, now)
+            case Hello() if self._may_be_deposed():
+                # A Hello from a server that follows a newer leader would mark this catalog as outdated.
+                return None
+        return self._defer(SERVERS, peer, frame, message)
+
+    def _may_be_deposed(self) -> bool:
+        """Return True if another balancer may have taken over from this leader."""
+        return isinstance(self.machine, Balancer) and bool(self.log_refusal and self.log_refusal())
+
+    def beaten(self, frame: bytes, now: float) -> Beaten | None:
+        """Decode a heartbeat. Return an event only if it comes from a web server of this cluster."""
+        try:
+            realm, peer, incarnation, sequence, body = parse(frame)
+            if realm != self._repliers[SERVERS].realm:
+                # This includes the first heartbeats of a new server, which has no cluster id yet.
+                self.machine.counters["beats of another cluster"] += 1
+                return None
+            beat = messages.decode_any_beat(body)
+        except (RemoteError, *messages.MalformedMessage):
+            self.machine.counters["malformed beats"] += 1
+            return None
+        if isinstance(beat, AppBeat):
+            self.apps.beat(peer, incarnation, sequence, beat, now)
+            return None
+        return Beaten(peer, incarnation, sequence, beat)
+
+    def answered(self, tag: Any, body: bytes | memoryview) -> Answered | Unanswered:
+        """Decode a web server's reply to an `Ask` effect. A malformed reply counts as a timeout."""
+        try:
+            return Answered(tag, messages.decode_page_reply(body))
+        except messages.MalformedMessage:
+            self.machine.counters["malformed answers"] += 1
+            return Unanswered(tag)
+
+    def poll(self, now: float) -> list[SendReply | ClientAsked | ServerAsked]:
+        """Update the app registry, and return the results of delayed requests that may now be served. Call
+        this on every Tick, after processing the queued heartbeats."""
+        self.apps.poll(now)
+        if now < self._old_leases_until:
+            return []
+        held_back, self._held_back = self._held_back, []
+        return [step for serve in held_back if (step := serve(now))]
+
+    def resolve(self, answer: Answer) -> SendReply:
+        """Return the effect that sends the state machine's reply to a deferred request."""
+        token, route = divmod(answer.token, 1 << _ROUTE_BITS)
+        peer, frame = self._repliers[route & 1].resolve(token, _encoded(route, answer.message))
+        return SendReply(route & 1, peer, frame, answer.message)
+
+    def _defer(
+        self, route: int, peer: Any, frame: bytes, message: Any
+    ) -> SendReply | ClientAsked | ServerAsked:
+        try:
+            token = self._repliers[route & 1].defer(peer, frame) << _ROUTE_BITS | route
+        except RemoteError as error:
+            return self._reply(route, peer, frame, Error(TryAgain.code, error.text, 0.1))
+        return ServerAsked(token, message) if route == SERVERS else ClientAsked(token, message)
+
+    def _reply(self, route: int, peer: Any, frame: bytes, reply: Any, data: bytes | None = None) -> SendReply:
+        port = route & 1
+        return SendReply(port, peer, self._repliers[port].reply(frame, _encoded(route, reply)), reply, data)
+
+
+def _encoded(route: int, answer: Any) -> bytes:
+    """Encode a reply, wrapping it in a RelayReply if another balancer forwarded the request."""
+    body = encode(answer)
+    return encode(RelayReply(body)) if route == _RELAYED else body

@@ -1,0 +1,529 @@
+"""The lifecycle of write batches, from the Reserve request to the commit.
+
+A batch is committed once enough live servers have stored it. Its conditions are checked against the catalog
+*and* against decisions that are still being written. It becomes visible when its own decision is fsynced. A
+failure is final: the id of a failed batch is rejected for the rest of the epoch.
+
+An abandoned batch never overwrites data written after its client went away. If another write changed one of
+its pages since it was opened, the batch commits only after its client confirms that it outlived that write.
+The balancer asks in an Outcome, and the client confirms in its next Await. Other batches commit without their
+client.
+
+A put sets or clears the expiry time of all its pages, including unchanged pages, which keep their version.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection
+from functools import partial
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.members.membership import Members
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.requests.batch import (
+    CONFLICT,
+    DECIDING,
+    DOOMED,
+    NEVER,
+    OPEN,
+    VISIBLE,
+    Batch,
+    conflict_text,
+    validate_pages,
+    validate_removal,
+)
+from dws.balancer.requests.expiry import Expiry
+from dws.balancer.requests.placement import Placement
+from dws.config import Config
+from dws.effects import Answer, Effect, Effects, Log
+from dws.errors import Conflict, NeverStored, Stale, TryAgain
+from dws.limits import COUNTER_BITS, LEVEL
+from dws.messages import (
+    ANY,
+    Abort,
+    Await,
+    CopyFailed,
+    Dropped,
+    Error,
+    Outcome,
+    Record,
+    Remove,
+    Reserve,
+    Reserved,
+)
+from dws.names import make_version
+from dws.stores.interface import CatalogHead, Decision, RememberedBatch
+
+#: The maximum number of failed batch ids (conflict or never) kept in memory. The oldest are dropped first.
+_REFUSED_MAX: Final = 100_000
+_REFUSED_NAMES: Final = 3  # conflicting page names kept per failed batch: enough to explain it
+_RETRY_S: Final = 0.1
+#: A client that does not confirm within this time that it is still waiting is considered gone. A running
+#: client polls for the outcome every second.
+_CONFIRM_TIMEOUT_S: Final = 60.0
+#: Prevents starvation: after this many confirmations were overtaken by other writes, a batch gets priority.
+#: Competing writes then wait up to _PRIORITY_S for its next confirmation.
+_CONFIRMATIONS_MAX: Final = 8
+_PRIORITY_S: Final = 1.0
+#: (copies seen, timeout) for a request that waits for the final outcome, however long the write takes.
+_UNTIL_FINAL: Final = (1 << 30, inf)
+
+
+class Batches:
+    """Manages all open write batches. `outcome_of` looks up a committed batch id in the catalog store."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        members: Members,
+        placement: Placement,
+        decisions: Decisions,
+        expiry: Expiry,
+        head: CatalogHead,
+        config: Config,
+        outcome_of: Callable[[bytes], RememberedBatch | None],
+    ) -> None:
+        self._catalog = catalog
+        self._members = members
+        self._placement = placement
+        self._decisions = decisions
+        self._expiry = expiry
+        self._head = head
+        self._config = config
+        self._outcome_of = outcome_of
+        self._counter = 0
+        self._batches: dict[bytes, Batch] = {}
+        self._by_version: dict[int, Batch] = {}
+        self._names_bytes = 0  # approximate memory used by all open batches
+        self._priority: Batch | None = None
+        self._priority_until = 0.0
+        self._deferred: dict[int, Batch] = {}  # ready to commit, but waiting for the batch that has priority
+        # page → record in the latest pending change of its expiry time
+        self._renewing: dict[str, Record] = {}
+        self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
+        self._effects: Effects = []
+
+    def reserve(self, token: int, request: Reserve, now: float) -> Effects:
+        return self._collect(Answer(token, self._reserve(request, now)))
+
+    def _reserve(self, request: Reserve, now: float) -> Reserved | Error:
+        batch = self._batches.get(request.batch)
+        if batch is not None:
+            return self._reserve_again(batch, request, now)
+        ended = self._ended(request.batch)
+        if ended is not None:
+            return self._reserve_ended(request, ended)
+        fault = self._validate(request)
+        if fault is not None:
+            return fault
+        copies = request.copies or self._config.copies
+        conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
+        failing = self._failing(conditions, visible_only=True)
+        if failing:
+            text = conflict_text(failing)
+            self._remember(request.batch, Outcome(CONFLICT, 0, 0, copies, text=text, names=failing))
+            return Error(Conflict.code, text, names=failing)
+        is_held = self._placement.has_already
+        skip = [index for index, page in enumerate(request.pages) if is_held(page, copies)]
+        for index in skip:
+            name = request.pages[index].name
+            conditions[name] = self._catalog.pages[name].version
+        pages = {page.name: page for index, page in enumerate(request.pages) if index not in set(skip)}
+        deadline = now + request.deadline_s
+        version = self._next_version()
+        batch = Batch(
+            request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
+            keep_s=request.keep_s, skipped=[request.pages[index] for index in skip], origins=request.origins,
+        )  # fmt: skip
+        if pages:
+            targets = self._placement.place(batch, set(request.avoid), now)
+            if isinstance(targets, Error):
+                return targets
+            if request.place:
+                targets = self._placement.nearest_first(targets, request.place, request.avoid)
+            batch.targets = targets
+        self._open(batch)
+        self._review(batch, now)
+        return self._reserved(batch, request, skip, now)
+
+    def await_(self, token: int, request: Await, now: float) -> Effects:
+        batch = self._batches.get(request.batch)
+        if batch is None:
+            return self._collect(Answer(token, self._ended(request.batch) or self._refuse(request.batch)))
+        batch.waiters.append((token, request.seen, now + request.patience_s))
+        batch.is_awaited = True
+        if batch.asked:
+            # An older client does not echo `asked`, but any new Await proves that it is still there.
+            answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)
+            if answered > batch.alive:
+                batch.alive = answered
+                batch.confirmations += 1
+        if batch.asked or batch.renewed or batch.full:
+            self._review(batch, now)
+        self._notify(batch)
+        return self._collect()
+
+    def abort(self, token: int, request: Abort, now: float) -> Effects:
+        batch = self._batches.get(request.batch)
+        if batch is None:
+            return self._collect(Answer(token, self._ended(request.batch) or self._refuse(request.batch)))
+        batch.waiters.append((token, *_UNTIL_FINAL))
+        if batch.state == OPEN:
+            stored = len(self._placement.holders(batch))
+            why = self._placement.partition_hint(batch)
+            batch.text = f"{stored} of {batch.copies} copies were stored when the client aborted{why}"
+            self._end(batch, "abort")
+        return self._collect()
+
+    def remove(self, token: int, request: Remove, now: float) -> Effects:
+        batch = self._batches.get(request.batch)
+        if batch is not None:
+            batch.waiters.append((token, *_UNTIL_FINAL))
+            self._review(batch, now)
+            return self._collect()
+        refusal: Outcome | Error | None = self._ended(request.batch)
+        if refusal is None and request.epoch != self._head.epoch:
+            refusal = self._stale()
+        refusal = refusal or validate_removal(request) or self._members.doubt()
+        if refusal is not None:
+            return self._collect(Answer(token, refusal))
+        names = list(dict.fromkeys(page.name for page in request.pages))
+        conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
+        deadline = now + request.deadline_s
+        batch = Batch(request.batch, self._next_version(), {}, conditions, names, 0, deadline)
+        # The request may have been delayed, so it only proves that the client outlived the decision it cites.
+        batch.alive = min(request.decision, self._decisions.handed)
+        batch.waiters.append((token, *_UNTIL_FINAL))
+        self._open(batch)
+        self._review(batch, now)
+        return self._collect()
+
+    def stored(self, number: int, records: list[Record], now: float) -> Effects:
+        """Count the records that a server reports toward their open batches, and ignore all other records."""
+        touched: dict[int, Batch] = {}
+        differing: dict[int, str] = {}  # batch version → a page whose replicas differ
+        for record in records:
+            batch = self._by_version.get(record.version)
+            if batch is not None and record.name in batch.pages:
+                touched[batch.version] = batch
+                if not self._placement.found(batch, number, record):
+                    differing[batch.version] = record.name
+        for batch in touched.values():
+            if batch.state == OPEN and batch.version in differing:
+                batch.text = f"copies of {differing[batch.version]} differ"
+                self._end(batch, "copies differ")
+            else:
+                self._review(batch, now)
+        return self._collect()
+
+    def dropped(self, number: int, records: list[Dropped]) -> None:
+        """Stop counting records of open batches that a server has deleted, for example as corrupt."""
+        self._placement.lost(self._by_version, number, records)
+
+    def copy_failed(self, number: int, report: CopyFailed, text: str, now: float) -> Effects:
+        batch = self._by_version.get(report.version)
+        if batch is not None and self._placement.copy_failed(batch, number, report.source, report.code, now):
+            self._effects.append(Log("warning", f"copy of batch {batch.id.hex()[:8]} failed: {text}"))
+            self._review(batch, now)
+        return self._collect()
+
+    def servers_changed(self, now: float) -> Effects:
+        """Re-evaluate all open batches after a server's state has changed."""
+        for batch in list(self._batches.values()):
+            self._review(batch, now)
+        return self._collect()
+
+    def _persisted(self, batch: Batch, number: int, now: float) -> Effects:
+        """Make a batch visible now that its decision is durable."""
+        for record in batch.records.values():
+            # Include servers that have died since they reported the record: it is still on their disks.
+            self._catalog.show(record, batch.found, now)
+        for name, record in batch.renewed.items():
+            self._catalog.renew(record)
+            if self._renewing[name] is record:
+                del self._renewing[name]
+        for name in batch.removes:
+            if not self._catalog.hide(name, now):
+                batch.names.append(name)
+        self._end(batch, "persisted")
+        return self._collect()
+
+    def decided(self, number: int) -> Effects:
+        """Report the conflicts that were waiting for decisions up to `number` to become durable."""
+        for doomed in list(self._batches.values()):
+            if doomed.state == DOOMED and doomed.after <= number:
+                self._end(doomed, "persisted")
+        oldest = next(iter(self._batches.values()), None)
+        self._decisions.forget(number if oldest is None else oldest.opened)
+        return self._collect()
+
+    def tick(self, now: float) -> Effects:
+        deferred, self._deferred = self._deferred, {}
+        for batch in deferred.values():
+            self._review(batch, now)
+        for batch in list(self._batches.values()):
+            if batch.state == OPEN and batch.is_unconfirmed and now >= min(batch.confirm_by, batch.deadline):
+                batch.text = "a newer write changed these pages, and the client did not confirm this batch"
+                self._end(batch, "client gone")
+                continue
+            if batch.state == OPEN and now >= batch.deadline:
+                stored = len(self._placement.holders(batch))
+                why = self._placement.partition_hint(batch)
+                batch.text = f"{stored} of {batch.copies} copies were stored by the deadline{why}"
+                self._end(batch, "deadline")
+                continue
+            if 0 < batch.direct_until <= now:
+                batch.direct_until = 0.0
+                self._review(batch, now)
+            elif batch.failed:
+                self._review(batch, now)
+            due = [waiter for waiter in batch.waiters if now >= waiter[2]]
+            if due:
+                batch.waiters = [waiter for waiter in batch.waiters if now < waiter[2]]
+                for token, _, _ in due:
+                    self._effects.append(Answer(token, self._outcome(batch)))
+        return self._collect()
+
+    def is_open(self, version: int) -> bool:
+        return version in self._by_version
+
+    @property
+    def newest_version(self) -> int:
+        """The version that was most recently assigned to a batch."""
+        return make_version(self._head.epoch, self._counter)
+
+    @property
+    def open_batches(self) -> Collection[Batch]:
+        return self._batches.values()
+
+    def _open(self, batch: Batch) -> None:
+        batch.opened = self._decisions.handed
+        if batch.alive < 0:
+            batch.alive = batch.opened
+        self._batches[batch.id] = batch
+        self._by_version[batch.version] = batch
+        self._names_bytes += batch.memory_bytes
+
+    def _review(self, batch: Batch, now: float) -> None:
+        """Advance an open batch: request missing replicas, commit it if possible, and notify its clients."""
+        if batch.state != OPEN:
+            return
+        holders = self._placement.holders(batch)
+        if batch.waiters and (error := self._placement.space_error(batch, holders)):
+            # An Outcome has no error code, so the batch ends only while an Await can be given the error.
+            self._effects += [Answer(token, error) for token, _, _ in batch.waiters]
+            batch.waiters, batch.text = [], error.text
+            self._end(batch, "disks full")
+            return
+        if len(holders) < batch.copies and batch.pages:
+            self._placement.order_copies(batch, holders, self._decisions.durable, now)
+            self._notify(batch)
+        else:
+            self._decide(batch, now)
+            self._notify(batch)
+
+    def _decide(self, batch: Batch, now: float) -> None:
+        failing = self._failing(batch.conditions, visible_only=False)
+        if failing:
+            batch.names = failing
+            batch.text = conflict_text(failing)
+            unwritten = [handed for name in failing if (handed := self._decisions.unwritten(name))]
+            batch.after = max((number for number, _ in unwritten), default=0)
+            if unwritten:
+                batch.step("condition fails on an unwritten decision")
+            else:
+                self._end(batch, "condition fails")
+            return
+        expires = self._expiry.expiry_after(batch.keep_s, now) if batch.keep_s else 0
+        batch.renewed = self._renewed(batch, expires)
+        if batch.renewed and not batch.pages and not batch.is_awaited:
+            # Wait for an Await. A Reserve alone must change nothing, as it may arrive after its client quit.
+            return
+        if not batch.removes and self._must_yield(batch, now):
+            self._deferred[batch.version] = batch
+            return
+        if self._decisions.decided_since(batch.changes, batch.alive):
+            self._request_confirmation(batch, now)
+            return
+        self._submit(batch, expires, now)
+
+    def _renewed(self, batch: Batch, expires: int) -> dict[str, Record]:
+        """Return new records for skipped pages whose expiry changes. The batch's conditions must hold."""
+        renewed = {}
+        for page in batch.skipped:
+            name, wanted = page.name, page.expires or expires
+            unwritten = self._renewing.get(name)
+            if wanted != (unwritten.expires if unwritten else self._catalog.expiries.by_name.get(name, 0)):
+                renewed[name] = replace(self._catalog.pages[name].record(name), expires=wanted)
+        return renewed
+
+    def _submit(self, batch: Batch, expires: int, now: float) -> None:
+        """Submit the batch's decision for writing. `expires` applies to pages without their own expiry."""
+        batch.step("enough copies")
+        memory_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
+        for name, record in batch.records.items():
+            # The catalog is the authority for the replica count and the expiry time.
+            end = batch.pages[name].expires or expires
+            if (record.copies, record.expires) != (batch.copies_asked, end):
+                batch.records[name] = replace(record, copies=batch.copies_asked, expires=end)
+        self._renewing |= batch.renewed
+        puts = [*batch.records.values(), *batch.renewed.values()]
+        decision = Decision(0, batch.id, batch.version, puts, batch.removes, memory_s)
+        done = partial(self._persisted, batch)
+        batch.after, effects = self._decisions.submit(decision, done, batch.conditions)
+        self._effects += effects
+
+    def _must_yield(self, batch: Batch, now: float) -> bool:
+        """Return True if another batch that changes one of the same pages has priority. Removals skip this
+        check, because their clients may not support waiting."""
+        other = self._priority
+        if other is None or other is batch or other.state != OPEN or now >= self._priority_until:
+            return False
+        return not set(other.changes).isdisjoint(batch.changes)
+
+    def _request_confirmation(self, batch: Batch, now: float) -> None:
+        """Ask the batch's client to confirm that it is still waiting, now or in reply to its next Await."""
+        if not batch.is_unconfirmed:
+            batch.confirm_by = now + _CONFIRM_TIMEOUT_S
+        batch.asked = self._decisions.handed
+        if batch.confirmations >= _CONFIRMATIONS_MAX and now >= self._priority_until:
+            self._priority, self._priority_until = batch, now + _PRIORITY_S
+            batch.confirmations = 0
+        waiters, batch.waiters = batch.waiters, []
+        outcome = self._outcome(batch)
+        self._effects += [Answer(token, outcome) for token, _, _ in waiters]
+
+    def _end(self, batch: Batch, event: str) -> None:
+        """Move the batch to a final state, notify waiting clients and release it."""
+        batch.step(event)
+        outcome = self._outcome(batch)
+        for token, _, _ in batch.waiters:
+            self._effects.append(Answer(token, outcome))
+        for number in list(batch.ordered):
+            self._placement.cancel(batch, number)
+        del self._batches[batch.id]
+        del self._by_version[batch.version]
+        self._names_bytes -= batch.memory_bytes
+        if batch.state != VISIBLE:
+            self._remember(batch.id, outcome)
+
+    def _validate(self, request: Reserve) -> Error | None:
+        if request.epoch != self._head.epoch:
+            return self._stale()
+        if len(self._batches) >= self._config.open_batches_max:
+            return Error(TryAgain.code, f"too many open batches (limit: {len(self._batches)})", _RETRY_S)
+        if self._names_bytes >= self._config.open_batches_bytes:
+            text = f"open batches have reached their memory limit: {self._names_bytes:,} bytes in use"
+            return Error(TryAgain.code, text, _RETRY_S)
+        if request.keep_s and not self._expiry.knows_time:
+            return Error(TryAgain.code, "the balancer is starting and cannot set expiry times yet", _RETRY_S)
+        return validate_pages(request)
+
+    def _failing(self, conditions: dict[str, int], visible_only: bool) -> list[str]:
+        """Return the names of the pages whose current version is not the required one."""
+        failing = []
+        for name, wanted in conditions.items():
+            version, _ = self._catalog.visible(name) or (0, b"")
+            unwritten = None if visible_only else self._decisions.unwritten(name)
+            if unwritten is not None:
+                _, version = unwritten
+            if version != wanted:
+                failing.append(name)
+        return failing
+
+    def _reserve_again(self, batch: Batch, request: Reserve, now: float) -> Reserved | Error:
+        """Handle a repeated Reserve: keep the version, and replace the primary if it is unusable."""
+        if batch.state == OPEN and batch.pages:
+            refusal = self._placement.place_again(batch, set(request.avoid))
+            if refusal is not None:
+                return refusal
+            # The client is about to upload the data again, which may take a long time.
+            batch.confirm_by = batch.deadline
+        skip = [index for index, page in enumerate(request.pages) if page.name not in batch.pages]
+        return self._reserved(batch, request, skip, now)
+
+    def _reserve_ended(self, request: Reserve, ended: Outcome) -> Reserved | Error:
+        if ended.state == VISIBLE:
+            skip = list(range(len(request.pages)))
+            return Reserved(self._head.epoch, ended.version, None, skip, 0.0, knows_ends=True, level=LEVEL)
+        code = Conflict.code if ended.state == CONFLICT else NeverStored.code
+        return Error(code, ended.text, names=ended.names)
+
+    def _reserved(self, batch: Batch, request: Reserve, skip: list[int], now: float) -> Reserved:
+        primary = self._members.by_number[batch.targets[0]].ref() if batch.targets else None
+        left_s = max(0.0, batch.deadline - now)
+        backups = self._placement.direct_backups(batch, now) if request.direct else []
+        absent = [index for index, page in enumerate(request.pages) if not self._catalog.visible(page.name)]
+        return Reserved(
+            self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
+            absent=absent, level=LEVEL,
+        )  # fmt: skip
+
+    def _outcome(self, batch: Batch) -> Outcome:
+        holders = self._placement.holders(batch)
+        stored = batch.copies if batch.state == VISIBLE else len(holders)
+        state = OPEN if batch.state in (DECIDING, DOOMED) else batch.state
+        lost = batch.state == OPEN and self._placement.is_lost(batch)
+        asked = batch.asked if batch.state == OPEN and batch.is_unconfirmed else 0
+        copying = batch.state == OPEN and self._placement.is_copying(batch, holders)
+        return Outcome(
+            state, batch.version, stored, batch.copies, lost, batch.text, batch.names, asked, copying
+        )
+
+    def _ended(self, batch_id: bytes) -> Outcome | None:
+        """Return the outcome of a batch that failed in this epoch or was committed, or None if unknown."""
+        refused = self._refused.get(batch_id)
+        if refused is not None:
+            return refused
+        remembered = self._outcome_of(batch_id)
+        return Outcome(VISIBLE, remembered.version, 0, 0) if remembered else None
+
+    def _refuse(self, batch_id: bytes) -> Outcome:
+        """Permanently reject a batch id that was never reserved in this epoch."""
+        outcome = Outcome(NEVER, 0, 0, 0, text="no such batch in this epoch; none of its pages are visible")
+        self._remember(batch_id, outcome)
+        return outcome
+
+    def _remember(self, batch_id: bytes, outcome: Outcome) -> None:
+        self._refused[batch_id] = replace(outcome, names=outcome.names[:_REFUSED_NAMES])
+        if len(self._refused) > _REFUSED_MAX:
+            self._refused.popitem(last=False)
+
+    def _notify(self, batch: Batch) -> None:
+        """Reply to waiting clients if more replicas have been stored or the primary server is lost."""
+        if not batch.waiters or batch.state not in (OPEN, DECIDING, DOOMED):
+            return
+        outcome = self._outcome(batch)
+        for waiter in list(batch.waiters):
+            if outcome.stored > waiter[1] or outcome.lost:
+                batch.waiters.remove(waiter)
+                self._effects.append(Answer(waiter[0], outcome))
+
+    def _stale(self) -> Error:
+        text = f"stale epoch (current: {self._head.epoch}): query the batch's outcome, then reserve again"
+        return Error(Stale.code, text)
+
+    def _next_version(self) -> int:
+        self._counter += 1
+        if self._counter >= 1 << COUNTER_BITS:
+            raise OverflowError("this epoch has run out of version numbers: restart the balancer")
+        return make_version(self._head.epoch, self._counter)
+
+    def _collect(self, *more: Effect) -> Effects:
+        effects = [*self._effects, *more]
+        self._effects.clear()
+        return effects
+
+    def check(self) -> None:
+        """Assert that open batches are indexed, counted and in order, and await no finished decision."""
+        assert {batch.version for batch in self._batches.values()} == set(self._by_version)
+        assert self._names_bytes == sum(batch.memory_bytes for batch in self._batches.values())
+        for batch in self._batches.values():
+            assert batch.state in (OPEN, DECIDING, DOOMED)
+            assert batch.state == OPEN or batch.after > self._decisions.durable
+            assert max(batch.opened, batch.alive, batch.asked) <= self._decisions.handed
+        opened = [batch.opened for batch in self._batches.values()]
+        assert opened == sorted(opened)  # otherwise `decided` would discard history that the oldest needs

@@ -1,0 +1,270 @@
+"""Page lookups: returns each page's version and its servers, best server first.
+
+This hot path handles 100,000 names per second, so it avoids needless allocations and calls per name.
+"""
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
+from copy import copy
+from math import isfinite
+from operator import itemgetter
+from random import Random
+from typing import Any, Final
+
+from msgspec import Struct
+
+from dws.balancer.members.health import Health
+from dws.balancer.members.load import Loads
+from dws.balancer.members.membership import Members
+from dws.balancer.members.policy import POLICIES, REASONS, gather
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.entries import HEAD_BYTES, unpack_head
+from dws.config import Config
+from dws.limits import CHOICES_MAX
+from dws.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
+from dws.names import normalize_prefix
+from dws.places import nearness
+
+_RETRY_S: Final = 0.1
+#: How many more queued pages a server may have and still be preferred because the request already uses it.
+#: This is about the total cost of a separate Fetch.
+_GATHER_PAGES: Final = 8
+#: The maximum number of client places for which server distances are cached.
+_PLACES_MAX: Final = 256
+
+
+def _take(pages: dict[str, bytes], names: list[str]) -> Sequence[bytes | None]:
+    """Return the packed page for each name, or None for names that do not exist.
+
+    With a million pages, each dictionary access misses the CPU cache. Hashing all names first and fetching
+    them in a tight loop lets the CPU overlap those misses.
+    """
+    if len(names) > 1:
+        hash(tuple(names))
+        try:
+            some: tuple[bytes, ...] = itemgetter(*names)(pages)
+        except KeyError:
+            pass
+        else:
+            return some
+    return [pages.get(name) for name in names]
+
+
+class Lookup:
+    def __init__(
+        self,
+        catalog: Catalog,
+        members: Members,
+        loads: Loads,
+        health: Health,
+        epoch: int,
+        config: Config,
+        counters: Counter[str],
+        rng: Random,
+        shown: Callable[[], Mark | None],
+    ) -> None:
+        self._catalog = catalog
+        self._members = members
+        self._loads = loads
+        self._health = health
+        self._epoch = epoch
+        self._policy = POLICIES[config.policy]()
+        # Only least-load may be overridden to save messages. Other policies are followed exactly.
+        self._gathers = config.policy == "least-load"
+        self._private = [normalize_prefix(prefix) for prefix in config.private]
+        self._counters = counters
+        self._rng = rng
+        self._shown = shown
+        self.choices = Choices(config.policy)
+        self._live_of: dict[tuple[int, ...], tuple[int, ...]] = {}
+        self._near_s = config.near_s
+        self._penalties: dict[str, dict[int, float]] = {}
+
+    def locate(self, request: Locate, now: float) -> Located | Error:
+        """Return each page's version and holders, best first, and charge a read to the best holder. Return an
+        error if the catalog is or may be outdated."""
+        if self._members.behind is not None:
+            return self._members.behind
+        pages, groups = self._catalog.packed, self._catalog.groups.numbered
+        loads, far_s, per_page_s = self._loads.download, self._loads.far_s, self._loads.per_page_s
+        live_of, policy, rng = self._live_of, self._policy, self._rng
+        avoid = self._complaints(request.avoid, now) if request.avoid else None
+        gathers, chosen = self._gathers, set[int]()
+        penalties = self._penalties_for(request.place) if request.place else None
+        found: list[Any] = []
+        later: list[Later] = []
+        for packed in _take(pages, request.names):
+            if packed is None:
+                found.append(None)
+                continue
+            version, size, digest, list_bytes, number = unpack_head(packed)
+            holders = groups[number].holders
+            live: Any = live_of.get(holders)
+            if live is None:
+                live = self.find_live(holders)
+            if avoid and live:
+                # A client that cannot reach any live holder may reach one that this balancer cannot.
+                live = (
+                    [number for number in live if number not in avoid]
+                    or [number for number in holders if number not in avoid]
+                    or live
+                )
+            if penalties and len(live) == 2 and penalties[live[0]] != penalties[live[1]]:
+                # Fast path for the common case of one replica in each of two regions: no policy is needed.
+                near, far = live if penalties[live[0]] < penalties[live[1]] else live[::-1]
+                live = [near, far]
+                if loads[near] - far_s[near] > now + self._near_s:
+                    live = self._near_first(live, penalties, now)
+            elif len(live) > 1:
+                live = policy(live, loads, rng)
+                if gathers and chosen and live[0] not in chosen:
+                    live = gather(live, chosen, loads, now, _GATHER_PAGES * per_page_s[live[0]])
+                if penalties:
+                    live = self._near_first(live, penalties, now)
+            if live:
+                best = live[0]
+                chosen.add(best)
+                busy_until, idle = loads[best], now + far_s[best]
+                loads[best] = (busy_until if busy_until > idle else idle) + per_page_s[best]
+            else:
+                later.append(self._later(len(found), holders))
+            list_digest = packed[HEAD_BYTES : HEAD_BYTES + list_bytes] if list_bytes else b""
+            found.append((version, size, digest, list_digest, live))
+        if None in found and (doubt := self._members.doubt()) is not None:
+            # A newer catalog might contain the missing page.
+            return doubt
+        if now >= self.choices.due and any(found):
+            # Sample the last page that exists. Gateways also look up rule files, which most folders lack.
+            last = max(index for index, each in enumerate(found) if each)
+            self.choices.note(request.names[last], found[last], holders, avoid, self._loads, now, penalties)
+        self._counters["lookups"] += 1
+        self._counters["names looked up"] += len(found)
+        table = self._members.table
+        if request.table == table:
+            return Located(self._epoch, table, None, found, later, shown=self._shown())
+        return Located(self._epoch, table, self._members.refs(), found, later, self._private, self._shown())
+
+    def states_changed(self) -> None:
+        """Clear the caches after a server's state or replicas may have changed."""
+        self._live_of.clear()
+        self._penalties.clear()
+
+    def _penalties_for(self, place: str) -> dict[int, float]:
+        """Return each server's distance penalty for a client at `place`, or {} if all are equal. The penalty
+        is near_s for each level of the client's place that the server does not share."""
+        penalties = self._penalties.get(place)
+        if penalties is None:
+            if len(self._penalties) >= _PLACES_MAX:
+                self._penalties.clear()
+            parts, servers = nearness(place, place), self._members.by_number.values()
+            penalties = {s.number: (parts - nearness(s.place, place)) * self._near_s for s in servers}
+            penalties = self._penalties[place] = penalties if len(set(penalties.values())) > 1 else {}
+        return penalties
+
+    def _near_first(self, holders: list[int], penalties: dict[int, float], now: float) -> list[int]:
+        """Sort holders nearest first, keeping ties in order, unless the nearest is too busy to be fastest."""
+        holders = sorted(holders, key=penalties.__getitem__)
+        backlog_s = self._loads.backlog_s
+        if backlog_s(holders[0], now) > self._near_s:
+            holders.sort(key=lambda number: backlog_s(number, now) + penalties[number])
+        return holders
+
+    def find_live(self, holders: tuple[int, ...]) -> tuple[int, ...]:
+        """Return and cache the live servers among `holders`. Suspects are used only as a last resort."""
+        servers = [self._members.by_number[number] for number in holders]
+        live = [server for server in servers if server.live]
+        preferred = [server for server in live if server.preferred]
+        self._live_of[holders] = found = tuple(server.number for server in preferred or live)
+        return found
+
+    def preview(self, holders: tuple[int, ...], place: str, now: float) -> list[int]:
+        """Return the live holders in the order that the next lookup would use, without affecting it."""
+        live = self.find_live(holders)
+        if len(live) < 2:
+            return list(live)
+        rng = Random()
+        rng.setstate(self._rng.getstate())
+        order = copy(self._policy)(live, self._loads.download, rng)
+        penalties = self._penalties_for(place)
+        return self._near_first(order, penalties, now) if penalties else order
+
+    def _later(self, index: int, holders: tuple[int, ...]) -> Later:
+        last = ", ".join(self._members.by_number[number].name for number in holders)
+        if self._members.still_to_sync():
+            return Later(index, _RETRY_S, last)
+        gone = [server.name for server in self._members.by_id.values() if server.liveness == DEAD]
+        return Later(index, 0.0, last or ", ".join(gone))
+
+    def _complaints(self, numbers: list[int], now: float) -> set[int]:
+        """Probe the servers that a client failed to use, and return them to be excluded for that client."""
+        for number in numbers:
+            self._counters["complaints"] += self._health.complaint(number, now)
+        return set(numbers)
+
+
+#: The minimum interval between sampled lookups. All other lookups pay only for one comparison.
+SAMPLE_S: Final = 0.25
+#: The maximum number of holders recorded per sample.
+_CANDIDATES_MAX: Final = 16
+
+
+class _Sample(Struct, gc=False):
+    at: float
+    name: str
+    version: int
+    candidates: list[tuple[int, float]]  # (server, download load at the time), the chosen server first
+    reason: str
+
+
+class Choices:
+    """A sample of recent lookups for status reports, each with the reason why its server was chosen."""
+
+    def __init__(self, policy: str) -> None:
+        self._text = REASONS[policy]
+        self._ring: deque[_Sample] = deque(maxlen=CHOICES_MAX)
+        self.due = 0.0
+        """The earliest time for the next sample."""
+
+    def note(
+        self,
+        name: str,
+        found: Any,
+        holders: Iterable[int],
+        avoid: set[int] | None,
+        loads: Loads,
+        now: float,
+        penalties: dict[int, float] | None = None,
+    ) -> None:
+        """Record a sample of the lookup of `name`. `found` is its element of `Located.pages`."""
+        version, *_, live = found or (0, ())
+        if not live:
+            return
+        self.due = now + SAMPLE_S
+        best = live[0]
+        # Report the load before this read was charged to the server.
+        candidates = [(best, loads.download_load_s(best, now) - loads.per_page_s[best])]
+        candidates += [(number, loads.download_load_s(number, now)) for number in live[1:_CANDIDATES_MAX]]
+        reason = self._reason(len(live), len(set(holders)), avoid is not None and best not in avoid)
+        if penalties and len(far_s := {penalties[number] for number in live}) > 1:
+            reason = "the nearest copy" if penalties[best] == min(far_s) else "a nearer copy is much busier"
+        self._ring.append(_Sample(now, name, version, candidates, reason))
+
+    def _reason(self, live: int, holders: int, avoiding: bool) -> str:
+        if live > 1:
+            return self._text.format(count=live)
+        if holders == 1:
+            return "the only copy"
+        if avoiding:
+            return "the client avoids the others"
+        return f"the only live copy of {holders}"
+
+    def recent(self, name_of: Callable[[int], str], now: float) -> list[RecentChoice]:
+        """Return the sampled lookups, newest first."""
+        return [
+            RecentChoice(
+                max(0.0, now - sample.at), sample.name, sample.version, name_of(sample.candidates[0][0]),
+                [(name_of(number), load if isfinite(load) else -1.0) for number, load in sample.candidates],
+                sample.reason,
+            )
+            for sample in reversed(self._ring)
+        ]  # fmt: skip

@@ -1,0 +1,394 @@
+"""Replica placement for uploads: chooses a batch's primary and backup servers and issues its copy jobs."""
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import islice
+from random import Random
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.balancer.core.jobs import Orders
+from dws.balancer.members.load import Loads
+from dws.balancer.members.membership import Members
+from dws.balancer.members.partitions import Partitions
+from dws.balancer.members.policy import draw_targets
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.requests.batch import Batch
+from dws.errors import Full, TooFewServers, TryAgain
+from dws.messages import DEAD, Dropped, Error, PutPage, Record, ServerRef
+from dws.places import nearness
+
+_RETRY_S: Final = 0.1
+#: The retry delay for a backup server that failed to copy a batch. The failure may be temporary.
+_FAILED_RETRY_S: Final = 1.0
+#: After this many failed copies on one backup, its retries no longer count as progress of the batch.
+_FAILURES_MAX: Final = 3
+#: How long after Reserve a client has to upload a small batch to all targets itself. Targets that still lack
+#: it then copy it from a peer. This must exceed a slow disk's write time, or the batch is stored twice.
+_DIRECT_S: Final = 1.0
+#: The maximum number of consecutive small batches sent to the same servers, and the maximum duration of such
+#: a run. Batches that arrive together are synced and reported together, which saves a quarter of the CPU
+#: time. Longer runs would gain little and concentrate the load on few servers.
+_RUN_BATCHES: Final = 32
+_RUN_S: Final = 0.05
+
+
+class _Run(Struct):
+    """The servers that currently receive small batches, and the limits of this run."""
+
+    targets: list[int]
+    left: int
+    until: float
+
+
+class Placement:
+    """Chooses the servers that store uploads. `default_copies` applies if a put gives no replica count."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        members: Members,
+        loads: Loads,
+        dispatcher: Orders,
+        partitions: Partitions,
+        default_copies: int,
+        rng: Random,
+    ) -> None:
+        self._default_copies = default_copies
+        self._catalog = catalog
+        self._members = members
+        self._loads = loads
+        self._dispatcher = dispatcher
+        self._partitions = partitions
+        self._rng = rng
+        self._run = _Run([], 0, 0.0)
+
+    def holders(self, batch: Batch) -> list[int]:
+        """Return the live servers that are known to store the whole batch."""
+        wanted = len(batch.pages)
+        return [
+            number
+            for number, names in batch.found.items()
+            if len(names) == wanted
+            and self._members.by_number[number].live
+            and self._catalog.holds(number, next(iter(names)), batch.version)
+        ]
+
+    def found(self, batch: Batch, number: int, record: Record) -> bool:
+        """Record that a server stores a page of the batch. Return False if it differs from other replicas."""
+        asked = batch.pages[record.name]
+        if record.packed_extra != asked.packed_extra and (asked.packed_extra or len(batch.pages) > 1):
+            # Use the metadata from Reserve: its size was validated, and older servers do not store any.
+            record = replace(record, packed_extra=asked.packed_extra)
+        first = batch.records.setdefault(record.name, record)
+        if not _is_copy(first, record) or (asked.digest and asked.digest != record.digest):
+            return False
+        batch.found.setdefault(number, set()).add(record.name)
+        return True
+
+    def lost(self, batches: dict[int, Batch], number: int, records: list[Dropped]) -> None:
+        """Record that a server deleted these records. `batches` holds the open batches by version."""
+        for record in records:
+            batch = batches.get(record.version)
+            if batch is not None:
+                batch.found.get(number, set()).discard(record.name)
+
+    def has_already(self, page: PutPage, copies: int) -> bool:
+        """Return True if the upload of a page can be skipped.
+
+        The visible version must have the same content, type and metadata. Both its live and its requested
+        replica count must be at least `copies`.
+        """
+        _, digest = self._catalog.visible(page.name) or (0, b"")
+        if not page.digest or page.digest != digest:
+            return False
+        entry = self._catalog.pages[page.name]
+        if page.content_type != entry.content_type or page.packed_extra != entry.packed_extra:
+            return False
+        if (entry.copies or self._default_copies) < copies:
+            return False
+        return sum(self._members.by_number[number].live for number in entry.holders) >= copies
+
+    def direct_backups(self, batch: Batch, now: float) -> list[ServerRef]:
+        """Return the backups that the client should upload to directly, or [] if the batch is too large."""
+        if not batch.may_be_direct:
+            return []
+        batch.direct_until = now + _DIRECT_S
+        return [self._members.by_number[number].ref() for number in batch.targets[1:]]
+
+    def order_copies(self, batch: Batch, holders: list[int], decision: int, now: float) -> None:
+        """Issue copy jobs for the batch's missing replicas, replacing jobs to or from dead servers.
+
+        If a target is suspect or cannot reach its source, an extra job is issued and the first to finish
+        wins.
+        """
+        by_number, partitions = self._members.by_number, self._partitions
+        sources = [number for number in holders if by_number[number].preferred] or holders
+        for number, source_number in list(batch.ordered.items()):
+            is_better = partitions.is_blocked(number, source_number) and partitions.reaches(number, sources)
+            is_usable = by_number[number].keeps_uploads and source_number in sources
+            if number in holders or not is_usable or is_better:
+                self.cancel(batch, number)
+        resting = {number for number, until in batch.failed.items() if now < until}
+        taken = {*holders, *batch.ordered, *resting}
+        direct = self._direct(batch, taken, now)
+        slow = sum(
+            not by_number[number].preferred or partitions.is_blocked(number, source_number)
+            for number, source_number in batch.ordered.items()
+        )
+        missing = batch.copies - len(holders) - len(batch.ordered) + slow - len(direct)
+        if not holders or missing <= 0:
+            return
+        for number in self._backups(batch, sources, taken | set(direct), missing, slow):
+            reached = (each for each in sources if not partitions.is_blocked(number, each))
+            source = by_number[next(reached, sources[0])]
+            batch.ordered[number] = source.number
+            records = list(batch.records.values())
+            self._dispatcher.copy(number, batch.version, source.ref(), records, decision, batch.origins)
+
+    def _backups(
+        self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
+    ) -> list[int]:
+        """Choose up to `missing` servers to copy the batch to.
+
+        The order of preference is: the batch's own targets, other eligible servers, suspect targets, and
+        servers that cannot reach any source. The last two kinds are not used for the `slow` extra jobs that
+        only hedge against slow servers.
+        """
+        by_number, reaches = self._members.by_number, self._partitions.reaches
+        targets = [number for number in batch.targets if by_number[number].keeps_uploads]
+        unasked = [number for number in targets if number not in taken]
+        good = [number for number in unasked if by_number[number].preferred and reaches(number, sources)]
+        backups = good[:missing]
+        unreached: list[int] = []
+        if len(backups) < missing:
+            spare = [n for n in self.candidates(batch.size_bytes) if n not in taken and n not in targets]
+            unreached = [number for number in spare if not reaches(number, sources)]
+            beside = [n for n in (*taken, *backups) if by_number[n].preferred and n not in batch.failed]
+            reached = [number for number in spare if reaches(number, sources)]
+            count = missing - len(backups)
+            backups += islice(self._in_order(reached, count, beside, set()), count)
+        if len(backups) < missing - slow:
+            suspects = [number for number in unasked if number not in backups]
+            suspects.sort(key=lambda number: not reaches(number, sources))
+            backups += islice((*suspects, *unreached), missing - slow - len(backups))
+        return backups
+
+    def copy_failed(self, batch: Batch, number: int, source: int, code: str, now: float) -> bool:
+        """Record a failed copy from `source` (0: unknown), and avoid that backup server for a while. Return
+        False if no such copy job is pending."""
+        if number not in batch.ordered or source not in (0, batch.ordered[number]):
+            return False
+        self.cancel(batch, number)
+        batch.failed[number] = now + _FAILED_RETRY_S
+        batch.failures[number] = batch.failures.get(number, 0) + 1
+        if code == Full.code:
+            batch.full.add(number)
+        else:
+            batch.full.discard(number)
+        return True
+
+    def space_error(self, batch: Batch, holders: list[int]) -> Error | None:
+        """Return a `full` error if backups ran out of disk space and no other server can replace them."""
+        if not batch.full:
+            return None
+        by_number, loads = self._members.by_number, self._loads
+        # The space of a target is already reserved for this batch.
+        usable = {
+            number
+            for number, server in by_number.items()
+            if server.liveness != DEAD
+            and not server.draining
+            and (
+                number in batch.targets
+                or loads.servers[number].beat is None
+                or loads.bytes_free(number) >= batch.size_bytes
+            )
+        }
+        if len(usable.union(batch.ordered).difference(batch.full).union(holders)) >= batch.copies:
+            return None
+        names = ", ".join(sorted(by_number[number].name for number in batch.full))
+        text = f"only {len(holders)} of {batch.copies} copies were stored: no disk space left on {names}"
+        return Error(Full.code, f"{text}. Remove pages, or add a server")
+
+    def undecided_on(
+        self, number: int, batches: Iterable[Batch], counting: Callable[[Iterable[int]], int]
+    ) -> tuple[int, int]:
+        """Return (pages, bytes) of the uncommitted batches that still depend on this server.
+
+        A batch depends on it if it is being uploaded there or would otherwise have too few replicas.
+        `counting` returns how many of the given servers count toward the replication factor.
+        """
+        pages = size_bytes = 0
+        for batch in batches:
+            holders = self.holders(batch)
+            others = [each for each in holders if each != number]
+            needed = number in holders and counting(others) < batch.copies
+            staged = not holders and batch.targets[:1] == [number]
+            if needed or staged:
+                pages += len(batch.pages)
+                size_bytes += batch.size_bytes
+        return pages, size_bytes
+
+    def cancel(self, batch: Batch, number: int) -> None:
+        del batch.ordered[number]
+        self._dispatcher.done(number, ("copy", batch.version))
+
+    def is_copying(self, batch: Batch, holders: list[int]) -> bool:
+        """Return True if a healthy server is copying the batch and has not failed at it repeatedly.
+
+        Clients treat this as progress and keep waiting, so endless retries must not count.
+        """
+        return any(
+            self._members.by_number[number].preferred and batch.failures.get(number, 0) < _FAILURES_MAX
+            for number in batch.ordered
+            if number not in holders
+        )
+
+    def is_lost(self, batch: Batch) -> bool:
+        """Return True if no server has the batch and its primary is gone, so it must be uploaded again."""
+        if not batch.pages or self.holders(batch):
+            return False
+        return not self._members.by_number[batch.targets[0]].keeps_uploads
+
+    def _direct(self, batch: Batch, taken: set[int], now: float) -> list[int]:
+        """Return the targets that the client is still uploading to directly, excluding suspect servers."""
+        if now >= batch.direct_until:
+            return []
+        by_number = self._members.by_number
+        targets = (number for number in batch.targets if number not in taken)
+        return [n for n in targets if by_number[n].keeps_uploads and by_number[n].preferred]
+
+    def place(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
+        """Return the primary and backup servers for a new batch, or an error if there are too few. A small
+        batch reuses the servers of the previous small batch if that was very recent."""
+        run, size_bytes = self._run, batch.size_bytes
+        if not batch.may_be_direct:
+            return self.targets(size_bytes, batch.copies, avoid | self._without_origin(batch, avoid))
+        if now < run.until and run.left and self._can_extend(run, size_bytes, batch.copies, avoid):
+            run.left -= 1
+            self._reserve(run.targets, size_bytes)
+            return run.targets
+        targets = self.targets(size_bytes, batch.copies, avoid)
+        if not isinstance(targets, Error):
+            self._run = _Run(targets, _RUN_BATCHES - 1, now + _RUN_S)
+        return targets
+
+    def _without_origin(self, batch: Batch, avoid: set[int]) -> set[int]:
+        """Return the candidates that lack the page this batch is copied from, unless all of them lack it."""
+        if not batch.origins:
+            return set()
+        candidates = set(self.candidates(batch.size_bytes)) - avoid
+        holders = {number for number in candidates if self._catalog.holds(number, *batch.origins[0])}
+        return candidates - holders if holders else set()
+
+    def _can_extend(self, run: _Run, size_bytes: int, copies: int, avoid: set[int]) -> bool:
+        by_number = self._members.by_number
+        return (
+            len(run.targets) == copies
+            and avoid.isdisjoint(run.targets)
+            and not self._partitions.any_blocked(run.targets)
+            and all(self._may_take(by_number[number], size_bytes) for number in run.targets)
+        )
+
+    def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
+        """Return the primary and backup servers for an upload, or an error if there are too few. A server in
+        `avoid` is never the primary. It is a backup only if no other is equally well separated."""
+        candidates = self.candidates(size_bytes)
+        targets = self._partitions.choose(self._in_order(candidates, copies, [], avoid), copies)
+        if targets and targets[0] in avoid:
+            targets = list(islice(self._in_order(candidates, copies, [], avoid), copies))
+        if len(targets) < copies or targets[0] in avoid:
+            return self._no_targets(copies, size_bytes)
+        self._reserve(targets, size_bytes)
+        return targets
+
+    def _in_order(self, numbers: list[int], count: int, beside: list[int], avoid: set[int]) -> Iterator[int]:
+        """Yield the servers in order of upload load.
+
+        The first `count` are spread across failure domains, away from each other and from `beside`, as far as
+        network partitions allow.
+        """
+        loads, partitions, chosen = self._loads.upload(numbers), self._partitions, list(beside)
+        while loads:
+            best = list(loads)
+            if 0 < len(chosen) < len(beside) + count:
+                if partitions.blocked:
+                    best = [n for n in best if not partitions.any_blocked([*chosen, n])] or best
+                best = self._members.domains.next(chosen, best)
+            best = [number for number in best if number not in avoid] or best
+            chosen.append(next(draw_targets({number: loads[number] for number in best}, self._rng)))
+            del loads[chosen[-1]]
+            yield chosen[-1]
+
+    def nearest_first(self, targets: list[int], place: str, avoid: Collection[int]) -> list[int]:
+        """Sort targets by distance from the writer, so that its data crosses between regions only once."""
+        by_number = self._members.by_number
+        return sorted(targets, key=lambda each: (each in avoid, -nearness(by_number[each].place, place)))
+
+    def partition_hint(self, batch: Batch) -> str:
+        """Return an error message suffix that lists partitions between the batch's servers, or ""."""
+        text = self._partitions.text({*batch.targets, *self.holders(batch), *batch.failed, *batch.ordered})
+        return f": {text}" if text else ""
+
+    def _reserve(self, targets: list[int], size_bytes: int) -> None:
+        for number in targets:
+            self._loads.reserve(number, size_bytes)
+
+    def place_again(self, batch: Batch, avoid: set[int]) -> Error | None:
+        """Choose new targets if the primary lacks the batch and is unusable. Return an error on failure. A
+        server that already has the batch becomes the primary, because it can acknowledge immediately."""
+        primary, holders = batch.targets[0], self.holders(batch)
+        if primary in holders or (primary not in avoid and self._members.by_number[primary].keeps_uploads):
+            return None
+        targets = self.targets(batch.size_bytes, batch.copies, avoid)
+        if not isinstance(targets, Error):
+            others = [number for number in targets if number not in holders]
+            far = self._members.domains.next(holders, others)
+            batch.targets = list(dict.fromkeys((*holders, *far, *others)))[: batch.copies]
+        elif holders:
+            batch.targets = holders
+        else:
+            return targets
+        return None
+
+    def candidates(self, size_bytes: int) -> list[int]:
+        """Return the servers that can accept `size_bytes` of new data."""
+        servers = self._members.by_number.values()
+        return [server.number for server in servers if self._may_take(server, size_bytes)]
+
+    def _may_take(self, server: Server, size_bytes: int) -> bool:
+        is_open = server.accepts_writes and self._dispatcher.has_room(server.number)
+        return is_open and self._loads.bytes_free(server.number) >= size_bytes
+
+    def by_upload_load(self, numbers: list[int]) -> Iterator[int]:
+        """Lazily yield the given servers in order of preference for an upload."""
+        return draw_targets(self._loads.upload(numbers), self._rng)
+
+    def _no_targets(self, copies: int, size_bytes: int) -> Error:
+        servers = self._members.by_number.values()
+        alive = [server for server in servers if server.accepts_writes]
+        if len(alive) >= copies:
+            if any(self._loads.servers[server.number].beat is None for server in alive):
+                text = "servers that have just joined have not reported their free space yet"
+                return Error(TryAgain.code, text, _RETRY_S)
+            free = sorted((self._loads.bytes_free(server.number) for server in alive), reverse=True)
+            if free[copies - 1] < size_bytes:
+                text = f"not enough disk space for {size_bytes:,} bytes on each of {copies} servers, only for"
+                return Error(Full.code, f"{text} {max(0, free[copies - 1]):,}: remove pages, or add a server")
+            return Error(TryAgain.code, "all servers with free space are busy or being avoided", _RETRY_S)
+        # Any server that is not dead may become usable soon: it may not have registered since the balancer
+        # started, or it may be briefly unresponsive.
+        if sum(server.liveness != DEAD and not server.draining for server in servers) >= copies:
+            text = f"only {len(alive)} of the {copies} servers needed for {copies} copies are in sync"
+            return Error(TryAgain.code, text, _RETRY_S)
+        text = f"{copies} copies need {copies} live servers, there are {len(alive)}. "
+        return Error(TooFewServers.code, text + "Start more web servers, or ask for fewer copies")
+
+
+def _is_copy(first: Record, record: Record) -> bool:
+    """Return True if two records of one page version agree in size, digest, type and modification time."""
+    reported = (record.size, record.digest, record.content_type, record.modified)
+    return reported == (first.size, first.digest, first.content_type, first.modified)

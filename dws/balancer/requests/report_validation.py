@@ -1,0 +1,58 @@
+"""Detects server reports that contradict what the balancer knows.
+
+Each is counted, and logged once per kind and server incarnation. It never causes a deletion or a state
+change.
+"""
+
+from collections import Counter
+from typing import Final
+
+from dws.balancer.members.load import Loads
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.requests.batches import Batches
+from dws.effects import Effects, Log
+from dws.messages import Beat, Record
+from dws.names import format_version
+
+#: These strings are part of counter names in the status output.
+FIGURES: Final = "figures that cannot be"
+NEVER_GIVEN: Final = "versions that were never given"
+OTHER_BYTES: Final = "other bytes for a visible version"
+WRONG_BUCKET: Final = "records in the wrong bucket"
+NO_ORDER: Final = "failures of copies that nobody ordered"
+
+
+class ReportValidator:
+    def __init__(self, catalog: Catalog, batches: Batches, loads: Loads, counters: Counter[str]) -> None:
+        self._catalog = catalog
+        self._batches = batches
+        self._loads = loads
+        self._counters = counters
+        self._logged: dict[tuple[int, str], int] = {}  # (server, kind) → the incarnation last logged
+
+    def beat(self, server: Server, beat: Beat) -> Effects | None:
+        """Return None if the heartbeat's metrics are plausible, otherwise the log effects."""
+        fault = self._loads.validate_beat(server.number, beat)
+        return self.refuse(server, FIGURES, fault) if fault else None
+
+    def records(self, server: Server, records: list[Record]) -> Effects:
+        """Warn about implausible records. They are still added to the server's inventory."""
+        effects: Effects = []
+        newest = self._batches.newest_version
+        for record in records:
+            version, digest = self._catalog.visible(record.name) or (None, None)
+            if record.version > newest:
+                text = f"{record.name} version {format_version(record.version)}"
+                effects += self.refuse(server, NEVER_GIVEN, text)
+            elif version == record.version and digest != record.digest:
+                effects += self.refuse(server, OTHER_BYTES, record.name)
+        return effects
+
+    def refuse(self, server: Server, what: str, text: str) -> Effects:
+        """Count an implausible report, and log the first of its kind from this server incarnation."""
+        self._counters[f"impossible: {what}"] += 1
+        if self._logged.get((server.number, what)) == server.incarnation:
+            return []
+        self._logged[server.number, what] = server.incarnation
+        return [Log("warning", f"{server.name} sent an implausible report ({what}): {text}")]

@@ -1,0 +1,210 @@
+"""Builds the replies to the read-only requests `stat`, `why` and `status`."""
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+from dws import __version__
+from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.jobs import Orders
+from dws.balancer.members.health import Health
+from dws.balancer.members.load import Loads
+from dws.balancer.members.membership import Members
+from dws.balancer.members.partitions import Partitions
+from dws.balancer.members.rejected_hellos import RejectedHellos
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.replication.garbage import Garbage
+from dws.balancer.replication.hot_pages import HotPageTracker
+from dws.balancer.replication.maintenance import Maintenance
+from dws.balancer.replication.misplaced import MisplacedReplicas
+from dws.balancer.replication.over_replicated import Surplus
+from dws.balancer.replication.rebalance import Rebalancer
+from dws.balancer.replication.repair import Repair
+from dws.balancer.requests.batches import Batches
+from dws.balancer.requests.lookup import Lookup
+from dws.config import Config
+from dws.messages import (
+    AppStatus,
+    BalancerStatus,
+    Because,
+    Choice,
+    ClusterStatus,
+    Holder,
+    NodeStatsAre,
+    PageStat,
+    RepairStatus,
+    ServerStatus,
+    Stat,
+    Stated,
+    Why,
+)
+from dws.stores.interface import CatalogHead
+
+
+class BalancerComponents(Protocol):
+    """The components of the balancer that status reports read."""
+
+    catalog: Catalog
+    loads: Loads
+    members: Members
+    dispatcher: Orders
+    partitions: Partitions
+    decisions: Decisions
+    batches: Batches
+    garbage: Garbage
+    health: Health
+    rejected: RejectedHellos
+    repair: Repair
+    hot: HotPageTracker
+    separation: MisplacedReplicas
+    surplus: Surplus
+    rebalancer: Rebalancer
+    maintenance: Maintenance
+    lookup: Lookup
+    counters: Counter[str]
+    counted_elsewhere: Mapping[str, Mapping[str, int]]
+    standing: Callable[[], tuple[list[BalancerStatus], str]]
+    apps: Callable[[float], list[AppStatus]]
+
+
+class StatusReporter:
+    def __init__(self, parts: BalancerComponents, head: CatalogHead, config: Config, now: float) -> None:
+        self._parts = parts
+        self._head = head
+        self._config = config
+        self._started = now
+
+    def stat(self, request: Stat) -> Stated:
+        return Stated([self._page_stat(name) for name in request.names])
+
+    def _page_stat(self, name: str) -> PageStat | None:
+        entry = self._parts.catalog.pages.get(name)
+        if entry is None:
+            return None
+        servers = [self._parts.members.by_number[number] for number in entry.holders]
+        return PageStat(entry.record(name), [Holder(each.name, each.state, each.place) for each in servers])
+
+    def why(self, request: Why, now: float) -> Because:
+        parts = self._parts
+        entry = parts.catalog.pages.get(request.name)
+        holders = entry.holders if entry else ()
+        live = parts.lookup.preview(holders, request.place, now)
+        chosen = parts.members.by_number[live[0]].name if live else ""
+        servers = list(parts.members.by_id.values())
+        uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
+        choices = [self._choice(server, holders, live, uploads, now) for server in servers]
+        return Because(self._config.policy, entry.version if entry else 0, chosen, choices)
+
+    def _choice(
+        self,
+        server: Server,
+        holders: tuple[int, ...],
+        live: list[int],
+        uploads: dict[int, float],
+        now: float,
+    ) -> Choice:
+        loads = self._parts.loads
+        load = loads.servers[server.number]
+        holds = server.number in holders
+        if server.number in live:
+            reason = "eligible"
+        elif not holds:
+            reason = "does not hold this version"
+        else:
+            reason = f"is {server.state}"
+        troubles = [server.unhealthy, "its disk is full" if server.disk_full else ""]
+        reason = "; ".join([reason, *filter(None, troubles)])
+        waiting, assigned = loads.pages_left(server.number, now)
+        return Choice(
+            server.name, server.state, holds,
+            loads.download_load_s(server.number, now) if server.live else None,
+            uploads.get(server.number), load.rtt_s, waiting, assigned,
+            load.per_page_s, load.beat.workers if load.beat else 0, reason, server.place,
+        )  # fmt: skip
+
+    def status(self, now: float) -> ClusterStatus:
+        parts = self._parts
+        copies = [0, 0, 0, 0]
+        for (_, holders), group in parts.catalog.groups.items():
+            live = sum(parts.members.by_number[number].live for number in holders)
+            copies[min(live, 3)] += group.pages
+        servers = list(parts.members.by_id.values())
+        uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
+        return ClusterStatus(
+            self._head.cluster, self._head.epoch, parts.decisions.durable, self._config.policy,
+            self._config.copies, len(parts.catalog.pages), parts.catalog.bytes_visible, copies,
+            len(parts.batches.open_batches), parts.garbage.count(), now - self._started,
+            parts.counters["names looked up"],
+            [self._server_status(server, uploads, now) for server in servers], self._counters(),
+            parts.lookup.choices.recent(lambda number: parts.members.by_number[number].name, now),
+            self._repair(now), parts.rebalancer.status(now), parts.rejected.recent(now), *parts.standing(),
+            parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
+            __version__,
+        )  # fmt: skip
+
+    def _repair(self, now: float) -> RepairStatus:
+        parts = self._parts
+        status = parts.repair.status(now)
+        status.surplus = parts.surplus.count()
+        status.surplus_dropped = parts.surplus.dropped
+        beats = [parts.loads.servers[server.number].beat for server in parts.members.by_id.values()]
+        status.damaged = sum(beat.damaged for beat in beats if beat is not None)
+        return status
+
+    def node_stats(self, now: float) -> NodeStatsAre:
+        """Return the balancer's counters. It serves no pages, so there are no page statistics."""
+        period_s = self._config.period_s
+        counters = {name: float(count) for name, count in self._counters().items()}
+        return NodeStatsAre("balancer", period_s, (now - self._started) % period_s, counters, [], [])
+
+    def _counters(self) -> dict[str, int]:
+        parts = self._parts
+        counters = dict(parts.counters)
+        counters["orders open"] = parts.dispatcher.pending_jobs()
+        counted = {"heartbeat": parts.members.counters, **parts.counted_elsewhere}
+        for where, counts in counted.items():
+            counters |= {f"{where} {name}": count for name, count in counts.items()}
+        return counters
+
+    def _server_status(self, server: Server, uploads: dict[int, float], now: float) -> ServerStatus:
+        parts = self._parts
+        load = parts.loads.servers[server.number]
+        beat = load.beat
+        spared = parts.garbage.spared.get(server.number, 0)
+        notes = [server.unhealthy] if server.unhealthy else []
+        notes += [f"keeps {spared} records that are not in the cluster's catalog"] if spared else []
+        to_move, to_move_bytes = parts.maintenance.to_move(server)
+        return ServerStatus(
+            number=server.number,
+            name=server.name,
+            state=server.state,
+            endpoint=server.pages_endpoint,
+            incarnation=server.incarnation,
+            pages=parts.catalog.inventories[server.number].count,
+            bytes_stored=beat.bytes_stored if beat else 0,
+            bytes_free=max(0, parts.loads.bytes_free(server.number)),
+            visits=beat.visits if beat else 0,
+            visits_last_period=beat.visits_last if beat else 0,
+            served=beat.served if beat else 0,
+            failed=beat.failed if beat else 0,
+            waiting=beat.waiting if beat else 0,
+            service_s=load.per_page_s,
+            rtt_s=load.rtt_s,
+            download_load_s=parts.loads.download_load_s(server.number, now) if server.live else -1.0,
+            upload_load=uploads.get(server.number, -1.0),
+            cpu_share=beat.cpu_share if beat else 0.0,
+            bytes_sent=beat.bytes_sent if beat else 0,
+            last_beat_age_s=parts.members.silence_s(server, now),
+            note="; ".join(notes),
+            http_endpoint=server.http_endpoint,
+            draining=server.draining,
+            damaged=beat.damaged if beat else 0,
+            to_move=to_move,
+            to_move_bytes=to_move_bytes,
+            paused_s=server.paused_s(now),
+            unanswered=parts.health.unanswered_probes(server.number),
+            disk_full=server.disk_full,
+            place=server.place,
+            dws_version=server.dws_version,
+        )

@@ -1,0 +1,228 @@
+"""Request coalescing: combines the concurrent calls of one client into shared operations.
+
+- A name only joins a lookup that has not been sent. So a read returns data visible after the call began.
+- A call starts at once if nothing is in flight, and never waits long for calls on other pages.
+- Each caller has its own deadline and result. Cancelling one call does not affect the others.
+
+Calls are only queued here. `due` turns them into operations, which notify their callers directly. `wake_at`
+can change after any call, and after any event that an operation handles.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from dws.client.batching.caller import Caller, Callers, OnDone, SharedOperation
+from dws.client.batching.put_batcher import SMALL_MAX_BYTES, PutBatcher
+from dws.client.batching.shared_put import PutCaller, SharedPut
+from dws.client.batching.shared_read import OnServed, ReadCaller, SharedRead, SharedStat
+from dws.client.batching.write_queue import WriteQueue
+from dws.client.locations import Locations, PageLocation
+from dws.client.operation import Directory, Operation
+from dws.client.outbox import PutItem
+from dws.errors import DwsError
+from dws.limits import LOCATE_MAX_NAMES, SLOW_BYTES_S
+from dws.messages import ANY
+from dws.names import check_sendable
+
+#: With this many lookups in flight, the next lookup is delayed.
+_LOOKUPS_IN_FLIGHT: Final = 2
+#: The maximum delay of a lookup, in seconds and as a fraction of the caller's timeout.
+LOOKUP_WAIT_S: Final = 0.02
+_WAIT_SHARE: Final = 0.1
+#: How long the next lookup waits for the previous lookup's pages. Their callers usually call again at once,
+#: and including them saves a third of the CPU time per page. A longer wait would stall on a slow server.
+ROUND_S: Final = 0.003
+#: A put with a shorter timeout is not batched: it cannot wait, and its timeout would abort the shared batch.
+_BATCHING_MIN_TIMEOUT_S: Final = 1.0
+
+
+def can_share(items: list[PutItem]) -> bool:
+    """Return True if these pages may share a batch with other callers' pages.
+
+    A failed condition would force all callers to retry, and a value that cannot be encoded would fail them.
+    """
+    return sum(item.size for item in items) <= SMALL_MAX_BYTES and all(
+        item.condition == ANY
+        and item.digest
+        and item.source.rereadable
+        and type(item.modified) in (int, float)
+        and type(item.content_type) is str
+        and item.content_type.isascii()
+        for item in items
+    )
+
+
+class _LookupQueue:
+    """A queue of callers that wait for one kind of balancer request (Locate or Stat)."""
+
+    def __init__(self, make: Callable[[list[ReadCaller]], SharedRead | SharedStat]) -> None:
+        self._make = make
+        self._waiting: deque[ReadCaller] = deque()
+        self._latest_at = inf
+        self._sent: list[SharedRead | SharedStat] = []
+        self._sent_at = -inf
+
+    def offer(self, reader: ReadCaller) -> None:
+        self._waiting.append(reader)
+        wait_s = min(LOOKUP_WAIT_S, _WAIT_SHARE * reader.patience_s)
+        self._latest_at = min(self._latest_at, reader.began + wait_s)
+
+    def wake_at(self) -> float:
+        if not self._waiting:
+            return inf
+        sent = self._sent
+        if not sent or not sent[-1].callers:
+            return self._waiting[0].began
+        if len(sent) == _LOOKUPS_IN_FLIGHT and all(each.is_looking and each.callers for each in sent):
+            return self._latest_at
+        return min(self._latest_at, self._sent_at + ROUND_S)
+
+    def take(self, now: float) -> list[SharedRead | SharedStat]:
+        if now < self.wake_at():
+            return []
+        groups: list[list[ReadCaller]] = []
+        free_names = -1
+        while self._waiting:
+            reader = self._waiting.popleft()
+            if not reader.finished:
+                if len(reader.names) > free_names:
+                    groups.append([])
+                    free_names = LOCATE_MAX_NAMES
+                groups[-1].append(reader)
+                free_names -= len(reader.names)
+        self._latest_at, self._sent_at = inf, now
+        lookups = [self._make(group) for group in groups]
+        self._sent = (self._sent + lookups)[-_LOOKUPS_IN_FLIGHT:]
+        return lookups
+
+
+class Coalescer:
+    """Combines the concurrent reads and small writes of one client into shared operations.
+
+    A call's `on_done` callback runs once, from `fail` or from an operation, and must not call back into this
+    object. Calls raise TryAgain if the client has too many pending calls or bytes.
+    """
+
+    def __init__(self, directory: Directory, new_id: Callable[[], bytes], served: OnServed) -> None:
+        self._directory = directory
+        self._callers = Callers()
+        self._ready: list[SharedOperation[Any]] = []
+        self._read = partial(SharedRead, directory, begin=self._ready.append, served=served)
+        self._put = partial(SharedPut, directory, new_id, begin=self._ready.append)
+        self._reads = _LookupQueue(self._read)
+        self._stats = _LookupQueue(partial(SharedStat, directory))
+        self._maybe_cached: list[ReadCaller] = []
+        self._write_queue = WriteQueue()
+        self._puts: dict[tuple[int, float], PutBatcher[PutCaller]] = {}
+        """One batcher per (copies, keep_s), because all pages of a batch share these settings."""
+
+    def get(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
+        """Queue an atomic read of up to LOCATE_MAX_NAMES distinct pages, with the result of ReadPages."""
+        reader = self._reader(names, timeout_s, now, on_done)
+        if self._directory.locations is None:
+            self._reads.offer(reader)
+        else:
+            self._maybe_cached.append(reader)
+        return reader
+
+    def stat(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
+        """Queue a stat of up to LOCATE_MAX_NAMES pages. The result has a PageStat or None for each."""
+        reader = self._reader(names, timeout_s, now, on_done)
+        self._stats.offer(reader)
+        return reader
+
+    def _reader(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> ReadCaller:
+        # A name that cannot be encoded would fail every caller that shares the request.
+        check_sendable(names)
+        return ReadCaller(self._callers, names, timeout_s, now, on_done)
+
+    def put(
+        self,
+        items: list[PutItem],
+        copies: int,
+        keep_s: float,
+        deadline: float,
+        patience_s: float,
+        now: float,
+        on_done: OnDone,
+        is_wanted: Callable[[], bool] | None = None,
+    ) -> Caller:
+        """Queue an atomic write of pages that pass `can_share`. See PutBatch for arguments and result."""
+        size_bytes = sum(item.size for item in items)
+        writer = PutCaller(self._callers, [item.name for item in items], patience_s, now, on_done, size_bytes)
+        writer.items, writer.deadline, writer.is_wanted = items, deadline, is_wanted
+        if min(patience_s, deadline - now) < _BATCHING_MIN_TIMEOUT_S:
+            self._ready.append(self._put([writer], copies, keep_s))
+        else:
+            writer.on_end = self._write_queue.leave
+            self._write_queue.enter(writer, partial(self._join, writer, size_bytes, copies, keep_s), now)
+        return writer
+
+    def _join(self, writer: PutCaller, size_bytes: int, copies: int, keep_s: float, now: float) -> None:
+        if (copies, keep_s) not in self._puts:
+            self._puts = {kind: joining for kind, joining in self._puts.items() if not joining.is_idle}
+            self._puts[copies, keep_s] = PutBatcher()
+        self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
+
+    def leave(self, caller: Caller) -> Operation | None:
+        """Cancel a call without notifying it. Return its operation if that is now unused and must stop."""
+        operation = caller.operation
+        if not caller.finished:
+            caller.leave()
+        return None if operation is None or operation.callers else operation
+
+    def fail(self, error: DwsError) -> None:
+        """Fail all pending calls with `error`. Used when the client is closed."""
+        for caller in list(self._callers.open):
+            caller.fail(error)
+
+    def wake_at(self) -> float:
+        """Return the earliest time at which `due` has work to do."""
+        if self._ready or self._maybe_cached:
+            return 0.0
+        wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._write_queue.wake_at())
+        for joining in self._puts.values():
+            if len(joining):
+                wake_at = min(wake_at, joining.wake_at())
+        return wake_at
+
+    def due(self, now: float) -> list[Operation]:
+        """Return the operations that should start now."""
+        if self._directory.locations is not None:
+            self._start_cached_reads(self._directory.locations, now)
+        due: list[Operation] = [operation for operation in self._ready if operation.callers]
+        self._ready.clear()
+        due += self._reads.take(now)
+        due += self._stats.take(now)
+        self._write_queue.tick(now)
+        for (copies, keep_s), joining in self._puts.items():
+            while batch := joining.take(now):
+                ended = partial(joining.ended, len(batch))
+                if writers := [writer for writer in batch if not writer.finished]:
+                    for writer in writers:
+                        # All pending writes share one link. A stalled write still hits its idle timeout.
+                        writer.deadline += self._callers.size_bytes / SLOW_BYTES_S
+                    due.append(self._put(writers, copies, keep_s, ended=ended))
+                else:
+                    ended(now)
+        return due
+
+    def _start_cached_reads(self, locations: Locations, now: float) -> None:
+        """Start the reads whose locations are cached, and queue the others for a lookup."""
+        readers: list[ReadCaller] = []
+        remembered: dict[str, PageLocation] = {}
+        for reader in self._maybe_cached:
+            # If the cached locations are stale, all these names must fit in one lookup.
+            fits = len(remembered) + len(reader.names) <= LOCATE_MAX_NAMES
+            found = locations.find(reader.names, now) if fits else None
+            if found is None:
+                self._reads.offer(reader)
+            elif not reader.finished:
+                readers.append(reader)
+                remembered.update(zip(reader.names, found, strict=True))
+        self._maybe_cached.clear()
+        if readers:
+            self._ready.append(self._read(readers, remembered=remembered))

@@ -1,0 +1,128 @@
+"""Writes the pages of several callers as one batch, with a separate outcome for each caller.
+
+A batch is atomic. If it is aborted because one caller cancelled or timed out, the other callers are retried
+without that one. If it is rejected for a reason that may concern a single page, it is retried in halves. A
+retry happens only once the old batch is certain never to take effect, so no call takes effect twice. Each
+retry has fewer callers, so retries end. The pages of one call always stay together.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final
+
+from dws.client.batching.caller import Caller, SharedOperation
+from dws.client.operation import Directory, Send
+from dws.client.outbox import PutItem
+from dws.client.outcome import ABORT_WAIT_S, NOT_ASKED, NOT_DECIDED
+from dws.client.upload import BatchResult, PutBatch
+from dws.errors import (
+    BadName,
+    BadRequest,
+    DwsError,
+    Full,
+    NeverStored,
+    OutcomeUnknown,
+    OverBound,
+    Refused,
+    TimedOut,
+)
+from dws.messages import Reserved
+
+#: Errors that fail a whole batch but may be caused by only some of its callers.
+_CALLER_SPECIFIC_ERRORS: Final = (BadName, BadRequest, Full, NeverStored, OverBound, Refused)
+#: A caller with less time left gets the batch's error, because a retry would only report a timeout.
+_RETRY_MIN_S: Final = 0.1
+
+
+class PutCaller(Caller):
+    """A pending put call. Its result is a BatchResult."""
+
+    items: list[PutItem]
+    is_wanted: Callable[[], bool] | None
+    on_end: Callable[[Caller], None] | None = None
+    is_overdue = False
+    """True once the call has timed out and is waiting to learn the outcome of its batch."""
+
+    def leave(self) -> None:
+        super().leave()
+        if self.on_end is not None:
+            self.on_end(self)
+
+    @property
+    def waits(self) -> bool:
+        return not (self.finished or self.is_overdue) and (self.is_wanted is None or self.is_wanted())
+
+
+class SharedPut(SharedOperation[PutCaller], PutBatch):
+    """One batch with the pages of several callers. No two callers may write the same page.
+
+    `begin` starts a retry operation. `ended` is called with the time of the last progress when this batch
+    finishes, successfully or not.
+    """
+
+    def __init__(
+        self,
+        directory: Directory,
+        new_id: Callable[[], bytes],
+        writers: list[PutCaller],
+        copies: int,
+        keep_s: float,
+        begin: Callable[["SharedPut"], None],
+        ended: Callable[[float], None] | None = None,
+    ) -> None:
+        items = [item for writer in writers for item in writer.items]
+        deadline = max(writer.deadline for writer in writers)
+        patience_s = max(writer.patience_s for writer in writers)
+        super().__init__(directory, deadline, new_id, items, copies, patience_s=patience_s, keep_s=keep_s)
+        self.serve(writers)
+        self.writers = writers
+        """All callers with pages in this batch, including those that have cancelled."""
+        self.is_wanted = lambda: all(writer.waits for writer in writers)
+        self._begin = begin
+        self._ended = ended
+
+    def _take_reserved(self, message: Any, now: float) -> list[Send]:
+        # Check here as well as before the Commit: unchanged pages get their new expiry without a Commit.
+        if isinstance(message, Reserved) and not self.is_wanted():
+            self._may_be_decided |= message.primary is None
+            return self.cancelled_by_caller(now) or self.abort()
+        return super()._take_reserved(message, now)
+
+    def end_of(self, caller: PutCaller) -> float:
+        return min(caller.deadline, self._progress_at + caller.patience_s)
+
+    def overdue(self, caller: PutCaller, now: float) -> list[Send]:
+        self.directory.changed(caller.names)
+        if not self._may_be_decided:
+            return super().overdue(caller, now)
+        if caller.is_overdue or not self._heard_balancer:
+            caller.fail(OutcomeUnknown(NOT_ASKED))
+            return []
+        caller.is_overdue = True
+        caller.deadline, caller.patience_s = now + ABORT_WAIT_S, inf
+        return self.give_up(TimedOut(NOT_DECIDED), now) if self._abort_error is None else []
+
+    def finish(self, result: BatchResult) -> None:
+        super().finish(result)
+        self._end()
+        skipped, new = set(result.skipped), set(result.new or ())
+        for writer in list(self.callers):
+            own = [name for name in writer.names if name in skipped]
+            own_new = None if result.new is None else [name for name in writer.names if name in new]
+            writer.finish(BatchResult(result.version, own, result.copies, own_new))
+
+    def fail(self, error: DwsError) -> None:
+        self._end()
+        if type(error) in _CALLER_SPECIFIC_ERRORS and len(self.writers) > 1:
+            soon = self._progress_at + _RETRY_MIN_S
+            rest = [writer for writer in self.callers if writer.waits and writer.deadline > soon]
+            half = len(rest) // 2 if len(rest) == len(self.writers) else 0
+            for some in filter(None, (rest[:half], rest[half:])):
+                again = SharedPut(self.directory, self._new_id, some, self._copies, self._keep_s, self._begin)
+                self._begin(again)
+        super().fail(error)
+
+    def _end(self) -> None:
+        ended, self._ended = self._ended, None
+        if ended is not None:
+            ended(self._progress_at if self._progress_at < inf else self.began)

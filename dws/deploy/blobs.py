@@ -1,0 +1,159 @@
+"""Stores the blobs of a site's releases, and finds the missing and the unused ones.
+
+A blob counts as present only if its content matches the digest in its name. The cost of checking a release
+depends on how much it differs from the active release, not on the size of the site.
+"""
+
+from collections.abc import AsyncIterator, Iterable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from blake3 import blake3
+
+from dws import releases
+from dws.errors import NotFound, OverBound, SourceChanged
+from dws.limits import LOCATE_MAX_NAMES
+from dws.messages import ABSENT, PageStat, Record, Span
+from dws.names import check_path
+from dws.releases import File, Release, blob_name
+from dws.sdk.calls import ClientCalls
+from dws.sdk.sources import SizedStream
+
+#: Manifest parts that are decoded in one go. In a gateway, visitors wait during that time.
+_PARTS_AT_ONCE: Final = 32
+
+
+class ReleaseCheck(NamedTuple):
+    """The result of checking a release: the blobs known to be missing, and its totals if none is."""
+
+    lacking: set[bytes]
+    files: int = 0
+    size_bytes: int = 0
+
+
+class ReleaseBlobs:
+    """The blob store of one site. `known` holds manifests and parts that need no fetching, by digest."""
+
+    def __init__(self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
+        self._client = client
+        self._site = site
+        self._known = known or {}
+
+    async def store(self, blobs: Iterable[bytes]) -> None:
+        await self._client.put({self._name(blake3(blob).digest()): blob for blob in blobs})
+
+    async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
+        """Store a blob unless a valid copy exists, as `source` may not match `digest`. Raises Conflict."""
+        name = self._name(digest)
+        [present] = await self._client.stat([name])
+        if not (present and _is_readable_with_digest(present, digest)):
+            version = present.record.version if present else ABSENT
+            await self._client.put({name: source}, conditions={name: version})
+
+    async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
+        """Create blobs by server-side copy from pages with these paths and digests. Return the others."""
+        for path in digests:
+            check_path(self._site, path)
+        pages = await self._client.stat([self._site + path for path in digests])
+        spans = {
+            self._name(digest): Span(page.record.name, page.record.version, 0, page.record.size)
+            for digest, page in zip(digests.values(), pages, strict=True)
+            if page and _is_readable_with_digest(page, digest)
+        }
+        try:
+            if spans:
+                await self._client.put(spans)
+        except SourceChanged:
+            return list(digests.values())
+        return [digest for digest in digests.values() if self._name(digest) not in spans]
+
+    async def check(self, manifest: bytes, shown: Release | None) -> ReleaseCheck:
+        """Find a release's missing blobs. Blobs of the active release `shown` are assumed to be present,
+        unless the cluster has pages without any copy."""
+        if shown is None or not shown.manifest or (await self._client.status()).page_copies[0]:
+            return await self._check(manifest, None)
+        try:
+            return await self._check(manifest, shown)
+        except NotFound:  # a part of the active release's manifest is missing
+            return await self._check(manifest, None)
+
+    async def survey(self, manifests: set[bytes]) -> tuple[list[str], list[bytes]]:
+        """Return the names of the blobs that these manifests do not use, and the digests of missing blobs."""
+        parts = await self._parts(*manifests)
+        files = {file.digest async for _, file in self._files(parts)}
+        unseen = {self._name(digest): digest for digest in manifests | parts | files}
+        stored = records(self._client, self._name(b""))
+        unused = [record.name async for record in stored if not unseen.pop(record.name, None)]
+        return unused, list(unseen.values())
+
+    async def _check(self, manifest: bytes, base: Release | None) -> ReleaseCheck:
+        if lacking := await self._missing_manifest_blobs({manifest}):
+            return ReleaseCheck(lacking)
+        parts = await self._parts(manifest)
+        base_parts = await self._parts(base.manifest) if base else set()
+        if lacking := await self._missing_manifest_blobs(parts - base_parts):
+            return ReleaseCheck(lacking)
+        files, size_bytes = (base.files, base.size_bytes) if base else (0, 0)
+        old, new = set[File](), set[File]()
+        async for _, file in self._files(base_parts - parts):
+            files, size_bytes = files - 1, size_bytes - file.size
+            old.add(file)
+        async for path, file in self._files(parts - base_parts):
+            check_path(self._site, path)
+            files, size_bytes = files + 1, size_bytes + file.size
+            releases.check_count(files)
+            new.add(file)
+        new -= old
+        present = await self._present({file.digest for file in new})
+        return ReleaseCheck({file.digest for file in new - present}, files, size_bytes)
+
+    async def _missing_manifest_blobs(self, digests: set[bytes]) -> set[bytes]:
+        """Return which of these manifests or parts are missing. Raises OverBound if one is too large."""
+        present = await self._present(digests)
+        if any(each.size > releases.PART_MAX_BYTES for each in present):
+            raise OverBound(f"a manifest or manifest part exceeds the {releases.PART_MAX_BYTES:,} byte limit")
+        return digests - {each.digest for each in present}
+
+    async def _present(self, digests: Iterable[bytes]) -> set[File]:
+        """Return which of these blobs exist. They are queried in groups to limit memory use."""
+        wanted, present = list(digests), set[File]()
+        for start in range(0, len(wanted), LOCATE_MAX_NAMES):
+            some = wanted[start : start + LOCATE_MAX_NAMES]
+            for digest, page in zip(some, await self._client.stat(map(self._name, some)), strict=True):
+                if page and _is_readable_with_digest(page, digest):
+                    present.add(File(digest, page.record.size))
+        return present
+
+    async def _parts(self, *manifests: bytes) -> set[bytes]:
+        return {part async for data in self._read(manifests) for part in releases.read_manifest(data).parts}
+
+    async def _files(self, parts: Iterable[bytes]) -> AsyncIterator[tuple[str, File]]:
+        async for data in self._read(parts):
+            for entry in releases.read_part(data).items():
+                yield entry
+
+    async def _read(self, digests: Iterable[bytes]) -> AsyncIterator[bytes]:
+        wanted = list(digests)
+        for start in range(0, len(wanted), _PARTS_AT_ONCE):
+            some = set(wanted[start : start + _PARTS_AT_ONCE])
+            fetched = await self._client.get_many([self._name(each) for each in some - self._known.keys()])
+            for data in (*fetched.values(), *(self._known[each] for each in some & self._known.keys())):
+                yield data
+
+    def _name(self, digest: bytes) -> str:
+        return blob_name(self._site, digest)
+
+
+async def records(client: ClientCalls, prefix: str, delimiter: str = "") -> AsyncIterator[Record]:
+    after = ""
+    while True:
+        listing = await client.listing(prefix, after=after, delimiter=delimiter)
+        for record in listing.records:
+            yield record
+        if not listing.more:
+            return
+        after = listing.last
+
+
+def _is_readable_with_digest(page: PageStat, digest: bytes) -> bool:
+    return page.record.digest == digest and page.live_copies > 0

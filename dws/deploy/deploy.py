@@ -1,0 +1,253 @@
+"""Runs a deploy: take the deploy lock, upload missing files, publish the release, delete unused files.
+
+Visitors see no change before the atomic publish step. Files that a failed deploy uploaded are not sent again.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final, Protocol
+
+from blake3 import blake3
+
+from dws.deploy.store import (
+    STORE_MAX_BYTES,
+    TURN_S,
+    Adopt,
+    EndTurn,
+    Look,
+    Publish,
+    ReleaseStore,
+    Step,
+    StepResult,
+    Store,
+    Sweep,
+    TakeTurn,
+)
+from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, TimedOut, TryAgain, Unreachable
+from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES, KIB
+from dws.names import check_path
+from dws.releases import File, SiteState, check_count, pack_manifest
+from dws.sdk.client import Client, calls_of
+from dws.sdk.file_scan import PlannedFile
+from dws.sdk.results import Progress
+from dws.sdk.transport.dispatcher import Result
+from dws.sdk.transport.thread_runner import complete
+
+_WAIT_MAX_S: Final = 1800.0
+_PAUSE_S: Final = 0.2
+_BATCH_MIN_BYTES: Final = 256 * KIB
+_BATCH_S: Final = 3.0
+#: The manifest, its parts and the files take one round each, and again if a stalled deploy deleted them.
+_ROUNDS_MAX: Final = 6
+
+
+class Link(Protocol):
+    """A thread-safe connection to the ReleaseStore of one site."""
+
+    timeout_s: float
+
+    def take(self, step: Step) -> StepResult: ...
+    def store_large(self, digest: bytes, path: Path) -> None: ...
+
+
+class ClientLink:
+    """Runs deploy steps directly against the cluster, through a Client."""
+
+    def __init__(self, client: Client, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
+        self.timeout_s = client.timeout_s
+        self._store = ReleaseStore(calls_of(client), site, known)
+
+    def take(self, step: Step) -> StepResult:
+        return complete(self._store.take(step))
+
+    def store_large(self, digest: bytes, path: Path) -> None:
+        complete(self._store.store_large(digest, path))
+
+
+def take(link: Link, step: Step) -> StepResult:
+    """Run a deploy step, retrying transient errors for up to the link's timeout."""
+    return _retried(partial(link.take, step), link.timeout_s)
+
+
+class Contents:
+    """The files and manifest of a release to deploy. The constructor reads every file once to hash it."""
+
+    def __init__(self, site: str, plan: Sequence[PlannedFile]) -> None:
+        check_count(len(plan))
+        self.site = site
+        self.sources: dict[bytes, PlannedFile] = {}
+        files = {}
+        for planned in plan:
+            path = planned.name.removeprefix(site)
+            check_path(site, path)
+            files[path] = File(_digest_of(planned.path), planned.size)
+            self.sources[files[path].digest] = planned
+        self.manifest, self.manifest_blobs = pack_manifest(files)
+
+    def size_of(self, digest: bytes) -> int:
+        return self.sources[digest].size if digest in self.sources else len(self.manifest_blobs[digest])
+
+    def among(self, digests: Sequence[bytes]) -> list[bytes]:
+        return [each for each in digests if each in self.sources or each in self.manifest_blobs]
+
+
+class Deploy:
+    """One deploy of a release. `tell` receives status messages for the user."""
+
+    def __init__(
+        self, link: Link, contents: Contents, tell: Callable[[str], None],
+        on_progress: Callable[[Progress], None],
+    ) -> None:  # fmt: skip
+        self.sent_files = 0
+        self.sent_bytes = 0
+        """The number of bytes uploaded, including the manifest."""
+        self._link = link
+        self._contents = contents
+        self._report = tell
+        self._on_progress = on_progress
+
+    def run(self, publish: Publish) -> tuple[SiteState, SiteState]:
+        """Deploy, and return the site's state before and after. After a cluster error, the lock expires."""
+        turn = TakeTurn(publish.secret, publish.by)
+        self._acquire_lock(turn)
+        try:
+            with self._renewing_lock(turn):
+                before, state = take(self._link, Look()).state, self._publish(publish)
+                with self._not_fatal("cleanup failed, so unused files stay until the next deploy"):
+                    self._send(self._contents.among(take(self._link, Sweep()).lacking))
+        except (KeyboardInterrupt, Conflict):
+            self._release_lock(turn)
+            raise
+        self._release_lock(turn)
+        return before, state
+
+    def _release_lock(self, turn: TakeTurn) -> None:
+        with self._not_fatal(f"cannot release the deploy lock; the next deploy waits up to {TURN_S:.0f} s"):
+            if waiting := self._link.take(EndTurn(turn.secret)).other:
+                self._report(f"a deploy by {waiting} was waiting for this one and runs next")
+
+    def _acquire_lock(self, turn: TakeTurn) -> None:
+        deadline, last_holder = time.monotonic() + _WAIT_MAX_S, ""
+        while holder := take(self._link, turn).other:
+            if time.monotonic() > deadline:
+                raise TimedOut(f"timed out after {_WAIT_MAX_S:.0f} s waiting for other deploys; nothing sent")
+            if holder != last_holder:
+                self._report(f"waiting for the deploy by {holder} to finish")
+                last_holder = holder
+            time.sleep(_PAUSE_S)
+
+    @contextmanager
+    def _renewing_lock(self, turn: TakeTurn) -> Iterator[None]:
+        is_over = threading.Event()
+
+        def renew() -> None:
+            while not is_over.wait(TURN_S / 4):
+                with self._not_fatal("cannot renew the deploy lock, so another deploy may start early"):
+                    take(self._link, turn)
+
+        renewer = threading.Thread(target=renew, name="turn", daemon=True)
+        renewer.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+        renewer.join()  # skipped after a failure: the thread may be waiting for an unreachable cluster
+
+    @contextmanager
+    def _not_fatal(self, consequence: str) -> Iterator[None]:
+        try:
+            yield
+        except DwsError as error:
+            self._report(f"{consequence}: {error}")
+
+    def _publish(self, publish: Publish) -> SiteState:
+        answer = StepResult(lacking=[publish.manifest])
+        for _ in range(_ROUNDS_MAX):
+            self._send(self._adopt(answer.lacking) if answer.may_adopt else answer.lacking)
+            answer = take(self._link, publish)
+            if not answer.lacking:
+                return answer.state
+            self._check_unchanged(answer.lacking)
+        raise Conflict("the uploaded files were repeatedly deleted before publishing; no release was made")
+
+    def _check_unchanged(self, lacking: Sequence[bytes]) -> None:
+        """Raise Conflict if a file is still missing after its upload because it changed on disk."""
+        for digest in lacking if self.sent_files else ():
+            file = self._contents.sources.get(digest)
+            if file and (_digest_of(file.path), file.path.stat().st_size) != (digest, file.size):
+                raise Conflict(f"{file.name} changed during the deploy; no release was made")
+
+    def _send(self, digests: Sequence[bytes]) -> None:
+        files, blobs = self._contents.sources, self._contents.manifest_blobs
+        for batch in self._with_progress(digests):
+            if self._contents.size_of(first := batch[0]) > CHUNK_BYTES:
+                _retried(partial(self._link.store_large, first, files[first].path), self._link.timeout_s)
+            else:
+                take(self._link, Store([blobs.get(each) or files[each].path.read_bytes() for each in batch]))
+        self.sent_files += len(files.keys() & digests)
+        self.sent_bytes += sum(map(self._contents.size_of, digests))
+
+    def _adopt(self, digests: Sequence[bytes]) -> list[bytes]:
+        """Have the cluster copy blobs from identical existing pages. Return the digests left to upload."""
+        files, site = self._contents.sources, self._contents.site
+        rest = [each for each in digests if each not in files]
+        for batch in self._with_progress([each for each in digests if each in files]):
+            by_path = {files[each].name.removeprefix(site): each for each in batch}
+            rest += take(self._link, Adopt(by_path)).lacking
+        return rest
+
+    def _with_progress(self, digests: Sequence[bytes]) -> Iterator[list[bytes]]:
+        sizes = {each: self._contents.size_of(each) for each in digests}
+        progress = Progress(0, len(sizes), 0, sum(sizes.values()), 0, 0, "")
+        for batch in batches(sizes, time.monotonic):
+            yield batch
+            progress.pages_done += len(batch)
+            progress.bytes_done += sum(sizes[each] for each in batch)
+            self._on_progress(progress)
+
+
+def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[list[bytes]]:
+    """Split blobs into upload batches. A large blob gets a batch of its own.
+
+    The batch size adapts to the upload speed, because a gateway limits how long a request body may take, and
+    an interrupted batch is resent in full.
+    """
+    batch: list[bytes] = []
+    batch_bytes, limit_bytes = 0, _BATCH_MIN_BYTES
+    for digest, size in sizes.items():
+        if size > CHUNK_BYTES:
+            yield [digest]
+            continue
+        if batch and (len(batch) == BATCH_MAX_PAGES or batch_bytes + size > limit_bytes):
+            began = now()
+            yield batch
+            limit_bytes = 2 * limit_bytes if now() - began < _BATCH_S else limit_bytes // 2
+            limit_bytes = min(max(limit_bytes, _BATCH_MIN_BYTES), STORE_MAX_BYTES)
+            batch, batch_bytes = [], 0
+        batch.append(digest)
+        batch_bytes += size
+    if batch:
+        yield batch
+
+
+def _digest_of(path: Path) -> bytes:
+    hasher = blake3()
+    with path.open("rb", buffering=0) as file:
+        while chunk := file.read(CHUNK_BYTES // 16):
+            hasher.update(chunk)
+    return hasher.digest()
+
+
+def _retried(call: Callable[[], Result], timeout_s: float) -> Result:
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            return call()
+        except (TryAgain, Unreachable, NeverStored, OutcomeUnknown):
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(_PAUSE_S)

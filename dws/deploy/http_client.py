@@ -1,0 +1,81 @@
+"""An HTTP client that sends deploy steps to a gateway.
+
+Redirects are not followed, so the token reaches only that gateway. The token never appears in an error.
+Certificates are verified against the system's certificate authorities, or those in SSL_CERT_FILE.
+"""
+
+import ssl
+from contextlib import closing
+from functools import partial
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import BinaryIO, Final
+from urllib.parse import quote, urlsplit
+
+import msgspec
+
+from dws.deploy.store import Step, StepResult
+from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, from_code
+from dws.limits import MIB
+from dws.releases import DEPLOY
+
+#: The response header that carries the code of a DwsError.
+ERROR_FIELD: Final = "dws-error"
+#: The response timeout. It is longer than the timeout of a put in the gateway.
+_RESPONSE_TIMEOUT_S: Final = 120.0
+_RESPONSE_MAX_BYTES: Final = 16 * MIB
+
+
+class GatewayLink:
+    """Runs deploy steps through the gateway at `url`. `token` is empty if the cluster has no keys."""
+
+    def __init__(self, url: str, site: str, token: str, timeout_s: float) -> None:
+        if not (token.isascii() and token.isprintable()):
+            raise ConfigError("DWS_TOKEN is not a valid token; set it to the line that `dws token` prints")
+        self.timeout_s = timeout_s
+        self._url = url
+        self._site = site
+        self._headers = {"authorization": f"Bearer {token}"} if token else {}
+        secure = partial(HTTPSConnection, context=ssl.create_default_context())
+        self._connection = secure if url.startswith("https:") else partial(HTTPConnection)
+
+    def take(self, step: Step) -> StepResult:
+        return self._request("POST", "", msgspec.msgpack.encode(step))
+
+    def store_large(self, digest: bytes, path: Path) -> None:
+        with path.open("rb") as file:
+            self._request("PUT", f"?{digest.hex()}", file)
+
+    def _request(self, method: str, query: str, body: bytes | BinaryIO) -> StepResult:
+        host = urlsplit(self._url).netloc
+        try:
+            with closing(self._connection(host, timeout=self.timeout_s, blocksize=MIB)) as connection:
+                connection.connect()
+                connection.sock.settimeout(max(self.timeout_s, _RESPONSE_TIMEOUT_S))
+                connection.request(method, f"{DEPLOY}{quote(self._site)}/{query}", body, self._headers)
+                with connection.getresponse() as response:
+                    data = response.read(_RESPONSE_MAX_BYTES)
+        except ssl.SSLCertVerificationError as error:
+            advice = f"{error.verify_message}; set SSL_CERT_FILE to trust your own certificate authority"
+            raise ConfigError(f"cannot verify the certificate of {self._url}: {advice}") from None
+        except (OSError, HTTPException) as error:
+            raise GatewayUnreachable(f"no answer from {self._url}: {error!r}") from None
+        if response.status != 200:
+            raise self._error(response.status, response.getheader(ERROR_FIELD, ""), data)
+        try:
+            return msgspec.msgpack.decode(data, type=StepResult)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            raise GatewayUnreachable(f"{self._url} sent a truncated response or is not a gateway") from None
+
+    def _error(self, status: int, code: str, body: bytes) -> DwsError:
+        text = "".join(filter(str.isprintable, body[:500].decode(errors="replace")))
+        if code:
+            return from_code(code, text)
+        if status in (401, 403):
+            why = text if self._headers or status == 403 else "a token is required"
+            advice = f"set DWS_TOKEN to a token from `dws token --deploy {self._site}/`"
+            return NotAllowed(f"{self._url} denied access: {why}; {advice}")
+        if status in (502, 503, 504):
+            return GatewayUnreachable(f"{self._url} returned HTTP {status}")
+        advice = f"check that it is a dws gateway and that any proxy forwards {DEPLOY}/ without a size limit"
+        return DwsError(f"{self._url} returned HTTP {status}; {advice}")

@@ -1,0 +1,148 @@
+"""Find the blobs that a site's releases need and that a cluster or a backup does not have.
+
+A blob counts as present if a page has its name and its digest. Whether that page has a live copy is not
+checked here: `dws doctor` reports pages without copies separately.
+"""
+
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from dws.errors import IntegrityError, NotFound, Refused
+from dws.names import RELEASES_FOLDER
+from dws.releases import SiteState, blob_name, read_manifest, read_part, read_state, state_name
+from dws.stores.backup_archive import Archive, BackupEntry
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+#: Manifest parts that are fetched with one request. Each has up to 1 MiB.
+_PARTS_AT_ONCE: Final = 32
+
+#: Returns the digest and the bytes of each of the given blobs, and omits those that turn out to be gone.
+ReadBlobs = Callable[[Sequence[bytes]], Iterable[tuple[bytes, bytes]]]
+
+
+class IncompleteSite(NamedTuple):
+    """A site that cannot serve all its releases. `site` has no trailing slash."""
+
+    site: str
+    reason: str
+
+
+def missing_blobs(state: SiteState, present: Container[bytes], read: ReadBlobs) -> dict[int, set[bytes]]:
+    """Return the digests of the missing blobs of each incomplete release, by release number.
+
+    If a manifest or one of its parts is missing, the blobs that it lists are unknown and are not included.
+    """
+
+    def read_present(digests: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
+        return read([digest for digest in digests if digest in present])
+
+    parts = {digest: read_manifest(data).parts for digest, data in read_present(state.manifests)}
+    missing_files = {
+        digest: {file.digest for file in read_part(data).values() if file.digest not in present}
+        for digest, data in read_present(set().union(*parts.values()))
+    }
+    missing = {
+        manifest: {digest for part in listed for digest in missing_files.get(part, {part})}
+        for manifest, listed in parts.items()
+    }
+    return {
+        release.number: digests
+        for release in state.releases
+        if release.manifest and (digests := missing.get(release.manifest, {release.manifest}))
+    }
+
+
+def _incomplete(site: str, state: SiteState, missing: dict[int, set[bytes]]) -> IncompleteSite | None:
+    if not missing:
+        return None
+    numbers = ", ".join(f"{number} (shown)" if number == state.shown else str(number) for number in missing)
+    count = len(set().union(*missing.values()))
+    blobs = "1 stored file is" if count == 1 else f"{count:,} stored files are"
+    return IncompleteSite(site, f"{blobs} missing from release{'s' * (len(missing) > 1)} {numbers}")
+
+
+class SiteBlobs:
+    """Collects the digests of one site's blobs from backup entries.
+
+    In a backup, a site's blobs are adjacent and come before its state. So when the state arrives, `site`
+    and `digests` describe that site, and only one site is in memory at a time.
+    """
+
+    def __init__(self) -> None:
+        self.site = ""
+        self.digests: set[bytes] = set()
+
+    def add(self, entry: BackupEntry) -> bool:
+        """Record the next entry. Return True if it is a site's state."""
+        site, folder, _ = entry.name.partition(RELEASES_FOLDER)
+        if not folder:
+            return False
+        if site != self.site:
+            self.site, self.digests = site, set()
+        if entry.name == blob_name(site, digest := bytes.fromhex(entry.digest)):
+            self.digests.add(digest)
+        return entry.name == state_name(site)
+
+    def missing(self, archive: Archive, state: SiteState) -> dict[int, set[bytes]]:
+        """Return `missing_blobs` for the entries so far. Raises IntegrityError if a manifest is damaged."""
+        present = {digest for digest in self.digests if archive.has(digest.hex())}
+        return missing_blobs(state, present, lambda some: ((each, archive.read(each.hex())) for each in some))
+
+
+def check_backup(archive: Archive, backup: str, is_wanted: Callable[[str], bool]) -> Iterator[IncompleteSite]:
+    """Yield the incomplete sites of a backup. `is_wanted` selects sites by the name of their state page."""
+    blobs = SiteBlobs()
+    for entry in archive.entries(backup):
+        if not (blobs.add(entry) and is_wanted(entry.name)):
+            continue
+        try:
+            state = read_state(archive.read(entry.digest))
+            if found := _incomplete(blobs.site, state, blobs.missing(archive, state)):
+                yield found
+        except (IntegrityError, Refused) as error:
+            yield IncompleteSite(blobs.site, str(error))
+
+
+def missing_in_cluster(client: "Client", site: str, state: SiteState) -> dict[int, set[bytes]]:
+    """Return `missing_blobs` for the blobs that the cluster has now."""
+    records = client.list(blob_name(site, b""))
+    present = {record.digest for record in records if record.name == blob_name(site, record.digest)}
+    return missing_blobs(state, present, partial(_read_from_cluster, client, site))
+
+
+def check_site(client: "Client", site: str) -> IncompleteSite | None:
+    """Return what is wrong with a site in the cluster, or None if it is complete or has no releases."""
+    try:
+        before = _current_state(client, site)
+        missing = missing_in_cluster(client, site, before)
+        after = _current_state(client, site)
+    except IntegrityError as error:
+        return IncompleteSite(site, str(error))
+    # A deploy may have dropped a release during the check, and removed its blobs.
+    return _incomplete(site, after, {number: missing[number] for number in missing if after.release(number)})
+
+
+def _current_state(client: "Client", site: str) -> SiteState:
+    try:
+        return read_state(client.get(state_name(site)))
+    except NotFound:
+        return SiteState()
+
+
+def _read_from_cluster(
+    client: "Client", site: str, digests: Sequence[bytes]
+) -> Iterator[tuple[bytes, bytes]]:
+    for start in range(0, len(digests), _PARTS_AT_ONCE):
+        names = {blob_name(site, digest): digest for digest in digests[start : start + _PARTS_AT_ONCE]}
+        try:
+            pages = client.get_many(list(names))
+        except NotFound:
+            pages = {}
+            for name in names:
+                with suppress(NotFound):  # the caller reports an omitted blob as missing
+                    pages[name] = client.get(name)
+        yield from ((names[name], data) for name, data in pages.items())

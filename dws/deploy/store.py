@@ -1,0 +1,269 @@
+"""The deploy steps that read and change a site's releases, used by the command line and by gateways.
+
+A release is added only once all its blobs are stored. Any step can safely be repeated or interrupted.
+
+A step that adds a release or deletes blobs first rewrites the `fence` page, then checks, and then writes on
+condition that the fence is unchanged. So no blob is deleted between its check and its use, however long a
+process stalls. The `turn` page (the deploy lock) only queues deploys; nothing is lost if it expires early.
+"""
+
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Annotated, Final
+
+from blake3 import blake3
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from dws import releases
+from dws.deploy.blobs import ReleaseBlobs, records
+from dws.errors import Conflict, Refused, TryAgain
+from dws.limits import BATCH_MAX_PAGES, MIB
+from dws.messages import ABSENT, Record
+from dws.names import RELEASES_FOLDER, site_name_error
+from dws.releases import Digest, Release, SiteState, state_name
+from dws.sdk.calls import ClientCalls, IsWanted
+from dws.sdk.sources import SizedStream
+
+#: The deploy lock expires after this long unless it is renewed.
+TURN_S: Final = 10.0
+STORE_MAX_BYTES: Final = 8 * MIB
+BY_MAX_CHARS: Final = 100
+
+_Secret = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+_Grace = Annotated[float, Meta(ge=0, le=releases.GRACE_MAX_S)]
+_By = Annotated[str, Meta(min_length=1, max_length=BY_MAX_CHARS)]
+
+
+class _Step(Struct, frozen=True, tag=True):
+    """The base class of deploy steps. Class and field names are sent to gateways and must not change."""
+
+
+class Look(_Step, frozen=True):
+    """A deploy step that returns the site's release state."""
+
+
+class TakeTurn(_Step, frozen=True):
+    """A deploy step that acquires or renews the deploy lock. `secret` identifies the deploy."""
+
+    secret: _Secret
+    by: _By
+
+
+class Store(_Step, frozen=True):
+    blobs: Annotated[list[bytes], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+
+
+class Adopt(_Step, frozen=True):
+    """A deploy step that copies existing pages with these paths and digests into blobs, where possible."""
+
+    digests: Annotated[dict[str, Digest], Meta(max_length=BATCH_MAX_PAGES)]
+
+
+class Publish(_Step, frozen=True):
+    """A deploy step that adds a release, or reports its missing blobs. None leaves a setting unchanged."""
+
+    secret: _Secret
+    by: _By
+    manifest: Digest
+    is_preview: bool = False
+    keep: Annotated[int, Meta(ge=1, le=releases.KEEP_MAX)] | None = None
+    grace_s: _Grace | None = None
+
+
+class Show(_Step, frozen=True):
+    """A deploy step that activates a release. `grace_s` caps the current grace periods and is not saved."""
+
+    number: int
+    is_rollback: bool = False
+    grace_s: _Grace | None = None
+
+
+class Sweep(_Step, frozen=True):
+    """A deploy step that deletes unused blobs, and reports blobs that a release needs but are missing."""
+
+
+class EndTurn(_Step, frozen=True):
+    secret: _Secret
+
+
+Step = Look | TakeTurn | Store | Adopt | Publish | Show | Sweep | EndTurn
+
+
+class StepResult(Struct, frozen=True):
+    """The result of a deploy step.
+
+    `other` names the holder of the deploy lock or, after EndTurn, a deploy that waits for it. `may_adopt` is
+    True if the site serves ordinary pages, from which the missing blobs (`lacking`) might be copied.
+    """
+
+    state: SiteState = SiteState()
+    lacking: list[bytes] = []
+    other: str = ""
+    may_adopt: bool = False
+
+
+class ReleaseStore:
+    """Runs deploy steps for one site. `is_wanted` can abort a change of the site's state, as in `put`."""
+
+    def __init__(
+        self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None,
+        is_wanted: IsWanted = None,
+    ) -> None:  # fmt: skip
+        self._is_wanted = is_wanted
+        self._client = client
+        self._site = site
+        self._blobs = ReleaseBlobs(client, site, known)
+        self._turn, self._next, self._fence = (site + each for each in releases.LOCKS)
+
+    async def take(self, step: Step) -> StepResult:
+        """Run one deploy step. Raises TryAgain if a concurrent deploy interfered."""
+        try:
+            match step:
+                case Look():
+                    return StepResult((await self._state())[0])
+                case TakeTurn():
+                    return StepResult(other=await self._take_turn(step))
+                case Publish():
+                    return await self._publish(step)
+                case Show():
+                    return StepResult(await self._show(step))
+                case EndTurn():
+                    return StepResult(other=await self._end_turn(step))
+                case Store():
+                    await self._blobs.store(step.blobs)
+                case Adopt():
+                    return StepResult(lacking=await self._blobs.adopt(step.digests))
+                case Sweep():
+                    return StepResult(lacking=await self._sweep())
+        except Conflict:
+            raise self._busy() from None
+        return StepResult()
+
+    async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
+        try:
+            await self._blobs.store_large(digest, source)
+        except Conflict:
+            raise self._busy() from None
+
+    async def _take_turn(self, step: TakeTurn) -> str:
+        held = await self._record(self._turn)
+        other = _other_deployer(held, step.secret)
+        name = self._next if other else self._turn
+        conditions = {} if other else {name: held.version if held else ABSENT}
+        extras = {name: {"by": step.by}}
+        await self._client.put(
+            {name: step.secret.encode()}, conditions=conditions, extras=extras, keep_s=TURN_S
+        )
+        return other
+
+    async def _end_turn(self, step: EndTurn) -> str:
+        held, waiting = await self._record(self._turn), await self._record(self._next)
+        if held is not None and _is_owned_by(held, step.secret):
+            await self._client.remove([self._turn, self._next], conditions={self._turn: held.version})
+        return _other_deployer(waiting, step.secret)
+
+    async def _publish(self, step: Publish) -> StepResult:
+        fence = await self._new_fence()
+        before, _ = await self._state()
+        lacking, files, size_bytes = await self._blobs.check(step.manifest, before.current)
+        if lacking:
+            may_adopt = not before.hides_pages and await self._has_pages()
+            return StepResult(lacking=list(lacking), may_adopt=may_adopt)
+        now = time.time()
+        new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
+        earlier = None if before.shown else await self._ordinary_pages(now)
+
+        def published(state: SiteState) -> SiteState:
+            state = replace(state, keep=step.keep or state.keep)
+            if step.grace_s is not None:
+                state = replace(state.graces_cut(step.grace_s, now), grace_s=step.grace_s)
+            if earlier is not None and not state.shown:
+                state = state.deployed(earlier, now)
+            return state.deployed(new, now, is_preview=step.is_preview)
+
+        return StepResult(await self._change(published, fence))
+
+    async def _show(self, step: Show) -> SiteState:
+        release = (await self._state())[0].kept_release(step.number)
+        if not release.manifest and await self._ordinary_pages(release.made_at) is None:
+            raise Refused(f"release {release.number} consisted of pages under {self._site}/ that are deleted")
+        show = SiteState.rolled_back if step.is_rollback else SiteState.showing
+        now = time.time()
+
+        def shown(state: SiteState) -> SiteState:
+            state = show(state, step.number, now)
+            return state if step.grace_s is None else state.graces_cut(step.grace_s, now)
+
+        return await self._change(shown)
+
+    async def _has_pages(self) -> bool:
+        """Return True if the site has any pages outside its releases folder."""
+        return (await self._client.listing(f"{self._site}/", delimiter=RELEASES_FOLDER[1:], limit=1)).more
+
+    async def _ordinary_pages(self, now: float) -> Release | None:
+        """Return a release that stands for the site's ordinary pages, or None if it has none."""
+        files = size_bytes = 0
+        async for record in records(self._client, f"{self._site}/", delimiter=RELEASES_FOLDER[1:]):
+            if not site_name_error(record.name):
+                files, size_bytes = files + 1, size_bytes + record.size
+        return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
+
+    async def _sweep(self) -> list[bytes]:
+        state, _ = await self._state()
+        garbage, lacking = await self._blobs.survey(state.manifests)
+        at_once = BATCH_MAX_PAGES - 1  # leave space for the fence in the same atomic batch
+        for start in range(0, len(garbage), at_once):
+            fence = await self._new_fence()
+            if (await self._state())[0].manifests - state.manifests:
+                raise self._busy()
+            await self._client.remove([*fence, *garbage[start : start + at_once]], conditions=fence)
+        return lacking[: releases.FILES_MAX]
+
+    async def _new_fence(self) -> dict[str, int]:
+        """Rewrite the fence page, and return a write condition that holds while it is unchanged."""
+        return {self._fence: (await self._client.put({self._fence: secrets.token_bytes(16)})).version}
+
+    async def _state(self) -> tuple[SiteState, int]:
+        """Return the site's state, and a page version that is not newer than that state.
+
+        The stat evicts an outdated cached location, so the state is current even if stale reads are allowed.
+        """
+        record = await self._record(state_name(self._site))
+        if record is None:
+            return SiteState(), ABSENT
+        return releases.read_state(await self._client.get(record.name)), record.version
+
+    async def _change(
+        self, change: Callable[[SiteState], SiteState], fence: dict[str, int] | None = None
+    ) -> SiteState:
+        before, version = await self._state()
+        state, name, fence = change(before), state_name(self._site), fence or {}
+        if state.hides_pages and not before.hides_pages:
+            state = replace(state, replaced_version=(fence or await self._new_fence())[self._fence])
+        pages = dict.fromkeys(fence, b"") | {name: releases.pack_state(state)}
+        await self._client.put(pages, conditions=fence | {name: version}, is_wanted=self._is_wanted)
+        return state
+
+    async def _record(self, name: str) -> Record | None:
+        [page] = await self._client.stat([name])
+        return page.record if page else None
+
+    def _busy(self) -> TryAgain:
+        return TryAgain(f"another deploy is changing the releases of {self._site}/; retry later")
+
+
+def _other_deployer(lock: Record | None, secret: str) -> str:
+    """Return who holds this lock, or an empty string if it is free or belongs to the deploy with `secret`.
+
+    Every lock is stored with an expiry. One without it was left by a rebuild, and nobody would release it.
+    """
+    if lock is None or not lock.expires or _is_owned_by(lock, secret):
+        return ""
+    return lock.extra.get("by", "somebody")
+
+
+def _is_owned_by(record: Record, secret: str) -> bool:
+    return record.digest == blake3(secret.encode()).digest()

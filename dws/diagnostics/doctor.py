@@ -1,0 +1,503 @@
+"""The rules of `dws doctor`, which turn observations of a cluster into findings. They perform no I/O.
+
+The rules for balancers are in doctor_balancers.py, and those for rejected keys are in doctor_keys.py.
+"""
+
+import shlex
+from collections.abc import Iterator
+from typing import Final
+
+from dws.addresses import host_port, is_loopback, split_list
+from dws.diagnostics.app_summary import AppSummary, summarize_apps
+from dws.diagnostics.doctor_balancers import FOREIGN_SERVERS, balancer_findings
+from dws.diagnostics.doctor_keys import COPY_KEYS, key_findings, may_be_locked_out
+from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice, problem
+from dws.limits import BATCH_MAX_BYTES
+from dws.messages import (
+    ALIVE,
+    CONTESTED,
+    DEAD,
+    DRAINING,
+    JOINING,
+    SUSPECT,
+    ClusterStatus,
+    ServerStatus,
+    SilentPair,
+)
+from dws.places import is_configured
+
+__all__ = ["Finding", "Observations", "ServerProbe", "examine", "is_emptied"]
+
+#: A server is full (a problem) if its free space is below both this fraction of its capacity and one batch.
+FREE_SHARE: Final = 0.05
+#: A notice suggests rebalancing if a server's data differs from its fair share by more than this fraction.
+UNEVEN_SHARE: Final = 0.5
+#: An app is reported if more than this fraction of its responses, and at least `_FAILED_MIN`, are 5xx.
+FAILED_SHARE: Final = 0.05
+_FAILED_MIN: Final = 5
+#: Server states in which the server's copies are unavailable.
+_UNAVAILABLE: Final = (DEAD, JOINING, CONTESTED)
+#: Maximum number of partitioned server pairs that get their own finding. The rest are only counted.
+_PAIRS_MAX: Final = 10
+#: Maximum number of server names listed in one finding.
+_NAMES_MAX: Final = 5
+#: A server counts as silent after this long without a heartbeat. It normally sends four per second.
+_SILENT_S: Final = 3.0
+
+#: It is a problem if a server uses more than this fraction of its file descriptor limit.
+FILES_SHARE: Final = 0.8
+#: A clock that differs from this host's by more than this gets a notice.
+CLOCK_S: Final = 5.0
+#: A larger clock skew is a problem on a node whose clock expires pages (the leader), or keys and tokens.
+CLOCK_PROBLEM_S: Final = 300.0
+#: A certificate that expires within this many days gets a notice. Renewal usually happens 30 days before
+#: expiry, so it has probably failed.
+CERTIFICATE_DAYS: Final = 21
+_DAY_S: Final = 86_400
+
+_KEYS_FIRST: Final = "the balancer is refusing keys, which may be the cause: solve that problem first"
+
+
+def examine(seen: Observations) -> list[Finding]:
+    """Return all findings for the observed cluster, with problems before notices."""
+    found = [
+        *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen),
+        *balancer_findings(seen), *_hosts(seen), *seen.site_findings, *_places(seen.later), *_no_keys(seen),
+    ]  # fmt: skip
+    return sorted(found, key=lambda finding: finding.level != "problem")
+
+
+def _no_keys(seen: Observations) -> Iterator[Finding]:
+    endpoints = (seen.balancer, *(server.endpoint for server in seen.later.servers))
+    if not seen.keyed and (reached := next((each for each in endpoints if not _is_loopback(each)), "")):
+        text = f"has no keys: anyone who reaches {reached} or another node can read, change and delete pages"
+        yield notice("no-keys", "cluster", text, "enable authentication: see dws keys --help")
+
+
+def _servers(seen: Observations) -> Iterator[Finding]:
+    status = seen.later
+    if not status.servers and (
+        status.refused or status.counters.get(FOREIGN_SERVERS) or may_be_locked_out(seen)
+    ):
+        return  # another finding explains why the servers are rejected
+    if not status.servers:
+        yield problem(
+            "no-servers", "cluster", "no web server has ever joined",
+            f"start {status.copies} or more: dws serve webserver --name web-1 --data DIR --balancer …",
+        )  # fmt: skip
+        return
+    names = [server.name for server in status.servers]
+    before = {server.number: server for server in seen.status.servers}
+    for server in status.servers:
+        is_name_reused = names.count(server.name) > 1
+        probe = seen.probes.get(server.number)
+        if probe and probe.rejects_key:
+            text = "runs, but rejects a key that the balancer accepts: its keys file is missing or different"
+            yield problem("keys-differ", server.name, text, COPY_KEYS)
+        # The keys explain why such a server is absent; its state would suggest another cause.
+        if not (probe and probe.rejects_key and server.state in (DEAD, JOINING)):
+            yield from _state(server, is_name_reused, seen)
+        yield from _server_health(server)
+        # Without a leader, the probe cannot look up the server's endpoint, so its failure means nothing.
+        if probe and not probe.rejects_key and not (seen.status.log or status.log):
+            yield from _endpoints(server, probe, before.get(server.number), seen.balancer)
+    live = [server for server in status.servers if server.state in (ALIVE, SUSPECT)]
+    if len(live) < status.copies:
+        if may_be_locked_out(seen):
+            step = _KEYS_FIRST
+        elif any(server.incarnation for server in status.servers):
+            step = "restart the dead web servers, or add more"
+        else:
+            step = "none has connected since the balancer started: check their --balancer address"
+        text = f"too few live web servers ({len(live)}) for {status.copies} copies of each page: puts fail"
+        yield problem("too-few-servers", "cluster", text, step)
+    elif sum(_has_space(server) for server in live) < status.copies:
+        free = sorted((server.bytes_free for server in live), reverse=True)[status.copies - 1]
+        full = [server for server in live if not _has_space(server)]
+        quotas = "" if all(server.disk_full for server in full) else "raise --quota where disks have space, "
+        yield problem(
+            "no-room", "cluster",
+            f"at most {free:,} more bytes fit on {status.copies} web servers: larger puts fail",
+            f"remove pages, {quotas}free disk space, or add web servers",
+        )  # fmt: skip
+    yield from _spread(status, live)
+
+
+def _state(server: ServerStatus, is_name_reused: bool, seen: Observations) -> Iterator[Finding]:
+    name, heard = server.name, f"last seen {server.last_beat_age_s:,.0f} s ago"
+    forget = f"dws node forget {shlex.quote(name)}" + (f" --number {server.number}" if is_name_reused else "")
+    if server.state == DEAD and is_emptied(server):
+        step = f"if it will not come back: {forget}"
+        yield notice("drained", name, f"is drained and stopped: {heard}", step)
+        return
+    if not server.incarnation and server.state in (DEAD, JOINING):
+        yield _absent(server, forget, seen)
+    elif server.state == DEAD:
+        if is_name_reused:
+            text = f"an earlier {name} (number {server.number}) is dead, {heard}; a new server uses its name"
+            yield problem("dead-namesake", name, text, f"if its disk is lost: {forget}")
+        elif server.paused_s:
+            yield notice(
+                "paused", name, f"is paused and offline; the pause ends in {server.paused_s:,.0f} s",
+                f"if it will not come back: dws node resume {shlex.quote(name)}",
+            )  # fmt: skip
+        else:
+            yield _dead(server, forget, seen)
+    elif server.state == CONTESTED and _is_silent(server.number, seen):
+        yield problem(
+            "older-directory", name,
+            "was rejected because it runs on an older copy of its data directory, such as a backup; no server"
+            " runs on the newer copy",
+            f"if the newer copy is lost: {forget}; it then joins as a new server, with the pages that it has",
+        )  # fmt: skip
+    elif server.state == CONTESTED:
+        yield problem(
+            "duplicate-id", name, "two processes claim this server's identity, so it gets no pages",
+            "stop the process that uses a copy of the data directory, and never start it on that copy again",
+        )  # fmt: skip
+    elif server.state == SUSPECT:
+        why = f": {server.note}" if server.note else f", {heard} by {_leader_text(seen)}"
+        step = "check its process, disk and network; it is used again as soon as it responds"
+        yield problem("suspect", name, f"is suspect{why}", step)
+    elif server.state == JOINING and server.unanswered:
+        text = f"sends heartbeats, but the balancer cannot reach {server.endpoint}: its copies do not count"
+        yield problem("not-reached", name, text, _address_remedy(server.endpoint, "the balancer"))
+    elif server.state == JOINING:
+        step = "wait; if this persists, check the logs of the balancer and the server"
+        yield problem("not-synced", name, "is not in sync yet, so its copies do not count", step)
+    if server.draining:
+        yield _draining(server, seen.later)
+
+
+def _leader_text(seen: Observations) -> str:
+    return f"the balancer {seen.leader}" if seen.later.balancers else "the balancer"
+
+
+def _dead(server: ServerStatus, forget: str, seen: Observations) -> Finding:
+    """Return the finding for a dead server. The balancer cannot distinguish a crash from a network failure.
+    """
+    text = f"is considered dead: {_leader_text(seen)} last heard from it {server.last_beat_age_s:,.0f} s ago"
+    probe = seen.probes.get(server.number)
+    if probe is not None and not probe.error and may_be_locked_out(seen):
+        return problem("dead", server.name, text, _KEYS_FIRST)
+    # A successful probe proves nothing if the server went silent only afterwards.
+    if probe is not None and not probe.error and _is_silent(server.number, seen):
+        return problem(
+            "dead", server.name, f"{text}; but it is running and reachable from this host",
+            f"check its log, and the network and firewalls between {server.endpoint} and that balancer's"
+            " three ports; it rejoins automatically",
+        )  # fmt: skip
+    if probe is not None and probe.error:
+        text += ", and it is unreachable from this host too"
+    return problem(
+        "dead", server.name, text,
+        "check on its host whether it is running: if so, fix the network; if not, read its log and restart it"
+        f" with the same data directory; if it will not come back: {forget}",
+    )  # fmt: skip
+
+
+def _spread(status: ClusterStatus, live: list[ServerStatus]) -> Iterator[Finding]:
+    """Yield a notice if data is unevenly spread, unless the servers average less than one batch each."""
+    spread = status.rebalance
+    stored = sum(server.bytes_stored for server in live)
+    if spread.uneven > UNEVEN_SHARE and not spread.text and not spread.running:
+        if stored > len(live) * BATCH_MAX_BYTES:
+            text = f"the data on web servers differs from their fair share by up to {spread.uneven:.0%}"
+            yield notice("uneven", "cluster", text, "run: dws rebalance")
+
+
+def _is_silent(number: int, seen: Observations) -> bool:
+    """Return True if both status samples show no recent heartbeat from the server's accepted incarnation."""
+    servers = [server for status in (seen.status, seen.later) for server in status.servers]
+    return all(server.last_beat_age_s > _SILENT_S for server in servers if server.number == number)
+
+
+def _absent(server: ServerStatus, forget: str, seen: Observations) -> Finding:
+    """Return the finding for a server that is in the catalog but has not connected to this balancer."""
+    text = f"has not connected since the balancer started {seen.later.uptime_s:,.0f} s ago"
+    if server.state == JOINING:
+        return problem("not-synced", server.name, text, "wait: the balancer has just started")
+    if may_be_locked_out(seen):
+        return problem("dead", server.name, text, _KEYS_FIRST)
+    here = "" if _is_loopback(seen.balancer) else f", {seen.balancer}"
+    step = f"check that it is running, and that its --balancer is the address of this balancer{here}"
+    return problem("dead", server.name, text, f"{step}; if it will not come back: {forget}")
+
+
+def _is_loopback(endpoints: str) -> bool:
+    """Return True if all the comma-separated endpoints are loopback addresses, or if there are none."""
+    return not endpoints or all(is_loopback(host_port(each)[0]) for each in split_list(endpoints))
+
+
+def _address_remedy(endpoint: str, who: str) -> str:
+    """Return the remedy for a server whose advertised endpoint is unreachable for `who`."""
+    host, _ = host_port(endpoint)
+    if _is_loopback(endpoint):
+        return (
+            f"it listens on {host} (the default), which only its own host can reach: set --bind, or bind in"
+            f" dws.toml, to an address that {who} can reach"
+        )
+    return f"check that its --advertise is an address that {who} can reach, and check the firewalls"
+
+
+def is_emptied(server: ServerStatus) -> bool:
+    """Return True if a draining server has no pages left that the cluster needs.
+
+    The server must have synced with the balancer first. Before that, `to_move == 0` only means "unknown".
+    """
+    compared = bool(server.incarnation) and server.state not in (JOINING, CONTESTED)
+    return server.draining and compared and not server.to_move
+
+
+def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:
+    name = server.name
+    if not server.to_move and not is_emptied(server):
+        step = "wait until it is in sync; do not remove it before then"
+        return notice("draining", name, "is draining, but the balancer does not know its pages yet", step)
+    if server.to_move:
+        waits = f"; waiting: {status.repair.text}" if status.repair.text else ""
+        step = f"wait for it to finish (`dws status`), or cancel it: dws node resume {shlex.quote(name)}"
+        return notice("draining", name, f"is draining: {server.to_move:,} pages to move{waits}", step)
+    quoted = shlex.quote(name)
+    step = f"stop it, then: dws node forget {quoted}; or cancel the drain: dws node resume {quoted}"
+    return notice("drained", name, "is drained and safe to stop", step)
+
+
+def _server_health(server: ServerStatus) -> Iterator[Finding]:
+    if server.state in (ALIVE, SUSPECT, DRAINING) and not _has_space(server):
+        quota = "" if server.disk_full else "raise its --quota if the disk has space, "
+        yield problem(
+            "disk-full", server.name,
+            f"{'its disk' if server.disk_full else 'it'} is full: {server.bytes_free:,} bytes are left for "
+            "uploads, and larger uploads skip this server",
+            f"free disk space, {quota}or add another server and drain this one",
+        )  # fmt: skip
+    if server.damaged:
+        yield problem(
+            "damaged", server.name, f"{server.damaged:,} damaged records were quarantined since it started",
+            "they are repaired from other copies; check the disk, and if more appear: dws node drain"
+            f" {shlex.quote(server.name)}",
+        )  # fmt: skip
+    if server.note and server.state in (ALIVE, DRAINING):
+        yield notice("note", server.name, server.note, "see the balancer's log for details")
+
+
+def _has_space(server: ServerStatus) -> bool:
+    whole = server.bytes_free + server.bytes_stored
+    return server.bytes_free > min(FREE_SHARE * whole, BATCH_MAX_BYTES)
+
+
+def _endpoints(
+    server: ServerStatus, probe: ServerProbe, before: ServerStatus | None, balancer: str
+) -> Iterator[Finding]:
+    """Yield findings for a server that the balancer considers healthy but that this host cannot reach."""
+    if not (probe.error or probe.http_error) or server.state not in (ALIVE, DRAINING):
+        return
+    name = server.name
+    if before is None or before.state != server.state or before.incarnation != server.incarnation:
+        was = "" if before is None or before.state == server.state else f" ({before.state} before)"
+        text = f"came back during the check{was}, so the failed probe from this host is inconclusive"
+        yield notice("came-back", name, text, "run `dws doctor` again; see its log for why it was down")
+        return
+    if probe.error:
+        step = "the balancer can reach it: check its --advertise, and firewalls between this host and it"
+        if _is_loopback(server.endpoint) and not _is_loopback(balancer):
+            step = _address_remedy(server.endpoint, "every client")
+        yield problem(
+            "unreachable", name, f"{server.endpoint} is unreachable from this host: {probe.error}", step
+        )
+    if probe.http_error:
+        text = f"its HTTP endpoint {server.http_endpoint} is unreachable from this host: {probe.http_error}"
+        step = "browsers are redirected there: check its log, its --advertise, and firewalls"
+        yield problem("http-unreachable", name, text, step)
+
+
+def _pairs(seen: Observations) -> Iterator[Finding]:
+    """Yield a problem for each pair of servers that cannot reach each other, though the balancer can.
+
+    A pair must appear in both status samples, because a brief failure may be just a dropped connection.
+    """
+    before = {_names_of(pair) for pair in seen.status.pairs}
+    endpoints = {server.name: server.endpoint for server in seen.later.servers}
+    lasting = [pair for pair in seen.later.pairs if _names_of(pair) in before]
+    for pair in lasting[:_PAIRS_MAX]:
+        yield problem(
+            "silent-pair", " and ".join(_names_of(pair)),
+            "cannot reach each other, though the balancer reaches both:"
+            f" {pair.server} has had no reply from {pair.other} for {pair.age_s:,.0f} s",
+            f"check that firewalls let {pair.server} connect to {endpoints.get(pair.other, pair.other)}, and"
+            " that large packets get through (MTU); the pair is then used again automatically",
+        )  # fmt: skip
+    if more := lasting[_PAIRS_MAX:]:
+        text = f"{len(more):,} more pairs of web servers cannot reach each other"
+        yield problem("silent-pair", "cluster", text, "run `dws status --json` to list them all")
+
+
+def _names_of(pair: SilentPair) -> tuple[str, str]:
+    one, other = sorted((pair.server, pair.other))
+    return one, other
+
+
+def _copies(status: ClusterStatus) -> Iterator[Finding]:
+    none, few = status.page_copies[0], status.repair.missing
+    if any(server.draining for server in status.servers):
+        # Copies on a draining server are not lost, and the drain has its own notice.
+        few = min(few, sum(status.page_copies[1 : min(3, status.copies)]))
+    here = {server.name for server in status.servers if server.state not in _UNAVAILABLE}
+    absent = [
+        f"the earlier {server.name}" if server.name in here else server.name
+        for server in status.servers
+        if server.state in _UNAVAILABLE
+    ]
+    where = f"; unavailable servers: {', '.join(absent)}" if absent else ""
+    if none:
+        yield problem(
+            "no-copy", "cluster", f"{none:,} pages have no live copy and cannot be read{where}",
+            "bring the unavailable servers back; `dws stat NAME` shows which servers stored a page",
+        )  # fmt: skip
+    if few:
+        yield problem(
+            "too-few-copies", "cluster", f"{few:,} pages have fewer live copies than required{where}",
+            _repair_remedy(status),
+        )  # fmt: skip
+
+
+def _repair_remedy(status: ClusterStatus) -> str:
+    repair = status.repair
+    if repair.text:
+        return f"repair is waiting: {repair.text}"
+    if repair.left_s >= 0:
+        return f"wait: repair is running at {repair.pages_s:,.0f} pages/s, about {repair.left_s:,.0f} s left"
+    return "wait: repair is starting"
+
+
+def _places(status: ClusterStatus) -> Iterator[Finding]:
+    apart = status.separation
+    if apart.too_near:
+        left = f", about {apart.left_s:,.0f} s left" if apart.left_s >= 0 else ""
+        yield notice(
+            "too-near", "cluster", f"{apart.too_near:,} pages have copies that could be placed farther apart",
+            f"moving them is blocked: {apart.text}" if apart.text else f"wait: they are being moved{left}",
+        )  # fmt: skip
+    staying = [server for server in status.servers if server.state != DEAD and not server.draining]
+    without = [server.name for server in staying if not is_configured(server.place)]
+    if 0 < len(without) < len(staying):
+        more = f" and {len(without) - _NAMES_MAX:,} more" if len(without) > _NAMES_MAX else ""
+        yield notice(
+            "no-place", "cluster",
+            f"some web servers have a --place, but not {', '.join(without[:_NAMES_MAX])}{more}: each such"
+            " host counts as a separate region, so all copies of a page may end up in the same real region",
+            "start each of them with --place, or set place in dws.toml",
+        )  # fmt: skip
+
+
+def _apps(seen: Observations) -> Iterator[Finding]:
+    apps = summarize_apps(seen.later.apps)
+    before = {(app.prefix, app.name, app.app): app for app in summarize_apps(seen.status.apps)}
+    # The app that receives the requests for each prefix.
+    serving = {app.prefix: app for app in apps if app.live and not (app.text or app.draining)}
+    for app in apps:
+        name, other = app.name, serving.get(app.prefix)
+        if not app.live and other is None:
+            step = "check its log and restart it"
+            yield problem("app-dead", name, f"all its processes are dead: nothing serves {app.prefix}", step)
+        elif app.live and app.text:
+            text, step = f"gets no requests: {app.text}", "start it at another prefix (--at)"
+            if other is not None:
+                text = f"gets no requests: {other.name} ({other.app}) already serves {app.prefix}"
+                step = f"to let it take over: dws node drain {shlex.quote(other.name)}; or {step}"
+            yield problem("app-unused", name, text, step)
+        elif app.draining:
+            yield _drained_app(app)
+        yield from _failures(app, before.get((app.prefix, name, app.app), app))
+    for prefix, page in sorted(seen.hidden.items()):
+        if prefix in serving:
+            yield notice(
+                "hidden-pages", serving[prefix].name,
+                f"handles all requests under {prefix}, so visitors cannot see pages there, such as {page}",
+                "nothing to do if the app stores its data there; otherwise start it at another prefix (--at)",
+            )  # fmt: skip
+
+
+def _drained_app(app: AppSummary) -> Finding:
+    back = f"dws node resume {shlex.quote(app.name)}"
+    if app.is_emptied:
+        step = f"stop it, or cancel the drain: {back}"
+        return notice("drained", app.name, "is drained and safe to stop", step)
+    step = f"wait for it to finish (`dws status`), or cancel it: {back}"
+    return notice("draining", app.name, f"is draining: {app.busy:,} requests left", step)
+
+
+def _failures(app: AppSummary, before: AppSummary) -> Iterator[Finding]:
+    """Yield a problem if an app is returning many 5xx responses now, or a notice if it did so earlier."""
+    failed, served = app.failed - before.failed, app.served - before.served
+    if failed >= _FAILED_MIN and failed > FAILED_SHARE * served:
+        text = f"{failed:,} of its last {served:,} responses were server errors (5xx)"
+        yield problem("app-failing", app.name, text, "check the app's log")
+    elif app.failed >= _FAILED_MIN and app.failed > FAILED_SHARE * app.served:
+        text = f"{app.failed:,} of its {app.served:,} responses were server errors (5xx)"
+        yield notice("app-failed", app.name, text, "check the app's log")
+
+
+def _hosts(seen: Observations) -> Iterator[Finding]:
+    """Yield findings about the nodes' file descriptors, TLS certificates and clocks."""
+    clocks = [] if seen.clock_s is None else [(seen.leader, seen.clock_s, True)]
+    for server in seen.later.servers:
+        if probe := seen.probes.get(server.number):
+            yield from _files(server.name, probe)
+            yield from _certificate(server.name, probe)
+            if probe.clock_s is not None:
+                clocks.append((server.name, probe.clock_s, False))
+    yield from _clocks(clocks, seen.keyed)
+
+
+def _files(name: str, probe: ServerProbe) -> Iterator[Finding]:
+    if probe.files_max and probe.files > FILES_SHARE * probe.files_max:
+        text = f"{probe.files:,} of {probe.files_max:,} file descriptors are in use"
+        step = "raise the limit (ulimit -n, LimitNOFILE=) and restart the server"
+        yield problem("file-limit", name, text, step)
+
+
+def _certificate(name: str, probe: ServerProbe) -> Iterator[Finding]:
+    step = "renew its --tls-cert and --tls-key files; it reloads them without a restart"
+    if probe.certificate_error:
+        yield problem("certificate", name, f"its TLS certificate is invalid: {probe.certificate_error}", step)
+    elif probe.certificate_s is not None and probe.certificate_s < CERTIFICATE_DAYS * _DAY_S:
+        days = probe.certificate_s / _DAY_S
+        left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} h"
+        text = f"its TLS certificate expires in {left}, after which browsers will reject it"
+        yield notice("certificate-ends", name, text, step)
+
+
+def _clocks(clocks: list[tuple[str, float, bool]], keyed: bool) -> Iterator[Finding]:
+    """Yield findings about clock skew. If all nodes agree, the local clock may be wrong, so none is blamed.
+
+    Each item of `clocks` is a node's name, the seconds by which it is ahead, and whether it is the leader.
+    """
+    offsets = [ahead_s for _, ahead_s, _ in clocks]
+    if len(offsets) > 1 and max(offsets) - min(offsets) <= CLOCK_S < min(map(abs, offsets)):
+        yield notice(
+            "clock", "cluster", f"the nodes' clocks agree, and are {_skew_text(offsets[0])}",
+            f"sync this host's clock (NTP); if it is right, sync theirs: {_impact(offsets[0], True, keyed)}",
+        )  # fmt: skip
+        return
+    for name, ahead_s, is_leader in clocks:
+        if abs(ahead_s) > CLOCK_S:
+            level = problem if abs(ahead_s) > CLOCK_PROBLEM_S and (is_leader or keyed) else notice
+            step = f"sync its clock (NTP): {_impact(ahead_s, is_leader, keyed)}"
+            yield level("clock", name, f"its clock is {_skew_text(ahead_s)}", step)
+
+
+def _skew_text(ahead_s: float) -> str:
+    return f"{abs(ahead_s):,.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this host's clock"
+
+
+def _impact(ahead_s: float, is_leader: bool, keyed: bool) -> str:
+    when = "early" if ahead_s > 0 else "late"
+    harm = "browsers get wrong dates"
+    if is_leader:
+        harm = f"pages that were put with --keep before the clock drifted expire too {when}"
+    if not keyed:
+        return harm
+    wrong = "valid ones are rejected" if ahead_s > 0 else "expired ones are accepted"
+    return f"{harm}; tokens and rotated keys expire too {when} there, so {wrong}"

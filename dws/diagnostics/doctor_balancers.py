@@ -1,0 +1,144 @@
+"""The `dws doctor` checks for balancers: missing or lagging balancers, and peers that the leader rejects."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from dws.diagnostics.findings import Finding, Observations, notice, problem
+from dws.errors import Refused
+from dws.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
+
+#: A follower that lags the leader by more log entries than this is reported: it must catch up before it can
+#: lead.
+BEHIND_ENTRIES: Final = 1_000
+
+_REFUSALS: Final = {
+    "wrong-cluster": "start the server with the --balancer of its own cluster, or with an empty directory",
+    "behind": "the balancer's catalog is outdated: restore the newest copy, or start it with --rebuild",
+    "stale": "a server's data directory is used by two processes, or was replaced with an older copy",
+    "refused": "the server's name may be taken, or its pages belong to no cluster; see the balancer's log",
+    "bad-request": "the server advertises an invalid endpoint; check its --advertise and the balancer's log",
+}
+
+_EMPTY_CATALOG: Final = (
+    "the balancer's catalog is empty: start it with its previous data directory, or with --rebuild to rebuild"
+    " the catalog from these servers"
+)
+_RESTART_CLIENTS: Final = (
+    "clients and gateways stay with their first cluster: restart those that should use this cluster"
+)
+#: The reason that appears in the balancer's counter names for messages from another cluster.
+_OTHER_CLUSTER: Final = "realm"
+FOREIGN_SERVERS: Final = f"refused servers: {_OTHER_CLUSTER}"
+
+
+def balancer_findings(seen: Observations) -> list[Finding]:
+    return [*_high_availability(seen), *_counters(seen)]
+
+
+def _high_availability(seen: Observations) -> Iterator[Finding]:
+    """Yield findings about a cluster with several balancers: which are missing, and whether failover works.
+    """
+    status = seen.later
+    if status.log:
+        yield problem(
+            "shared-log", "balancers", f"uploads and lookups are blocked: {status.log}",
+            "check etcd with `etcdctl endpoint health --cluster`; the balancers resume automatically once it"
+            " is healthy",
+        )  # fmt: skip
+        return  # the leader learns about other balancers only through the shared log
+    if seen.relay:
+        yield problem(
+            "leader-not-reached", "balancers", relay_text(status.balancers, seen.relay),
+            f"check that firewalls let this host reach {status.balancers[0].endpoint} and the next two ports",
+        )  # fmt: skip
+    online = {each.name for each in status.balancers if each.state != AWAY}
+    for each in status.balancers:
+        if each.state == AWAY:
+            yield _away(each, each.name in online, status)
+    before = {each.endpoint: each.behind for each in seen.status.balancers}
+    followers = [each for each in status.balancers if each.state == FOLLOWING]
+    for each in followers:
+        if min(each.behind, before.get(each.endpoint, 0)) > BEHIND_ENTRIES:
+            yield problem(
+                "balancer-behind", each.name,
+                f"is {each.behind:,} log entries behind the leader, and cannot take over until it catches up",
+                "wait; if it stays behind, check its log, and give it more CPU or a faster disk",
+            )  # fmt: skip
+    if status.balancers and not followers:
+        leader = status.balancers[0].name
+        yield problem(
+            "no-standby", "balancers", f"only {leader} is online: if it fails, no balancer can take over",
+            "start the other balancers, with the same --peers",
+        )  # fmt: skip
+
+
+def relay_text(balancers: Sequence[BalancerStatus], relay: str) -> str:
+    """Describe an unreachable leader and the balancer that relays to it. The leader is `balancers[0]`."""
+    names = {each.endpoint: each.name for each in balancers}
+    via = names.get(relay, relay)
+    return f"the leader {balancers[0].name} is unreachable from this host; requests are relayed through {via}"
+
+
+def _away(balancer: BalancerStatus, is_name_reused: bool, status: ClusterStatus) -> Finding:
+    heard = f"last seen {balancer.heard_age_s:,.0f} s ago"
+    is_ambiguous = is_name_reused or any(server.name == balancer.name for server in status.servers)
+    forget = f"dws node forget {shlex.quote(balancer.endpoint if is_ambiguous else balancer.name)}"
+    if is_name_reused:
+        text = f"is online, but no longer at {balancer.endpoint}: {heard}"
+        remedy = f"if its address has changed: {forget}; otherwise give each balancer a unique --name"
+        return notice("balancer-moved", balancer.name, text, remedy)
+    remedy = f"check that it is running and can reach etcd; if it will not come back: {forget}"
+    return problem("balancer-away", balancer.name, f"is offline at {balancer.endpoint}: {heard}", remedy)
+
+
+def _counters(seen: Observations) -> Iterator[Finding]:
+    before, after = seen.status.counters, seen.later.counters
+    for name, count in sorted(after.items()):
+        kind, colon, what = name.partition(": ")
+        rising = count > before.get(name, 0)
+        if not colon or not count:
+            continue
+        if kind == "hello refused":
+            yield _refused(what, count, rising, seen.later)
+        elif kind in ("refused servers", "refused clients"):
+            who = kind.removeprefix("refused ")
+            if what == _OTHER_CLUSTER:
+                text = f"{count:,} messages from {who} that belong to another cluster were refused"
+                remedy = _REFUSALS["wrong-cluster"] if who == "servers" else _RESTART_CLIENTS
+                remedy = remedy if seen.later.pages else _EMPTY_CATALOG
+                yield _counted("frames-refused", text, remedy, rising)
+                continue
+            text = f"{count:,} messages from {who} were not valid requests ({what})"
+            remedy = f"check for {who} that run another version, are in another cluster, or use a wrong port"
+            yield _counted("frames-refused", text, remedy, rising)
+        elif kind == "impossible":
+            text = f"{count:,} invalid reports from servers were ignored ({what})"
+            remedy = "find the servers in the balancer's log, and upgrade or drain them"
+            yield _counted("impossible", text, remedy, rising)
+    asleep = after.get("heartbeat asleep", 0)
+    if asleep:
+        text = f"was starved of CPU {asleep:,} times; no server was declared dead because of that"
+        yield notice("starved", "balancer", text, "give it more CPU, or run fewer processes on its host")
+
+
+def _refused(code: str, count: int, rising: bool, status: ClusterStatus) -> Finding:
+    remedy = _REFUSALS.get(code, "see the balancer's log for the server and the reason")
+    who = [server for server in status.refused if server.code == code]
+    pages = sum(server.pages for server in who)
+    if pages and not status.pages:
+        remedy = _EMPTY_CATALOG
+    elif code == Refused.code and who:
+        remedy = who[0].text
+    names = f" from {', '.join(server.name for server in who)}" if who else " from servers"
+    text = f"{count:,} join requests{names} were refused ({code})"
+    if pages:
+        text += f", offering {pages:,} pages"
+    return _counted("hello-refused", text, remedy, rising)
+
+
+def _counted(code: str, text: str, remedy: str, rising: bool) -> Finding:
+    """Return a problem if the counter is still rising, and a notice if the events are all in the past."""
+    if rising:
+        return problem(code, "balancer", f"{text}, and the count is rising", remedy)
+    return notice(code, "balancer", f"{text} since the balancer started", remedy)

@@ -1,0 +1,1 @@
+"""The reverse proxy from HTTP processes to WSGI and ASGI apps. Start with router.py."""

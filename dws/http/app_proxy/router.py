@@ -1,0 +1,630 @@
+"""A reverse proxy that sends each request to the least loaded process of its app, over ZeroMQ.
+
+The balancer reports which apps exist, and each app has a pool of processes (patterns/pool.py).
+
+Guarantees:
+  - A retryable request without a response goes to another process if its process is lost. Any other request
+    is held by its process until AppGo: it may be moved before that message, but never after.
+  - Request and response bodies are streamed at the speed of the slower side.
+  - An open WebSocket does not use a request slot, and is closed when its process is gone.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Any, Final
+
+from dws.errors import BadRequest, DwsError, Unreachable
+from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
+from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
+from dws.http.app_proxy.websocket_tunnel import Tunnel
+from dws.http.content import builtin_pages
+from dws.http.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.httpd.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.httpd.headers import TEXT_HEADERS
+from dws.httpd.trusted_proxies import TrustedProxies
+from dws.httpd.writer import ClientGone, send_stream
+from dws.limits import KIB, NAME_MAX_BYTES
+from dws.messages import (
+    AppBody,
+    AppGo,
+    AppHead,
+    AppHeld,
+    AppLeave,
+    AppNext,
+    AppPart,
+    AppRef,
+    AppRefused,
+    AppRequest,
+    Apps,
+    AppsAre,
+    AppTaken,
+    AppTold,
+)
+from dws.sdk.transport.leader_rpc import LeaderCalls
+from patterns.pool import FULL, LOST, Effect, Pool, Probe, Send
+
+_log = logging.getLogger("dws.http.apps")
+
+#: The part size of request bodies. A smaller body is sent together with its request.
+_PART_BYTES: Final = 256 * KIB
+#: How long a request waits for a free app process, for example during a restart, before it gets 503.
+_QUEUE_TIMEOUT_S: Final = 10.0
+#: A busy process replies several times a second. A silent one is probed, and treated as lost if it stays
+#: silent. Together this takes less than a second.
+_PROBE_AFTER_S: Final = 0.3
+_LOST_AFTER_S: Final = 0.5
+_POLL_MIN_S: Final = 0.05
+#: The longest interval between pool checks, so that a new process gets requests within this time.
+_POLL_MAX_S: Final = 0.5
+#: How long requests for an app without processes still get 503. A reserved prefix has no such limit.
+_APP_EXPIRY_S: Final = 600.0
+#: Requests older than this are monitored for a client disconnect.
+_WATCHED_AFTER_S: Final = 1.0
+#: Concurrent streamed responses; more get 503. Each buffers a few parts if the client is slower than the app.
+_STREAMS_MAX: Final = 512
+#: Concurrent WebSockets; more get 503. Most are idle and buffer nothing.
+_TUNNELS_MAX: Final = 4096
+_ROUTES_MAX: Final = 8192
+#: The grace period for responses in progress at shutdown.
+_SHUTDOWN_GRACE_S: Final = 5.0
+#: Only a stalled request body times out here. The app decides how large a body may be.
+_BODY_LIMITS: Final = BodyBounds(small_s=3600.0, mib_s=3600.0, idle_s=60.0, page_max_bytes=1 << 62)
+
+
+class _App:
+    """An app's prefix, such as `/shop/`, and its processes by endpoint."""
+
+    def __init__(self, prefix: str) -> None:
+        self.prefix = prefix
+        self.pool: Pool[_AppCall, AppConnection] = Pool(
+            waiting_max=1024, probe_after_s=_PROBE_AFTER_S, lost_after_s=_LOST_AFTER_S
+        )
+        self.processes: dict[str, AppConnection] = {}
+        self.gone_at = -inf
+        """The time at which a process of this app was last removed."""
+
+    def is_expected(self, now: float) -> bool:
+        """Return True if the app is running, or stopped so recently that it may be restarting."""
+        return bool(self.processes) or now - self.gone_at < _APP_EXPIRY_S
+
+
+class _AppCall:
+    """The state of one request to an app.
+
+    `waiting` is completed with the next part of the response, and `answered` when the response is finished.
+    `unacked` holds the sizes of the body parts that the app has not consumed yet.
+    """
+
+    __slots__ = (
+        "answered", "app", "began", "body", "is_answered", "process", "proto", "request", "unacked",
+        "waiting", "watch", "window_open",
+    )  # fmt: skip
+
+    def __init__(
+        self, app: _App, proto: Any, request: AppRequest, answered: "asyncio.Future[None] | None"
+    ) -> None:
+        self.app = app
+        self.proto = proto
+        self.request = request
+        self.answered = answered
+        self.body: BodyReader | None = None
+        self.process: AppConnection | None = None
+        self.began = monotonic()
+        self.is_answered = False
+        self.waiting: asyncio.Future[AppPart] | None = None
+        self.unacked: deque[int] = deque()
+        self.window_open: asyncio.Event | None = None
+        self.watch: asyncio.Task[None] | None = None
+
+    def is_with_app(self) -> bool:
+        return self.process is not None
+
+    def settle(self) -> None:
+        if self.answered is not None and not self.answered.done():
+            self.answered.set_result(None)
+
+    def abort(self, why: Exception) -> None:
+        """Wake the tasks that wait for this request, because no more of its response will arrive."""
+        if self.waiting is not None and not self.waiting.done():
+            self.waiting.set_exception(why)
+        if self.window_open is not None:
+            self.window_open.set()
+
+
+class AppRouter:
+    """A router that forwards HTTP requests to app processes.
+
+    It calls `added` when an app takes over a prefix, and `reserve` with the running apps' prefixes that are
+    not reserved yet. `own_origins` and `proxies` determine the scheme and client address that apps see.
+    """
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, own_origins: frozenset[str],
+        added: Callable[[], None], reserve: Callable[[Collection[str]], None] = lambda prefixes: None,
+        proxies: TrustedProxies | None = None,
+    ) -> None:  # fmt: skip
+        self.are_known = False
+        """True once the balancer has listed the apps. Until then, any page may be an app's data."""
+        self._added = added
+        self._reserve = reserve
+        self._reserved: frozenset[str] = frozenset()
+        self._serving: set[str] = set()
+        self._loop = loop
+        self._calls = calls
+        self._balancer = balancer
+        self._own_origins = own_origins
+        self._proxies = proxies
+        self._apps: dict[str, _App] = {}
+        self._table = 0
+        self._is_refreshing = False
+        self._routes: dict[tuple[str, str], tuple[_App, str, str] | None] = {}
+        self._visits: dict[int, _AppCall] = {}
+        """The requests that have been sent to a process, by call number."""
+        self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
+        self._number = 0
+        self._streams = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._on_item: dict[type[Any], Callable[[_AppCall, Any], None]] = {
+            AppHead: self._on_head,
+            AppHeld: self._on_held,
+            AppRefused: self._on_refused,
+            AppTaken: self._on_taken,
+            AppPart: self._on_part,
+        }
+
+    def __bool__(self) -> bool:
+        return bool(self._apps)
+
+    async def refresh(self) -> None:
+        """Fetch the list of apps from the balancer now. Raises DwsError if the list remains unknown."""
+        try:
+            self._update(await self._calls.ask(self._balancer, Apps(), self._calls.patience_s))
+        except DwsError as error:
+            self._update(error)
+            if not self.are_known:
+                raise
+
+    def tick(self, now: float) -> None:
+        """Refresh the app list, expire stopped apps and watch slow requests. Called once a second."""
+        for visit in list(self._visits.values()):
+            if visit.watch is None and now - visit.began >= _WATCHED_AFTER_S:
+                visit.watch = self._begin_task(self._watch(visit))
+        for app in list(self._apps.values()):
+            if not app.is_expected(now) and app.prefix not in self._reserved:
+                del self._apps[app.prefix]
+                self._routes.clear()
+                # Fail the requests that wait for this app. They would otherwise never get a response.
+                self._apply(app, app.pool.tick(now + _QUEUE_TIMEOUT_S))
+        if not self._is_refreshing:
+            self._is_refreshing = True
+            try:
+                self._calls.call(self._balancer, Apps(self._table), self._calls.patience_s, self._on_app_list)
+            except Unreachable as error:
+                self._on_app_list(error)
+
+    def _on_app_list(self, answer: Any) -> None:
+        self._is_refreshing = False
+        self._update(answer)
+
+    def _update(self, answer: object) -> None:
+        # BadRequest comes from an older balancer without app support. Other errors change nothing.
+        self.are_known |= isinstance(answer, AppsAre | BadRequest)
+        if not isinstance(answer, AppsAre):
+            return
+        if answer.apps is not None:
+            self._set_processes(answer.apps, answer.settled)
+            # Keep requesting the full list until the balancer has heard from all app processes.
+            self._table = answer.table if answer.settled else 0
+        if answer.reserved is not None:
+            self._set_reserved(frozenset(answer.reserved))
+
+    def _set_reserved(self, reserved: frozenset[str]) -> None:
+        for prefix in self._reserved - reserved:
+            # The operator released the prefix, so its app is not expected to return.
+            self._apps[prefix].gone_at = -inf
+        self._reserved = reserved
+        for prefix in reserved:
+            self._app_at(prefix)
+        # An app at the root hides no pages.
+        self._reserve(self._serving - reserved - {"/"})
+
+    def _set_processes(self, refs: Sequence[AppRef], settled: bool) -> None:
+        now = monotonic()
+        known = {(ref.prefix, ref.endpoint) for ref in refs}
+        for app in list(self._apps.values()):
+            gone = [each for each in app.processes if (app.prefix, each) not in known]
+            for endpoint in gone if settled else ():
+                process = app.processes.pop(endpoint)
+                self._abort_tunnels(process)
+                app.gone_at = now
+                self._apply(app, app.pool.remove(process, now))
+                process.close()
+        self._serving = {ref.prefix for ref in refs if not ref.draining}
+        for ref in refs:
+            app = self._app_at(ref.prefix)
+            process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint)
+            if ref.draining:
+                app.pool.drain(process)
+            else:
+                self._apply(app, app.pool.add(process, ref.room, now))
+
+    def _app_at(self, prefix: str) -> _App:
+        if prefix not in self._apps:
+            self._apps[prefix] = _App(prefix)
+            self._added()
+            self._routes.clear()
+        return self._apps[prefix]
+
+    def _connect(self, app: _App, endpoint: str) -> AppConnection:
+        process = app.processes[endpoint] = AppConnection(
+            self._loop, self._calls, endpoint, partial(self._on_reply, app, endpoint),
+            partial(self._on_failure, app, endpoint),
+        )  # fmt: skip
+        return process
+
+    def route(self, site: str, path: str) -> tuple[_App, str, str] | None:
+        """Return (app, its prefix in the URL, rest of the path), or None if `path` is below no app's prefix.
+
+        `site` is the prefix of the requested site, and `path` must have no dot segments. An app at the site's
+        root is not matched here, because pages take precedence over it: see `root_route`.
+        """
+        if (key := (site, path)) in self._routes:
+            return self._routes[key]
+        name, found = site + path, None
+        for prefix in sorted(self._apps, key=len, reverse=True):
+            if len(prefix) > len(site) + 1 and (name + "/").startswith(prefix):
+                root = prefix[len(site) : -1]
+                found = self._apps[prefix], root, path[len(root) :]
+                break
+        if len(self._routes) >= _ROUTES_MAX:
+            self._routes.clear()
+        if len(name) <= NAME_MAX_BYTES:
+            self._routes[key] = found
+        return found
+
+    def root_route(self, site: str, path: str) -> tuple[_App, str, str] | None:
+        """Return the route to the app at the site's root, or None if there is no such app."""
+        app = self._apps.get(f"{site}/")
+        return (app, "", path) if app is not None and app.is_expected(monotonic()) else None
+
+    async def answer(self, scope: Any, proto: Any, route: tuple[_App, str, str]) -> None:
+        """Forward a request and wait for its response. Returning earlier would make the server send 500."""
+        answered = self._loop.create_future()
+        self.serve(scope, proto, route, answered)
+        await answered
+
+    def serve(
+        self,
+        scope: Any,
+        proto: Any,
+        route: tuple[_App, str, str],
+        answered: "asyncio.Future[None] | None" = None,
+    ) -> None:
+        """Start to forward a request. The future `answered` is completed when the response is finished."""
+        app, root, path = route
+        visit = _AppCall(
+            app, proto, app_request(scope, root, path, self._own_origins, self._proxies), answered
+        )
+        if is_retryable(visit.request):
+            self._submit(visit)
+        else:
+            self._begin_task(self._with_body(visit))
+
+    async def _with_body(self, visit: _AppCall) -> None:
+        request = visit.request
+        visit.body = body = BodyReader(visit.proto, request.size, _BODY_LIMITS)
+        try:
+            request.data = await self._read_first_part(body)
+        except BodyFailed as error:
+            visit.proto.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
+            visit.settle()
+            return
+        request.more = not body.is_complete
+        request.hold = True
+        self._submit(visit)
+
+    async def _read_first_part(self, body: BodyReader) -> bytes:
+        """Read all of a small body, so that no app thread waits for a slow client, or else its first part."""
+        if body.is_complete:
+            return b""
+        if 0 < body.length <= _PART_BYTES:
+            return b"".join(await body.up_to(body.length - 1, lambda _: None))
+        return await body.next()
+
+    def _submit(self, visit: _AppCall) -> None:
+        now = monotonic()
+        self._apply(visit.app, visit.app.pool.submit(visit, now + _QUEUE_TIMEOUT_S, now))
+        if self._timer is None:
+            self._timer = self._loop.call_later(_POLL_MIN_S, self._poll_pools)
+
+    def _poll_pools(self) -> None:
+        self._timer = None
+        now = monotonic()
+        apps = list(self._apps.values())
+        for app in apps:
+            self._apply(app, app.pool.tick(now))
+        wake_at = min((at for app in apps if (at := app.pool.wake_at()) is not None), default=None)
+        # A request that was submitted in the meantime may have set the timer.
+        if wake_at is not None and not self._timer:
+            wait_s = min(max(_POLL_MIN_S, wake_at - now), _POLL_MAX_S)
+            self._timer = self._loop.call_later(wait_s, self._poll_pools)
+
+    def _apply(self, app: _App, effects: "Sequence[Effect[_AppCall, AppConnection]]") -> None:
+        for effect in effects:
+            if isinstance(effect, Send):
+                self._send(effect.request, effect.worker)
+            elif isinstance(effect, Probe):
+                effect.worker.probe()
+            else:
+                self._detach(effect.request)
+                self._failed(effect.request, effect.reason)
+
+    def _send(self, visit: _AppCall, process: AppConnection) -> None:
+        self._detach(visit)
+        # Each attempt gets a new call number, so that late replies from a previous process are ignored.
+        self._number += 1
+        visit.request.call = self._number
+        visit.process = process
+        self._visits[self._number] = visit
+        process.in_flight += 1
+        if visit.request.data:
+            process.enqueue_data(visit.request)
+        else:
+            process.enqueue(visit.request)
+
+    def _detach(self, visit: _AppCall) -> None:
+        if visit.window_open is not None:
+            visit.window_open.set()
+        if visit.process is not None:
+            visit.process.in_flight -= 1
+            visit.process = None
+            del self._visits[visit.request.call]
+
+    def _on_reply(self, app: _App, endpoint: str, reply: AppTold) -> None:
+        process = app.processes[endpoint]
+        app.pool.heard(process, monotonic())
+        app.pool.told(process, reply.busy)
+        visits, on_item = self._visits, self._on_item
+        for item in reply.items:
+            visit = visits.get(item.call)
+            # A process that was considered lost may resume after its requests were taken from it.
+            if visit is not None and app.pool.worker_of(visit) is process:
+                on_item[type(item)](visit, item)
+            elif item.call in self._tunnels:
+                tunnel, _ = self._tunnels[item.call]
+                tunnel.handle_item(item)
+            elif type(item) is AppHead and item.more:
+                process.enqueue(AppLeave(item.call))
+
+    def _on_failure(self, app: _App, endpoint: str, why: str) -> None:
+        """Drop a process after a failed exchange, because messages in either direction may have been lost."""
+        process = app.processes.get(endpoint)
+        if process is None:
+            return
+        self._abort_tunnels(process)
+        if app.pool.state(process) == LOST:
+            return
+        _log.warning("%s: %s", endpoint, why)
+        now = monotonic()
+        self._apply(app, app.pool.remove(process, now))
+        # The balancer's next app list adds the process again.
+        del app.processes[endpoint]
+        app.gone_at = now
+        process.close()
+        self._table = 0
+
+    def _on_head(self, visit: _AppCall, head: AppHead) -> None:
+        visit.is_answered = True
+        if head.status == 101 and visit.request.websocket:
+            self._open_tunnel(visit, head)
+            return
+        if head.more:
+            visit.app.pool.began(visit)
+            self._begin_task(self._stream(visit, head))
+            return
+        self._end(visit)
+        if head.data:
+            headers = filter_response_headers(head.headers, keeps_length=False)
+            visit.proto.response_bytes(head.status, headers, head.data)
+        else:
+            # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
+            keeps_length = visit.request.method == "HEAD" or head.status == 304
+            visit.proto.response_empty(
+                head.status, filter_response_headers(head.headers, keeps_length=keeps_length)
+            )
+        visit.settle()
+
+    def _on_held(self, visit: _AppCall, _: AppHeld) -> None:
+        visit.app.pool.began(visit)
+        assert visit.process is not None
+        visit.process.enqueue(AppGo(visit.request.call))
+        if visit.request.more:
+            self._begin_task(self._upload(visit))
+
+    def _on_refused(self, visit: _AppCall, _: AppRefused) -> None:
+        self._apply(visit.app, visit.app.pool.refused(visit, monotonic()))
+
+    def _on_taken(self, visit: _AppCall, _: AppTaken) -> None:
+        if visit.unacked and visit.window_open is not None:
+            visit.unacked.popleft()
+            visit.window_open.set()
+
+    def _on_part(self, visit: _AppCall, part: AppPart) -> None:
+        if visit.waiting is not None and not visit.waiting.done():
+            visit.waiting.set_result(part)
+
+    def _end(self, visit: _AppCall) -> None:
+        if visit.watch is not None:
+            visit.watch.cancel()
+        self._detach(visit)
+        self._apply(visit.app, visit.app.pool.ended(visit, monotonic()))
+
+    def _failed(self, visit: _AppCall, reason: str) -> None:
+        """Fail a request that no process will handle, with 502 or 503."""
+        visit.abort(Unreachable(f"a process of the app at {visit.app.prefix} was lost"))
+        if visit.watch is not None:
+            visit.watch.cancel()
+        if visit.is_answered:
+            # The response has already started, so `_stream` aborts it.
+            return
+        visit.is_answered = True
+        if reason == LOST:
+            method, path = visit.request.method, ascii(visit.request.path[:200])
+            text = "the process of the app at %s was lost while handling this request"
+            _log.warning("%s %s: " + text, method, path, visit.app.prefix)
+            body = builtin_pages.page("Bad gateway", "<p>The app stopped responding during this request.</p>")
+            visit.proto.response_str(502, PAGE_HEADERS, body)
+        else:
+            why = "has too many requests" if reason == FULL else "is not running"
+            visit.proto.response_str(
+                503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(f"The app {why}.")
+            )
+        visit.settle()
+
+    async def _upload(self, visit: _AppCall) -> None:
+        """Stream the rest of the request body to the app, with flow control."""
+        body, visit.window_open = visit.body, asyncio.Event()
+        assert body is not None
+        try:
+            while visit.is_with_app() and not body.is_complete:
+                part = await body.next()
+                while visit.is_with_app() and sum(visit.unacked) >= WINDOW_BYTES:
+                    visit.window_open.clear()
+                    await visit.window_open.wait()
+                process = visit.process
+                if process is not None:
+                    visit.unacked.append(len(part))
+                    process.enqueue_data(AppBody(visit.request.call, part, not body.is_complete))
+            await body.drain()
+        except BodyFailed as error:
+            if visit.process is not None:
+                self._leave(visit)
+                if not visit.is_answered:
+                    visit.is_answered = True
+                    visit.proto.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
+                    visit.settle()
+
+    def _request_part(self, visit: _AppCall) -> None:
+        visit.waiting = self._loop.create_future()
+        if visit.process is None:
+            visit.abort(Unreachable(f"lost the process of the app at {visit.app.prefix} during a response"))
+        else:
+            visit.process.enqueue(AppNext(visit.request.call))
+
+    async def _stream(self, visit: _AppCall, head: AppHead) -> None:
+        more = True
+        self._request_part(visit)
+
+        async def next_part() -> bytes:
+            nonlocal more
+            while more:
+                assert visit.waiting is not None
+                part = await visit.waiting
+                if part.broken:
+                    raise Unreachable(f"the app at {visit.app.prefix} aborted its response")
+                more = part.more
+                if more:
+                    # Request the next part while this one is being sent.
+                    self._request_part(visit)
+                if part.data:
+                    return part.data
+            return b""
+
+        headers = filter_response_headers(head.headers, keeps_length=True)
+        self._streams += 1
+        try:
+            if self._streams > _STREAMS_MAX:
+                text = builtin_pages.unavailable("This server is streaming too many app responses at once.")
+                visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
+            else:
+                await send_stream(visit.proto, head.status, headers, head.data, next_part)
+        except ClientGone:
+            _log.debug("the client disconnected from the app at %s", visit.app.prefix)
+        except DwsError as error:
+            _log.warning("%s", error)
+        finally:
+            self._streams -= 1
+            visit.settle()
+            if visit.process is not None:
+                if more:
+                    self._leave(visit)
+                else:
+                    self._end(visit)
+
+    def _open_tunnel(self, visit: _AppCall, head: AppHead) -> None:
+        if len(self._tunnels) >= _TUNNELS_MAX:
+            self._leave(visit)
+            text = builtin_pages.unavailable(
+                f"This server has reached its limit of {_TUNNELS_MAX:,} open WebSockets."
+            )
+            visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
+            visit.settle()
+            return
+        assert visit.process is not None
+        tunnel = Tunnel(visit.proto, visit.process, head)
+        self._end(visit)
+        tunnel.process.in_flight += 1
+        task = self._begin_task(tunnel.run())
+        self._tunnels[head.call] = tunnel, task
+        # Clean up in a callback, because the task may be cancelled before it starts.
+        task.add_done_callback(lambda _: self._close_tunnel(visit))
+
+    def _close_tunnel(self, visit: _AppCall) -> None:
+        tunnel, _ = self._tunnels.pop(visit.request.call)
+        tunnel.process.in_flight -= 1
+        tunnel.close()
+        visit.settle()
+
+    def _abort_tunnels(self, process: AppConnection) -> None:
+        for tunnel, task in self._tunnels.values():
+            if tunnel.process is process:
+                task.cancel()
+
+    async def _watch(self, visit: _AppCall) -> None:
+        """Wait for the client to disconnect, then notify the app."""
+        await visit.proto.client_disconnect()
+        visit.watch = None
+        if visit.process is not None:
+            visit.is_answered = True
+            self._leave(visit)
+        visit.settle()
+
+    def _leave(self, visit: _AppCall) -> None:
+        process, call = visit.process, visit.request.call
+        self._end(visit)
+        visit.abort(ClientGone())
+        if process is not None:
+            process.enqueue(AppLeave(call))
+
+    def _begin_task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._done)
+        return task
+
+    def _done(self, task: "asyncio.Task[None]") -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log.error("internal error while forwarding a request to an app", exc_info=error)
+
+    def ending(self) -> None:
+        """Cancel responses after the shutdown grace period, because some never end on their own."""
+        self._loop.call_later(_SHUTDOWN_GRACE_S, self._cancel)
+
+    def _cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        # Cancelled tasks finish later, after the sockets are closed, and must not send anything then.
+        for process in {tunnel.process for tunnel, _ in self._tunnels.values()}:
+            process.close()
+        self._cancel()

@@ -1,0 +1,114 @@
+"""Translation of requests and responses between HTTP clients and apps.
+
+Headers are handled as RFC 9110 requires of a proxy, and the app receives the client's address and scheme.
+"""
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from dws.httpd.trusted_proxies import TrustedProxies
+from dws.messages import AppRequest
+
+Headers = list[tuple[str, str]]
+
+#: Headers that apply to a single connection and are not forwarded (RFC 9110, 7.6.1).
+_HOP_BY_HOP: Final = frozenset({
+    "connection", "keep-alive", "proxy-connection", "proxy-authenticate", "proxy-authorization", "te",
+    "trailer", "transfer-encoding", "upgrade",
+})  # fmt: skip
+_VIA: Final = ("via", "1.1 dws")
+#: Values of the Connection header that do not name another header.
+_PLAIN_OPTIONS: Final = frozenset({"keep-alive", "Keep-Alive", "close"})
+_WEBSOCKET: Final = frozenset({("connection", "upgrade"), ("upgrade", "websocket")})
+_SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+
+
+def app_request(
+    scope: Any, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None = None
+) -> AppRequest:
+    """Build the message that forwards an HTTP request to an app. Its call number is assigned later.
+
+    Args:
+        root: The app's prefix in the client's URL.
+        path: The rest of the URL path.
+        own_origins: This process's public origins. They reveal that a reverse proxy has terminated HTTPS.
+    """
+    host = connection = ""
+    size = 0
+    kept = []
+    for field in scope.headers.items():
+        name = field[0]
+        if name not in _HOP_BY_HOP:
+            kept.append(field)
+            if name == "host":
+                host = field[1]
+            elif name == "content-length" and not size:
+                size = int(field[1])
+        elif name == "connection":
+            connection = field[1]
+        elif name == "transfer-encoding":
+            size = -1
+    if connection and connection not in _PLAIN_OPTIONS:
+        kept = _end_to_end(kept, connection)
+    scheme = scope.scheme
+    if own_origins and scheme == "http" and f"https://{host}" in own_origins:
+        scheme = "https"
+    client = _client_behind(proxies, scope) if proxies else scope.client
+    host_part = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
+    kept += (_VIA, ("forwarded", f'for="{client}"{host_part};proto={scheme}'))
+    request = AppRequest(0, scope.method, scheme, host, client, root, path, scope.query_string, kept, size)
+    # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
+    if "/../" not in f"{scope.path}/":
+        request.raw_path = scope.raw_path
+    if connection and connection not in _PLAIN_OPTIONS and not size:
+        request.websocket = is_websocket_upgrade(scope)
+    return request
+
+
+def _client_behind(proxies: TrustedProxies, scope: Any) -> str:
+    """Return the visitor as `address:port`. The port is 0 behind a proxy, which does not report it."""
+    client: str = scope.client
+    peer = client.rpartition(":")[0]
+    visitor = proxies.visitor(peer, scope.headers)
+    host = f"[{visitor}]" if ":" in visitor else visitor
+    return client if host == peer else f"{host}:0"
+
+
+def is_websocket_upgrade(scope: Any) -> bool:
+    """Return True for a WebSocket handshake (RFC 6455, 4.2.1). The app process checks key and version."""
+    options = {
+        (name, option.strip().lower())
+        for name, value in scope.headers.items()
+        if name in ("connection", "upgrade")
+        for option in value.split(",")
+    }
+    return options >= _WEBSOCKET and scope.method == "GET" and scope.http_version == "1.1"
+
+
+def is_retryable(request: AppRequest) -> bool:
+    """Return True if the request has a safe method and no body, so it can be retried."""
+    return not request.size and request.method in _SAFE_METHODS
+
+
+def filter_response_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> Headers:
+    """Filter an app's response headers. Content-Length is dropped unless `keeps_length` is true."""
+    connection = ""
+    lengths: Headers = []
+    kept: Headers = []
+    for name, value in fields:
+        lower = name.lower()
+        if lower == "connection":
+            connection = value
+        elif lower == "content-length":
+            lengths.append((lower, value))
+        elif lower not in _HOP_BY_HOP:
+            kept.append((lower, value))
+    if connection and connection not in _PLAIN_OPTIONS:
+        kept = _end_to_end(kept, connection)
+    return kept + lengths[:1] if keeps_length else kept
+
+
+def _end_to_end(fields: Headers, connection: str) -> Headers:
+    """Return `fields` without the headers that the Connection header value `connection` lists."""
+    named = {name.strip().lower() for name in connection.split(",")}
+    return [field for field in fields if field[0] not in named]

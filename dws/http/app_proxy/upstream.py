@@ -1,0 +1,116 @@
+"""The connection from an HTTP process to one app process.
+
+All items queued in one event loop iteration are sent as one message. Each message gets one reply, which
+carries everything that the app process has ready, so higher load means fewer messages per request. While any
+request is in flight, at least one message is kept outstanding so that the app process can reply.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from dws import messages
+from dws.errors import Unreachable
+from dws.limits import MIB
+from dws.messages import AppTalk, AppTold
+from dws.sdk.transport.asyncio_rpc import LoopCalls
+
+#: Flow control window: the request body bytes that may be sent before the app has consumed them.
+WINDOW_BYTES: Final = MIB
+#: A reply normally takes a fraction of this time, unless the process hangs or a message was lost.
+_REPLY_TIMEOUT_S: Final = 3.0
+#: A batch of this size is sent immediately, which keeps it below the frame size limit, headers included.
+_BATCH_MAX_BYTES: Final = 2 * MIB
+_BATCH_MAX_ITEMS: Final = 64
+
+
+class AppConnection:
+    """A batching connection to one app process. If it calls `on_failure`, sent items may be lost."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        calls: LoopCalls,
+        endpoint: str,
+        on_reply: Callable[[AppTold], None],
+        on_failure: Callable[[str], None],
+    ) -> None:
+        self.endpoint = endpoint
+        self.in_flight = 0
+        """The number of requests and WebSockets that the app process is handling."""
+        self._loop = loop
+        self._calls = calls
+        self._on_reply = on_reply
+        self._on_failure = on_failure
+        self._items: list[Any] = []
+        self._bytes = 0
+        self._is_scheduled = False
+        self._needs_probe = False
+        self._outstanding = 0
+        self._is_closed = False
+
+    def enqueue(self, item: Any) -> None:
+        """Queue an item for the batch that is sent in this event loop iteration."""
+        self._items.append(item)
+        if len(self._items) < _BATCH_MAX_ITEMS:
+            self._schedule()
+        else:
+            self._send()
+
+    def enqueue_data(self, item: Any) -> None:
+        """Queue an item that carries body bytes, and send the batch immediately if it is full."""
+        self._bytes += len(item.data)
+        self.enqueue(item)
+        if self._bytes >= _BATCH_MAX_BYTES:
+            self._send()
+
+    def probe(self) -> None:
+        """Make sure that a message is outstanding, so that the app process has to reply."""
+        if not self._outstanding:
+            self._needs_probe = True
+            self._schedule()
+
+    def close(self) -> None:
+        """Close the connection and ignore any later replies."""
+        self._is_closed = True
+        self._calls.drop(self.endpoint)
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_scheduled = False
+        if self._items or ((self.in_flight or self._needs_probe) and not self._outstanding):
+            self._send()
+
+    def _send(self) -> None:
+        if self._is_closed:
+            return
+        items, self._items, self._bytes = self._items, [], 0
+        self._needs_probe = False
+        try:
+            self._calls.send(self.endpoint, AppTalk(items), _REPLY_TIMEOUT_S, self._replied)
+            self._outstanding += 1
+        except Unreachable as error:
+            self._loop.call_soon(self._on_failure, str(error))
+
+    def _replied(self, body: "memoryview | None", _: Any) -> None:
+        self._outstanding -= 1
+        if self._is_closed:
+            return
+        if body is None:
+            self._on_failure("the app process did not reply in time")
+            return
+        try:
+            reply = messages.decode_app_reply(body)
+        except messages.MalformedMessage as error:
+            self._on_failure(f"the app process sent a malformed reply: {error}")
+            return
+        if not isinstance(reply, AppTold):
+            self._on_failure(reply.text)
+            return
+        self._on_reply(reply)
+        if self.in_flight:
+            self._schedule()

@@ -1,0 +1,1 @@
+"""Access control for HTTP requests: tokens, Basic-Auth passwords and CSRF checks."""

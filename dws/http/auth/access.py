@@ -1,0 +1,139 @@
+"""Token authorization for HTTP reads and writes, as pure functions.
+
+In a cluster with keys, every write requires a token, and so does every read below a private prefix. A cluster
+without keys is open, except that nobody can read its private pages, because no valid token exists.
+
+Names passed to this module are page names or paths below /_dws/, decoded once and without dot segments.
+"""
+
+import base64
+import shlex
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
+
+from dws.names import is_below
+
+if TYPE_CHECKING:
+    from dws.auth.keys import Secret
+    from dws.auth.tokens import Grant
+
+_NAME_MAX_CHARS: Final = 200
+#: Browsers do not support Bearer. They prompt for a user name and password, and the token is the password.
+_BASIC: Final = ("www-authenticate", 'Basic realm="dws", charset="UTF-8"')
+
+
+class Refusal(Struct, frozen=True):
+    """A denied request: its status (400, 401 or 403), error message and WWW-Authenticate headers."""
+
+    status: int
+    text: str
+    challenges: tuple[tuple[str, str], ...] = ()
+
+
+def is_private(name: str, private: Iterable[str]) -> bool:
+    return any(is_below(name, prefix) for prefix in private)
+
+
+def check_access(
+    writes: bool,
+    names: Sequence[str],
+    authorization: Sequence[str],
+    secrets: "Sequence[Secret] | None",
+    private: Sequence[str],
+    now: float,
+) -> Refusal | None:
+    """Return the reason to deny a request, or None if it is allowed.
+
+    Args:
+        names: Every name that the request reads or writes.
+        authorization: The values of all its Authorization headers.
+        secrets: The valid signing secrets, or None if the cluster has no keys.
+        now: The current Unix time.
+    """
+    if writes:
+        protected = list(names) if secrets is not None else []
+    else:
+        protected = [name for name in names if is_private(name, private)]
+    if not protected:
+        return None
+    if secrets is None:
+        return Refusal(
+            403, f"{_printable(protected[0])} is private, and this server has no keys to verify access tokens"
+        )
+    if len(authorization) > 1:
+        return _refused(400, "invalid_request", "the request has more than one Authorization header", writes)
+    token = _extract_token(authorization[0]) if authorization else ""
+    if not token:
+        return _token_required(writes, protected, private)
+    # Imported lazily, because clusters without keys never need it.
+    from dws.auth.tokens import BadToken, check
+
+    try:
+        grant = check(token, secrets, now)
+    except BadToken as error:
+        return _refused(401, "invalid_token", f"the token {error}", writes)
+    is_allowed = grant.may_write if writes else grant.may_read
+    denied = next((name for name in protected if not is_allowed(name)), None)
+    if denied is None:
+        return None
+    text = f"the token does not grant access to {_printable(denied)}: {_describe_scope(grant, writes)}"
+    return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)
+
+
+def is_bearer(authorization: Sequence[str]) -> bool:
+    """Return True for a Bearer token, which a browser never sends automatically, unlike Basic credentials."""
+    return len(authorization) == 1 and authorization[0][:7].lower() == "bearer "
+
+
+def _extract_token(field: str) -> str:
+    """Return the Bearer token, or the Basic password (the user name if that is empty), or "" if absent."""
+    scheme, _, rest = field.strip().partition(" ")
+    if scheme.lower() == "bearer":
+        return rest.strip()
+    if scheme.lower() != "basic":
+        return ""
+    try:
+        name, _, password = base64.b64decode(rest.strip()).decode().partition(":")
+    except ValueError:
+        return ""
+    return password or name
+
+
+def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) -> Refusal:
+    """Return the 401 response for a request without a token. It has no error code (RFC 6750, 3.1)."""
+    if writes:
+        what, prefixes = "requires a token with write access", [name[: name.rfind("/") + 1] for name in names]
+    else:
+        what = "is private and requires a token"
+        prefixes = [prefix for prefix in private if any(is_below(name, prefix) for name in names)]
+    flags = " ".join(
+        f"--{'write' if writes else 'read'} {shlex.quote(_printable(prefix))}" for prefix in prefixes
+    )
+    text = (
+        f"{_printable(names[0])} {what}. Send it as Authorization: Bearer TOKEN, or as the password in a"
+        f" browser. To create one, run `dws token {flags} --for 30d` on a host that has the cluster's keys"
+    )
+    return Refusal(401, text, _challenges('Bearer realm="dws"', writes))
+
+
+def _refused(status: int, code: str, description: str, writes: bool, text: str = "") -> Refusal:
+    """Build a refusal with a Bearer error code. The description goes into a header: use no double quotes."""
+    bearer = f'Bearer realm="dws", error="{code}", error_description="{description}"'
+    return Refusal(status, text or description, _challenges(bearer, writes or status != 401))
+
+
+def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
+    return (("www-authenticate", bearer), *(() if writes else (_BASIC,)))
+
+
+def _describe_scope(grant: "Grant", writes: bool) -> str:
+    verb, prefixes = ("write", grant.write) if writes else ("read", (*grant.write, *grant.read))
+    return f"it may {verb} " + (
+        f"only below {', '.join(map(_printable, prefixes))}" if prefixes else "nothing"
+    )
+
+
+def _printable(name: str) -> str:
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in name[:_NAME_MAX_CHARS])

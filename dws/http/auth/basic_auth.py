@@ -1,0 +1,140 @@
+"""Password protection of pages through `Basic-Auth` rules in `_headers` files.
+
+A password protects a page under all its paths: `/about`, `/about.html` and `/about.html.br`. A `_headers`
+file applies to everything below its folder, because any folder may be a site's root at one gateway and is
+reachable by its full name at the others. Passwords are kept only as digests and never appear in errors.
+"""
+
+import base64
+import hashlib
+import hmac
+import unicodedata
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from dws.http.auth.access import Refusal
+from dws.http.auth.path_patterns import Pattern, RuleIndex
+from dws.http.content.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
+from dws.limits import NAME_MAX_BYTES
+from dws.names import SITE_DEPTH_MAX, name_error
+
+#: The maximum folder depth at which `_headers` files are looked up.
+DEPTH_MAX: Final = 16
+
+_CHALLENGE: Final = ("www-authenticate", 'Basic realm="site", charset="UTF-8"')
+
+
+class AuthRule(NamedTuple):
+    """The digests of the accepted `name:password` pairs, or a configuration error that denies all access."""
+
+    digests: frozenset[bytes] = frozenset()
+    error: str = ""
+
+    def refusal(self, authorization: Sequence[str]) -> Refusal | None:
+        """Check the values of a request's Authorization headers. Return None if access is allowed."""
+        if self.error:
+            return Refusal(403, f"this page is blocked until the site's _headers file is fixed: {self.error}")
+        given = _digest(_credentials(authorization))
+        if any(hmac.compare_digest(given, digest) for digest in self.digests):
+            return None
+        return Refusal(401, "this page requires a user name and password", (_CHALLENGE,))
+
+
+class Passwords:
+    """The Basic-Auth rules of one `_headers` file, in file order. A rule of None makes a path public."""
+
+    def __init__(self, rules: Sequence[tuple[Pattern, AuthRule | None]] = ()) -> None:
+        self._rules = RuleIndex(
+            (pattern, (len(pattern.folder), index, rule)) for index, (pattern, rule) in enumerate(rules)
+        )
+
+    @classmethod
+    def closed(cls, reason: str) -> "Passwords":
+        """Return rules that block all pages, for use when it is unclear which ones should be protected."""
+        return cls([(Pattern("/*"), AuthRule(error=reason))])
+
+    def rule_for(self, path: str) -> AuthRule | None:
+        """Return the last rule of the deepest matching folder, so a later `/*` cannot expose `/admin/*`."""
+        found = [rule for each in _spellings(path) for rule, _ in self._rules.matching(each)]
+        return max(found)[2] if found else None
+
+
+NO_PASSWORDS: Final = Passwords()
+
+#: Basic-Auth rules by the page name of their `_headers` file.
+AuthFiles = Mapping[str, Passwords]
+
+
+def auth_rule_for(name: str, auth: AuthFiles) -> AuthRule | None:
+    """Return the Basic-Auth rule for a page or folder, from the nearest `_headers` file that has one."""
+    for file in headers_files_for(name):
+        passwords = auth.get(file, NO_PASSWORDS)
+        if passwords is not NO_PASSWORDS and (rule := passwords.rule_for(name[file.rfind("/") :])):
+            return rule
+    return None
+
+
+def headers_files_for(name: str) -> tuple[str, ...]:
+    """Return the names of all possible `_headers` files that could apply to a page, nearest first."""
+    return _files_from(_folder_of(name))
+
+
+def states_above(name: str) -> tuple[str, ...]:
+    """Return the names of all possible release state pages above a page. A release has its own `_headers`."""
+    return _states_from(_folder_of(name))
+
+
+def names_above(name: str) -> tuple[str, ...]:
+    """Return the `_headers` and release state names that must be looked up together with a page."""
+    folder = _folder_of(name)
+    return _files_from(folder) + _states_from(folder)
+
+
+def digests_of(value: str) -> frozenset[bytes]:
+    """Return the digests of credentials such as `ann:one bob:two`. Raises ValueError if malformed."""
+    pairs = value.split()
+    if not pairs or not all(all(pair.partition(":")) and pair.isprintable() for pair in pairs):
+        raise ValueError("invalid credentials, expected 'Basic-Auth: name:password name:password'")
+    return frozenset(map(_digest, pairs))
+
+
+def _folder_of(name: str) -> str:
+    """Return the folder of `name`, cut to the longest page name because it becomes a cache key."""
+    return name.rpartition("/")[0][:NAME_MAX_BYTES]
+
+
+@lru_cache(2_048)
+def _files_from(folder: str) -> tuple[str, ...]:
+    segments = folder.split("/")[: DEPTH_MAX + 1]
+    files = ("/".join([*segments[:depth], HEADERS]) for depth in range(len(segments), 0, -1))
+    return tuple(file for file in files if not page_name_error(file))
+
+
+@lru_cache(2_048)
+def _states_from(folder: str) -> tuple[str, ...]:
+    states = (file.rpartition("/")[0] + STATE for file in _files_from(folder)[-SITE_DEPTH_MAX - 1 :])
+    return tuple(state for state in states if not name_error(state))
+
+
+def _spellings(path: str) -> set[str]:
+    page = uncompressed(path)
+    folder, _, last = page.rpartition("/")
+    return {path, page, page.removesuffix(".html"), f"{folder}/" if last in INDEXES else page}
+
+
+def _credentials(authorization: Sequence[str]) -> str:
+    """Return the request's Basic credentials as `name:password`, or "" if it has none."""
+    scheme, _, rest = authorization[0].strip().partition(" ") if len(authorization) == 1 else ("", "", "")
+    try:
+        given = base64.b64decode(rest) if scheme.lower() == "basic" else b""
+    except ValueError:
+        return ""
+    try:
+        return given.decode()
+    except UnicodeDecodeError:
+        return given.decode("latin-1")  # sent by clients that do not follow RFC 7617
+
+
+def _digest(pair: str) -> bytes:
+    return hashlib.sha256(unicodedata.normalize("NFC", pair).encode()).digest()

@@ -1,0 +1,85 @@
+"""Token and CSRF checks for HTTP requests. Each check raises HttpError if the request is denied."""
+
+import time
+from collections.abc import Sequence
+from typing import Any, Self
+
+from dws.auth.keyring import Keyring
+from dws.errors import ConfigError
+from dws.http.auth import access, csrf
+from dws.http.auth.access import Refusal
+from dws.httpd.headers import TEXT_HEADERS
+from dws.runtime.optional_dependencies import has_tokens, how_to_install
+
+
+class HttpError(Exception):
+    """An error that ends a request, with the status, message and WWW-Authenticate headers to send."""
+
+    def __init__(self, status: int, text: str, challenges: tuple[tuple[str, str], ...] = ()) -> None:
+        super().__init__(text)
+        self.status = status
+        self.text = text
+        self.challenges = challenges
+
+    @classmethod
+    def of(cls, refusal: Refusal) -> Self:
+        return cls(refusal.status, refusal.text, refusal.challenges)
+
+
+class Permission:
+    """The access checks of one HTTP process.
+
+    `keyring` is None in a cluster without keys, and `own_hosts` holds the trusted host names and origins.
+    Raises ConfigError if the cluster has keys but the packages for verifying tokens are not installed.
+    """
+
+    def __init__(self, keyring: Keyring | None = None, own_hosts: frozenset[str] = frozenset()) -> None:
+        if keyring is not None and not has_tokens():
+            raise ConfigError(how_to_install())
+        self._keyring = keyring
+        self._own_hosts = own_hosts
+
+    @property
+    def has_keys(self) -> bool:
+        return self._keyring is not None
+
+    def check_read(self, scope: Any, private: Sequence[str], *names: str) -> None:
+        """Require a token with read access for each of `names` that is below a private prefix."""
+        if private:
+            self._check(False, scope, private, names)
+
+    def check_write(self, scope: Any, name: str) -> None:
+        """Require a token with write access if the cluster has keys, and reject cross-site requests."""
+        if self._keyring is not None:
+            self._check(True, scope, (), (name,))
+        self.check_origin(scope)
+
+    def check_origin(self, scope: Any) -> None:
+        """Reject a cross-site request, which could abuse a browser's network access or cached password."""
+        if self._keyring is not None and access.is_bearer(authorization(scope)):
+            # Browsers never add a Bearer token automatically, so the sender really has the token.
+            return
+        if reason := csrf.csrf_error(scope.headers, self._own_hosts):
+            raise HttpError(403, reason)
+
+    def _check(self, writes: bool, scope: Any, private: Sequence[str], names: Sequence[str]) -> None:
+        secrets = None if self._keyring is None else self._keyring.secrets()
+        refusal = access.check_access(writes, names, authorization(scope), secrets, private, time.time())
+        if refusal is not None:
+            raise HttpError.of(refusal)
+
+
+def authorization(scope: Any) -> list[str]:
+    """Return all Authorization header values. If there are several, a proxy may have checked any of them."""
+    headers = scope.headers
+    if "authorization" not in headers:
+        return []
+    return [value for name, value in headers.items() if name == "authorization"]
+
+
+def send_error(proto: Any, method: str, refusal: HttpError) -> None:
+    headers = [*TEXT_HEADERS, *refusal.challenges]
+    if method == "HEAD":
+        proto.response_empty(refusal.status, headers)
+    else:
+        proto.response_str(refusal.status, headers, refusal.text + "\n")

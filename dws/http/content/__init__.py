@@ -1,0 +1,1 @@
+"""HTTP semantics: URLs, content encodings, conditional requests, ranges and built-in pages."""

@@ -1,0 +1,143 @@
+"""Normalizing URL paths and mapping them to page names, without checking that the pages exist."""
+
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from dws.httpd.headers import url_path
+from dws.limits import NAME_MAX_BYTES
+from dws.names import RESERVED_PREFIX, parse_version, site_name_error
+from dws.releases import state_name
+
+INDEX: Final = "index.html"
+INDEXES: Final = (INDEX, "index.htm")
+HEADERS: Final = "_headers"
+#: The name suffix of the page that records a site's active release.
+STATE: Final = state_name("")
+_NOT_FOUND: Final = "404.html"
+#: The maximum number of directories above a missing page that are searched for a 404.html.
+_NOT_FOUND_DEPTH: Final = 32
+#: The file name suffix of a precompressed page, by encoding.
+SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
+HEALTH: Final = "/health"
+VERSIONS: Final = "/_dws/version/"
+WHY: Final = "/_dws/why/"
+#: Health checks never require a token.
+HEALTH_PATHS: Final = frozenset({HEALTH, "/_dws/livez", "/_dws/readyz"})
+VERSION_PATH_MAX_CHARS: Final = NAME_MAX_BYTES + 100
+#: The size of each path cache. With the longest paths, it uses 16 MiB.
+_CACHE_SIZE: Final = 8192
+
+
+class PlainPath(NamedTuple):
+    """A normalized URL path: its page name (with index.html for a directory) and its percent-encoded form."""
+
+    name: str
+    quoted: str
+
+
+class VersionPath(NamedTuple):
+    """A parsed /_dws/version/ URL, which permanently identifies one version of a page."""
+
+    cluster: str
+    version: int
+    name: str
+
+
+def normalize_path(path: str) -> str:
+    """Return `path` without `.` and `..` segments (RFC 3986, 5.2.4) and without repeated slashes."""
+    segments: list[str] = []
+    parts = path.split("/")
+    for part in parts:
+        if part == "..":
+            del segments[-1:]
+        elif part not in ("", "."):
+            segments.append(part)
+    is_directory = bool(segments) and parts[-1] in ("", ".", "..")
+    return "/" + "/".join(segments) + ("/" if is_directory else "")
+
+
+@lru_cache(maxsize=_CACHE_SIZE)
+def parse_version_path(path: str) -> VersionPath | None:
+    """Parse `/_dws/version/CLUSTER/EPOCH.COUNTER/name`, or return None if the path is invalid.
+
+    Results are cached, so the caller must not pass a path longer than EXACT_MAX_CHARS.
+    """
+    cluster, _, rest = path.removeprefix(VERSIONS).partition("/")
+    text, _, name = rest.partition("/")
+    name = f"/{name}"
+    try:
+        return None if page_name_error(name) else VersionPath(cluster, parse_version(text[:32]), name)
+    except ValueError:
+        return None
+
+
+def names_read_by(path: str) -> tuple[str, ...]:
+    """Return the names that a reserved path needs read access to: the path and any page that it refers to."""
+    if path.startswith(WHY):
+        return path, path[len(WHY) - 1 :]
+    if path.startswith(VERSIONS):
+        # Even if the URL is invalid, treat the part after the version as a page name.
+        return path, "/" + "/".join(path.removeprefix(VERSIONS).split("/")[2:])
+    return (path,)
+
+
+def candidates(name: str) -> list[str]:
+    """Return the names of the pages that could be served for a name or directory, best first."""
+    names = [name + index for index in INDEXES] if name.endswith("/") else [name, f"{name}.html"]
+    return [each for each in names if not page_name_error(each) and not is_rules_file(each)]
+
+
+def not_found_pages(root: str, path: str) -> list[str]:
+    """Return the possible 404.html pages for a path, from the nearest directory up to the site's root."""
+    names: list[str] = []
+    directory = path.rpartition("/")[0]
+    while directory and len(names) < _NOT_FOUND_DEPTH:
+        if not page_name_error(name := f"{root}{directory}/{_NOT_FOUND}"):
+            names.append(name)
+        directory = directory.rpartition("/")[0]
+    return [*names, f"{root}/{_NOT_FOUND}"]
+
+
+def uncompressed(name: str) -> str:
+    """Strip a compression suffix from a name: `/app.js.br` becomes `/app.js`."""
+    return name.rpartition(".")[0] if name.endswith(tuple(SUFFIXES.values())) else name
+
+
+def is_rules_file(name: str) -> bool:
+    """Return True for `_headers` and `_redirects`, which are never served. Any folder may be a site root."""
+    return "/_" in name and uncompressed(name).endswith((f"/{HEADERS}", "/_redirects"))
+
+
+def is_reserved(path: str) -> bool:
+    """Return True if the path belongs to dws itself rather than to a site."""
+    return path == HEALTH or path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]
+
+
+def page_name_error(name: str) -> str | None:
+    """Return the reason why `name` is not a valid page name, or None if it is valid."""
+    if "\N{REPLACEMENT CHARACTER}" in name:
+        # The server decodes percent-encoded invalid UTF-8 to this character.
+        return "is not valid UTF-8"
+    return site_name_error(name)
+
+
+def name_error_status(name: str) -> int:
+    """Return the HTTP status for an invalid page name: 414 if it is too long, otherwise 400."""
+    return 414 if len(name.encode("utf-8", "replace")) > NAME_MAX_BYTES else 400
+
+
+def is_normalized(path: str) -> bool:
+    """Return True if the path certainly has no dot segments or repeated slashes."""
+    return "//" not in path and "/." not in path
+
+
+@lru_cache(maxsize=_CACHE_SIZE)
+def parse_plain_path(path: str) -> PlainPath | None:
+    """Parse a normalized path to an ordinary page, or return None if the path needs the full handler.
+
+    Results are cached, so the caller must not pass a path longer than NAME_MAX_BYTES characters.
+    """
+    if is_reserved(path) or is_rules_file(path) or path != normalize_path(path):
+        return None
+    name = path + INDEX if path.endswith("/") else path
+    return None if page_name_error(name) else PlainPath(name, url_path(path))

@@ -1,0 +1,1 @@
+"""The dashboard, the Prometheus metrics, and the traffic counters behind them."""

@@ -1,0 +1,364 @@
+"""The dashboard's data model: rates, percentiles and five minutes of history, computed from cluster polls.
+
+It does no I/O and takes times as arguments. Counters only increase while a node runs, so a decrease means
+that the node restarted and counts from zero. The first sample from a node contributes nothing.
+"""
+
+import re
+from collections import deque
+from collections.abc import Iterable, Sequence
+from math import isfinite
+from typing import Any, Final
+
+from dws.diagnostics.app_summary import AppSummary, summarize_apps
+from dws.messages import ALIVE, ClusterStatus, NodeStatsAre, RecentChoice, ServerStatus
+from dws.names import format_version
+from dws.response_times import BUCKETS, quantile, sum_histograms
+
+HISTORY: Final = 300
+"""The number of history points kept: five minutes at one point per second."""
+#: The polls over which rates and charted percentiles are averaged. Servers report once a second, so a single
+#: poll may contain no report or two.
+_WINDOW: Final = 3
+#: The polls over which the percentiles shown as numbers are computed.
+_LONG_WINDOW: Final = 10
+_HOT_MAX: Final = 10
+_CHOICES_MAX: Final = 8
+_CANDIDATES_MAX: Final = 4
+_SERVERS_MAX: Final = 100
+_APPS_MAX: Final = 50
+_TEXT_MAX: Final = 160
+
+Counts = list[int]
+
+#: The values of one history point, in order. Unknown values are None.
+FIELDS: Final = (
+    "t", "served", "lookups", "redirects", "failed", "p50", "p95", "p99", "redirect_p50", "redirect_p99",
+)  # fmt: skip
+
+
+def increase(before: int | None, now: int) -> int:
+    """Return the increase of a counter since its previous sample, allowing for a reset."""
+    if before is None:
+        return 0
+    return now - before if now >= before else now
+
+
+def increases(before: Sequence[int] | None, now: Sequence[int]) -> Counts:
+    """Return the increase of each histogram bucket. A decrease in any bucket means a reset."""
+    if before is None or len(before) != len(now):
+        return [0] * len(now)
+    if any(new < old for old, new in zip(before, now, strict=True)):
+        return list(now)
+    return [new - old for old, new in zip(before, now, strict=True)]
+
+
+class _AppCounts:
+    def __init__(self) -> None:
+        self.served = 0
+        self.failed = 0
+        self.response: Counts = [0] * BUCKETS
+
+
+class _Interval:
+    """The counter increases between two polls."""
+
+    def __init__(self, span_s: float) -> None:
+        self.span_s = span_s
+        self.served: dict[int, int] = {}
+        self.failed = 0
+        self.lookups = 0
+        self.redirects = 0
+        self.response: Counts = [0] * BUCKETS
+        self.redirect_times: Counts = [0] * BUCKETS
+        self.apps: dict[tuple[str, str], _AppCounts] = {}
+        """Response counts by app prefix and name."""
+
+
+class DashboardModel:
+    def __init__(self, gateway: str) -> None:
+        self.gateway = gateway
+        self.points: deque[list[Any]] = deque(maxlen=HISTORY)
+        """The history, oldest first. Each point lists its values in the order of FIELDS."""
+        self.status: ClusterStatus | None = None
+        self.taken_at = 0.0
+        self.error = ""
+        self._steps: deque[_Interval] = deque(maxlen=_LONG_WINDOW)
+        self._served: dict[tuple[int, int], tuple[int, int]] = {}  # (number, incarnation) → served, failed
+        self._lookups: tuple[int, int] | None = None  # epoch, names looked up
+        self._redirects: tuple[int, int, Counts] | None = None
+        self._apps: dict[tuple[str, str], tuple[int, int, Counts]] = {}  # (endpoint, name) → its counts
+        self._response: dict[str, Counts] = {}
+        self._hot: dict[str, NodeStatsAre] = {}
+
+    def add_poll(
+        self,
+        status: ClusterStatus,
+        stats: Iterable[NodeStatsAre],
+        redirects: Sequence[int],
+        failed_redirects: int,
+        now: float,
+    ) -> None:
+        """Add the results of one poll. `stats` may cover only some of the servers."""
+        step = _Interval(max(1e-3, now - self.taken_at) if self.status else 0.0)
+        self._count_servers(status, step)
+        self._count_apps(status, step)
+        looked_up = self._lookups[1] if self._lookups and self._lookups[0] == status.epoch else None
+        step.lookups = increase(looked_up, status.lookups)
+        self._lookups = (status.epoch, status.lookups)
+        self._count_redirects(redirects, failed_redirects, step)
+        for each in stats:
+            step.response = sum_histograms(
+                [step.response, increases(self._response.get(each.name), each.response)]
+            )
+            self._response[each.name] = list(each.response)
+            if each.hot or each.hot_last:
+                self._hot[each.name] = each
+        present = {server.name for server in status.servers}
+        self._response = {name: counts for name, counts in self._response.items() if name in present}
+        self._hot = {name: each for name, each in self._hot.items() if name in present}
+        self.status, self.taken_at, self.error = status, now, ""
+        if step.span_s:
+            self._steps.append(step)
+            self.points.append(self._point(now))
+
+    def add_failure(self, error: str, now: float) -> None:
+        """Record a failed poll as a gap in the history."""
+        self.error = error[:_TEXT_MAX]
+        self._steps.clear()
+        self.points.append([round(now, 1), *[None] * (len(FIELDS) - 1)])
+
+    def _count_servers(self, status: ClusterStatus, step: _Interval) -> None:
+        counted = {}
+        for server in status.servers:
+            run_id = (server.number, server.incarnation)
+            served, failed = self._served.get(run_id, (None, None))
+            step.served[server.number] = increase(served, server.served)
+            step.failed += increase(failed, server.failed)
+            counted[run_id] = (server.served, server.failed)
+        self._served = counted
+
+    def _count_apps(self, status: ClusterStatus, step: _Interval) -> None:
+        counted = {}
+        for each in status.apps:
+            served, failed, response = self._apps.get((each.endpoint, each.name), (None, None, None))
+            counts = step.apps.setdefault((each.prefix, each.name), _AppCounts())
+            counts.served += increase(served, each.served)
+            counts.failed += increase(failed, each.failed)
+            counts.response = sum_histograms([counts.response, increases(response, each.response)])
+            counted[each.endpoint, each.name] = (each.served, each.failed, each.response)
+        self._apps = counted
+
+    def _count_redirects(self, redirects: Sequence[int], failed: int, step: _Interval) -> None:
+        total = sum(redirects)
+        before = self._redirects or (None, None, None)
+        step.redirects = increase(before[0], total)
+        step.failed += increase(before[1], failed)
+        step.redirect_times = increases(before[2], redirects)
+        self._redirects = (total, failed, list(redirects))
+
+    def _point(self, now: float) -> list[Any]:
+        steps = list(self._steps)[-_WINDOW:]
+        rates = self._rates(steps)
+        response = sum_histograms(step.response for step in steps)
+        redirect = sum_histograms(step.redirect_times for step in steps)
+        times = [quantile(response, share) for share in (0.5, 0.95, 0.99)]
+        times += [quantile(redirect, share) for share in (0.5, 0.99)]
+        return [round(now, 1), *rates, *map(_rounded, times)]
+
+    @staticmethod
+    def _rates(steps: Sequence[_Interval]) -> list[float]:
+        """Return the per-second rates of pages served, names looked up, redirects and failures."""
+        span_s = sum(step.span_s for step in steps) or 1.0
+        totals = (
+            sum(sum(step.served.values()) for step in steps),
+            sum(step.lookups for step in steps),
+            sum(step.redirects for step in steps),
+            sum(step.failed for step in steps),
+        )
+        return [round(total / span_s, 2) for total in totals]
+
+    def feed(self, now: float, servers_max: int = _SERVERS_MAX, rows_max: int = _HOT_MAX) -> dict[str, Any]:
+        """Return the data for one dashboard event. Long texts are truncated."""
+        status = self.status
+        base = {
+            "gateway": _truncate(self.gateway),
+            "error": self.error,
+            "point": self.points[-1] if self.points else None,
+        }
+        if status is None:
+            return base | {"age": None}
+        return base | {
+            "age": round(max(0.0, now - self.taken_at), 1),
+            "cluster": self._cluster(status),
+            "now": self._now(),
+            "servers": self._servers(status, servers_max),
+            "servers_total": len(status.servers),
+            **self._app_rows(status, min(servers_max, _APPS_MAX)),
+            "choices": [_choice(each) for each in status.choices[: min(_CHOICES_MAX, rows_max)]],
+            "hot": self.hot()[:rows_max],
+        }
+
+    @staticmethod
+    def _cluster(status: ClusterStatus) -> dict[str, Any]:
+        return {
+            "id": status.cluster.hex()[:8],
+            "epoch": status.epoch,
+            "policy": _truncate(status.policy),
+            "copies": status.copies,
+            "pages": status.pages,
+            "bytes": status.bytes_visible,
+            "page_copies": list(status.page_copies),
+            "open_batches": status.open_batches,
+            "orders": status.counters.get("orders open", 0),
+            "garbage": status.garbage,
+            "too_near": status.separation.too_near,
+            "too_near_left": _rounded(status.separation.left_s) if status.separation.left_s >= 0 else None,
+            "too_near_waits": _truncate(status.separation.text),
+            "hot_pages": len(status.hot),
+            "uptime": round(status.uptime_s),
+            "states": _states(status.servers),
+            "balancers": [
+                {
+                    "name": _truncate(each.name),
+                    "at": _truncate(each.endpoint),
+                    "state": _truncate(each.state),
+                    "behind": each.behind,
+                    "silent": _rounded(each.heard_age_s),
+                }
+                for each in status.balancers
+            ],
+            "log": _truncate(status.log),
+        }
+
+    def _now(self) -> dict[str, Any]:
+        served, lookups, redirects, failed = self._rates(list(self._steps)[-_WINDOW:])
+        response = sum_histograms(step.response for step in self._steps)
+        redirect = sum_histograms(step.redirect_times for step in self._steps)
+        return {
+            "served": served, "lookups": lookups, "redirects": redirects, "failed": failed,
+            "p50": _rounded(quantile(response, 0.5)), "p95": _rounded(quantile(response, 0.95)),
+            "p99": _rounded(quantile(response, 0.99)),
+            "redirect_p50": _rounded(quantile(redirect, 0.5)),
+            "redirect_p99": _rounded(quantile(redirect, 0.99)),
+        }  # fmt: skip
+
+    def _servers(self, status: ClusterStatus, servers_max: int) -> list[dict[str, Any]]:
+        """Return the server rows. If there are too many, prefer unhealthy servers, then the busiest."""
+        steps = list(self._steps)
+        short = steps[-_WINDOW:]
+        span_s = sum(step.span_s for step in short) or 1.0
+        recent = {s.number: sum(step.served.get(s.number, 0) for step in short) for s in status.servers}
+        longer = {s.number: sum(step.served.get(s.number, 0) for step in steps) for s in status.servers}
+        total = sum(longer.values())
+        silent = {pair.server: f"no reply from {pair.other}" for pair in status.pairs}
+        servers = status.servers
+        if len(servers) > servers_max:
+            servers = sorted(servers, key=lambda s: (s.state == "alive", -longer[s.number]))[:servers_max]
+        return [
+            {
+                "name": _truncate(server.name),
+                "state": _truncate(server.state),
+                "place": _truncate(server.place),
+                "http": server.http_endpoint if len(server.http_endpoint) <= 2 * _TEXT_MAX else "",
+                "load": _rounded(server.download_load_s) if 0 <= server.download_load_s < 1e6 else None,
+                "rate": round(recent[server.number] / span_s, 2),
+                "share": round(longer[server.number] / total, 4) if total else None,
+                "stored": server.bytes_stored,
+                "free": server.bytes_free,
+                "pages": server.pages,
+                "waiting": server.waiting,
+                "cpu": round(server.cpu_share, 3) if isfinite(server.cpu_share) else 0,
+                "silent": round(server.last_beat_age_s, 1) if isfinite(server.last_beat_age_s) else None,
+                "note": _truncate("; ".join(filter(None, (silent.get(server.name), server.note)))),
+            }
+            for server in sorted(servers, key=lambda s: (_by_name(s.name), s.number))
+        ]
+
+    def _app_rows(self, status: ClusterStatus, apps_max: int) -> dict[str, Any]:
+        """Return the app rows. If there are too many, prefer unhealthy apps, then the busiest."""
+        apps = summarize_apps(status.apps)
+        shown = apps
+        if len(apps) > apps_max:
+            shown = sorted(apps, key=lambda app: (list(app.states) == [ALIVE], -app.busy))[:apps_max]
+        return {"apps": [self._app(app) for app in shown], "apps_total": len(apps)}
+
+    def _app(self, app: AppSummary) -> dict[str, Any]:
+        nothing = _AppCounts()
+        steps = [step.apps.get((app.prefix, app.name), nothing) for step in self._steps]
+        span_s = sum(step.span_s for step in list(self._steps)[-_WINDOW:]) or 1.0
+        response = sum_histograms(each.response for each in steps)
+        return {
+            "name": _truncate(app.name),
+            "app": _truncate(app.app),
+            "prefix": _truncate(app.prefix),
+            "states": {_truncate(state): count for state, count in app.states.items()},
+            "busy": app.busy,
+            "room": app.room,
+            "rate": round(sum(each.served for each in steps[-_WINDOW:]) / span_s, 2),
+            "failed": round(sum(each.failed for each in steps[-_WINDOW:]) / span_s, 2),
+            "p50": _rounded(quantile(response, 0.5)),
+            "p99": _rounded(quantile(response, 0.99)),
+            "cpu": round(app.cpu_share, 3) if isfinite(app.cpu_share) else 0,
+            "note": _truncate(app.text),
+        }
+
+    def hot(self) -> list[dict[str, Any]]:
+        """Return the most visited pages in the current and previous statistics period, across all servers.
+
+        Pages that get extra copies come first, with their current and target number of copies.
+        """
+        copies = {page.name: (page.copies, page.wanted) for page in self.status.hot} if self.status else {}
+        merged = {name: [0, 0, 0] for name in copies}
+        for each in self._hot.values():
+            here = set()
+            for name, visits, size_bytes in [*each.hot, *each.hot_last]:
+                counted = merged.setdefault(name, [0, 0, 0])
+                counted[0] += visits
+                counted[1] += size_bytes
+                here.add(name)
+            for name in here:
+                merged[name][2] += 1
+        ranked = sorted(merged.items(), key=lambda item: (item[0] not in copies, -item[1][0], item[0]))
+        return [
+            {"name": _truncate(name), "visits": visits, "bytes": size_bytes, "servers": servers}
+            | ({"copies": copies[name]} if name in copies else {})
+            for name, (visits, size_bytes, servers) in ranked[:_HOT_MAX]
+        ]
+
+
+def _choice(choice: RecentChoice) -> dict[str, Any]:
+    return {
+        "age": round(choice.age_s, 1),
+        "name": _truncate(choice.name),
+        "version": format_version(choice.version),
+        "chosen": _truncate(choice.chosen),
+        "candidates": [
+            (_truncate(name), _rounded(load)) for name, load in choice.candidates[:_CANDIDATES_MAX]
+        ],
+        "reason": _truncate(choice.reason),
+    }
+
+
+def _states(servers: Iterable[ServerStatus]) -> dict[str, int]:
+    counted: dict[str, int] = {}
+    for server in servers:
+        counted[_truncate(server.state)] = counted.get(_truncate(server.state), 0) + 1
+    return counted
+
+
+def _by_name(name: str) -> list[tuple[str, int]]:
+    """Return a natural sort key, so that web-2 sorts before web-10."""
+    parts = re.findall(r"([^0-9]*)([0-9]{0,18})", name[:_TEXT_MAX])
+    return [(text, int(digits or 0)) for text, digits in parts]
+
+
+def _truncate(text: str) -> str:
+    return text if len(text) <= _TEXT_MAX else text[: _TEXT_MAX - 1] + "…"
+
+
+def _rounded(seconds: float | None) -> float | None:
+    """Round to four significant digits, which keeps events small."""
+    if seconds is None or not isfinite(seconds):
+        return None
+    return float(f"{seconds:.4g}")

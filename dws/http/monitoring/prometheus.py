@@ -1,0 +1,360 @@
+"""Cluster statistics in the Prometheus text format.
+
+Page names are never used as labels, because their number is unlimited. Each scrape builds a new registry from
+fresh replies, so removed servers leave no stale series.
+"""
+
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from math import inf, isfinite
+from typing import TYPE_CHECKING, Any, Final
+
+import psutil
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
+
+from dws.limits import RESPONSE_BOUNDS_S
+from dws.messages import (
+    ALIVE,
+    AWAY,
+    CONTESTED,
+    DEAD,
+    DRAINED,
+    DRAINING,
+    FOLLOWING,
+    JOINING,
+    LEADING,
+    SUSPECT,
+    AppStatus,
+    BalancerStatus,
+    ClusterStatus,
+    NodeStatsAre,
+    ServerStatus,
+    SilentPair,
+)
+
+if TYPE_CHECKING:
+    from dws.http.monitoring.counters import GatewayStats
+
+CONTENT_TYPE: Final[str] = CONTENT_TYPE_LATEST
+_STATES: Final = (ALIVE, SUSPECT, DEAD, JOINING, CONTESTED, DRAINING)
+_BALANCER_STATES: Final = (LEADING, FOLLOWING, AWAY)
+_APP_STATES: Final = (ALIVE, SUSPECT, DEAD, DRAINING, DRAINED)
+_COPIES: Final = ("0", "1", "2", "3+")
+#: The maximum number of event labels per node, so that a hostile peer cannot create unlimited series.
+_EVENTS_MAX: Final = 200
+
+#: Metric name, help text, field of ClusterStatus.
+_CLUSTER_GAUGES: Final = (
+    ("dws_epoch", "The balancer's epoch, a fencing number that increases at each start.", "epoch"),
+    ("dws_pages", "Number of visible pages.", "pages"),
+    ("dws_visible_bytes", "Total size of all visible pages, not counting replicas.", "bytes_visible"),
+    ("dws_copies_wanted", "Default number of copies of each page.", "copies"),
+    ("dws_open_batches", "Uploads and deletions that are not yet committed or aborted.", "open_batches"),
+    ("dws_garbage_records", "Records on servers that the catalog no longer references.", "garbage"),
+    ("dws_balancer_uptime_seconds", "Time since the balancer started.", "uptime_s"),
+)
+_SERVER_GAUGES: Final = (
+    ("dws_server_pages", "Number of page records stored on the server.", "pages"),
+    ("dws_server_stored_bytes", "Bytes stored on the server.", "bytes_stored"),
+    ("dws_server_free_bytes", "Space available for uploads on the server.", "bytes_free"),
+    ("dws_server_period_visits", "Visits so far in the current statistics period.", "visits"),
+    ("dws_server_last_period_visits", "Visits in the previous statistics period.", "visits_last_period"),
+    ("dws_server_waiting_requests", "Queued requests at the last heartbeat.", "waiting"),
+    ("dws_server_service_seconds", "Time that the server needs to serve one page.", "service_s"),
+    ("dws_server_probe_rtt_seconds", "Round-trip time of the balancer's probes.", "rtt_s"),
+    ("dws_server_download_load_seconds", "Read load score; reads go to the lowest.", "download_load_s"),
+    ("dws_server_upload_load_ratio", "Load score for upload placement, relative to the mean.", "upload_load"),
+    ("dws_server_cpu_ratio", "CPU usage as a fraction of one core.", "cpu_share"),
+    ("dws_server_last_heartbeat_age_seconds", "Time since the last heartbeat.", "last_beat_age_s"),
+)
+_SERVER_COUNTERS: Final = (
+    ("dws_server_served_pages", "Pages, or chunks of large pages, that the server sent.", "served"),
+    ("dws_server_failed_requests", "Page requests that failed on the server.", "failed"),
+    ("dws_server_sent_bytes", "Page bytes that the server sent.", "bytes_sent"),
+)
+#: Metric name, help text, field of AppStatus.
+_APP_GAUGES: Final = (
+    ("dws_app_busy_requests", "Requests in progress in the app process at its last heartbeat.", "busy"),
+    ("dws_app_room_requests", "Concurrent requests that one HTTP process may send to this process.", "room"),
+    ("dws_app_cpu_ratio", "CPU usage as a fraction of one core.", "cpu_share"),
+    ("dws_app_last_heartbeat_age_seconds", "Time since the app process's last heartbeat.", "last_beat_age_s"),
+)
+_APP_COUNTERS: Final = (
+    ("dws_app_failed_responses", "App responses with a status of 500 or higher.", "failed"),
+    ("dws_app_sent_bytes", "Response body bytes that the app process sent.", "bytes_sent"),
+)
+#: Key of a node's counter → metric name, help text, factor to the base unit, True for a counter metric.
+_PROCESS: Final = {
+    "process cpu ms": ("dws_process_cpu_seconds", "CPU time used by the node's process.", 1e-3, True),
+    "process resident bytes": ("dws_process_resident_memory_bytes", "Resident memory.", 1.0, False),
+    "process open files": ("dws_process_open_fds", "Open file descriptors.", 1.0, False),
+    "process open files at most": ("dws_process_max_fds", "Limit on open file descriptors.", 1.0, False),
+    "clock offset ms": ("dws_clock_offset_seconds", "The node's clock minus the gateway's.", 1e-3, False),
+}
+_CERTIFICATE_END: Final = "certificate end s"
+#: Node counters that are not exported as events: they have a metric of their own or are not counts.
+_NOT_EVENTS: Final = frozenset(
+    {"served", "failed", "bytes sent", "response s", "orders open", _CERTIFICATE_END, *_PROCESS}
+)
+
+
+def exposition(
+    status: ClusterStatus | None,
+    stats: Sequence[NodeStatsAre],
+    gateway: str,
+    redirects: "GatewayStats",
+    certificate_end_s: float | None = None,
+) -> bytes:
+    """Render all metrics as text. `status` is None if the balancer did not reply, which is also exported."""
+    registry = CollectorRegistry()
+    registry.register(_Families(status, stats, gateway, redirects, certificate_end_s))
+    registry.register(ProcessCollector(registry=None) if redirects.workers == 1 else _AllWorkers())
+    text: bytes = generate_latest(registry)
+    return text
+
+
+class _AllWorkers(Collector):
+    """The standard process metrics, summed over the gateway's parent process and all its workers.
+
+    Open files are the maximum instead of the sum, because the limit applies to each process.
+    """
+
+    def collect(self) -> Iterator[Metric]:
+        parent = psutil.Process(os.getppid())
+        cpu_s = resident = virtual = files = 0.0
+        for process in (parent, *parent.children()):
+            with suppress(psutil.Error):  # the process has just exited
+                # Include children that have exited, so that the counter never decreases.
+                cpu_s += sum(process.cpu_times()[:4])
+                memory = process.memory_info()
+                resident += memory.rss
+                virtual += memory.vms
+                files = max(files, process.num_fds())
+        yield CounterMetricFamily("process_cpu_seconds", "CPU time of all gateway processes.", cpu_s)
+        for name, text, value in (
+            ("process_resident_memory_bytes", "Resident memory of all gateway processes.", resident),
+            ("process_virtual_memory_bytes", "Virtual memory of all gateway processes.", virtual),
+            ("process_start_time_seconds", "Unix time at which the gateway started.", parent.create_time()),
+            ("process_open_fds", "Highest number of open file descriptors in any gateway process.", files),
+            ("process_max_fds", "Limit on open file descriptors per process.", os.sysconf("SC_OPEN_MAX")),
+        ):
+            yield GaugeMetricFamily(name, text, value)
+
+
+class _Families(Collector):
+    def __init__(
+        self,
+        status: ClusterStatus | None,
+        stats: Sequence[NodeStatsAre],
+        gateway: str,
+        redirects: "GatewayStats",
+        certificate_end_s: float | None,
+    ) -> None:
+        self._status = status
+        self._stats = stats
+        self._gateway = gateway
+        self._redirects = redirects
+        self._certificate_end_s = certificate_end_s
+
+    def collect(self) -> Iterator[Metric]:
+        yield GaugeMetricFamily(
+            "dws_balancer_up", "1 if the balancer responded to this scrape.", float(self._status is not None)
+        )
+        yield from self._gateway_metrics()
+        if self._status is not None:
+            yield from _cluster_metrics(self._status)
+            yield from _placement_metrics(self._status)
+            if self._status.balancers:
+                yield from _balancer_metrics(self._status.balancers, self._status.log)
+            yield from _server_metrics(self._status.servers, self._stats)
+            yield _pair_metric(self._status.pairs)
+            if self._status.apps:
+                yield from _app_metrics(self._status.apps)
+        yield from _node_metrics(self._stats)
+        yield self._certificate_metric()
+
+    def _certificate_metric(self) -> Metric:
+        text = "Unix time at which the node's HTTPS certificate expires."
+        family = GaugeMetricFamily("dws_certificate_end_timestamp_seconds", text, labels=["node"])
+        names = [*(each.name for each in self._stats), self._gateway]
+        ends = [*(each.counters.get(_CERTIFICATE_END) for each in self._stats), self._certificate_end_s]
+        for label, end_s in zip(_unique(names), ends, strict=True):
+            if end_s is not None:
+                family.add_metric([label], end_s)
+        return family
+
+    def _gateway_metrics(self) -> Iterator[Metric]:
+        redirects = self._redirects
+        text = "Time that the gateway took to redirect or serve a page request, including the lookup."
+        times = HistogramMetricFamily("dws_gateway_redirect_seconds", text, labels=["gateway"])
+        times.add_metric([self._gateway], _buckets(redirects.counts), sum_value=redirects.total_s)
+        yield times
+        text = "Page requests that the gateway failed to redirect or serve."
+        failed = CounterMetricFamily("dws_gateway_failed_redirects", text, labels=["gateway"])
+        failed.add_metric([self._gateway], redirects.failures)
+        yield failed
+
+
+def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
+    about = {"id": status.cluster.hex(), "policy": status.policy}
+    yield InfoMetricFamily("dws_cluster", "The cluster's ID and load balancing policy.", about)
+    for name, text, field in _CLUSTER_GAUGES:
+        yield GaugeMetricFamily(name, text, getattr(status, field))
+    copies = GaugeMetricFamily("dws_pages_by_copies", "Visible pages by live copies.", labels=["copies"])
+    for label, count in zip(_COPIES, status.page_copies, strict=True):
+        copies.add_metric([label], count)
+    yield copies
+    open_orders = status.counters.get("orders open", 0)
+    yield GaugeMetricFamily("dws_open_orders", "Replica copies and deletions in progress.", open_orders)
+    yield CounterMetricFamily("dws_looked_up_names", "Page names looked up at the balancer.", status.lookups)
+
+
+def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:
+    apart = status.separation
+    lacking = sum(max(0, page.wanted - page.copies) for page in status.hot)
+    for name, text, value in (
+        ("dws_too_near_pages", "Pages whose copies could be in more distant places.", apart.too_near),
+        ("dws_too_near_bytes", "Size of the pages whose copies are too close.", apart.too_near_bytes),
+        ("dws_hot_pages", "Hot (heavily requested) pages, excluding private ones.", len(status.hot)),
+        ("dws_hot_missing_copies", "Extra copies of hot pages that are not created yet.", lacking),
+    ):
+        yield GaugeMetricFamily(name, text, value)
+    yield CounterMetricFamily("dws_separated_bytes", "Bytes copied to spread replicas.", apart.copied_bytes)
+
+
+def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> Iterator[Metric]:
+    """Yield the high-availability metrics. Balancer states are unknown while the shared log is failing."""
+    text = "1 if the balancers' shared log (etcd) rejects writes, so that no balancer can lead."
+    yield GaugeMetricFamily("dws_shared_log_trouble", text, float(bool(log_error)))
+    if log_error:
+        return
+    text = "1 for the balancer's current state, 0 for the other states."
+    states = GaugeMetricFamily("dws_balancer_state", text, labels=["balancer", "state"])
+    text = "Shared log entries that the balancer has not applied yet."
+    behind = GaugeMetricFamily("dws_balancer_behind_entries", text, labels=["balancer"])
+    text = "Time since the leader last heard from the balancer."
+    silence = GaugeMetricFamily("dws_balancer_last_heard_age_seconds", text, labels=["balancer"])
+    # If two balancers have the same name, the reachable one gets the label without a suffix.
+    balancers = sorted(balancers, key=lambda each: each.state == AWAY)
+    for label, each in zip(_unique(each.name for each in balancers), balancers, strict=True):
+        for state in dict.fromkeys([*_BALANCER_STATES, each.state]):
+            states.add_metric([label, state], float(state == each.state))
+        behind.add_metric([label], each.behind)
+        silence.add_metric([label], each.heard_age_s)
+    yield from (states, behind, silence)
+
+
+def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
+    named = list(zip(_unique(server.name for server in servers), servers, strict=True))
+    states = GaugeMetricFamily(
+        "dws_server_state", "1 for the server's current state, otherwise 0.", labels=["server", "state"]
+    )
+    for label, server in named:
+        for state in dict.fromkeys([*_STATES, server.state]):
+            states.add_metric([label, state], float(state == server.state))
+    yield states
+    places = InfoMetricFamily("dws_server", "The server's place (failure domain).", labels=["server"])
+    for label, server in named:
+        places.add_metric([label], {"place": server.place})
+    yield places
+    for name, text, field in _SERVER_GAUGES:
+        gauge = GaugeMetricFamily(name, text, labels=["server"])
+        for label, server in named:
+            value = getattr(server, field)
+            # A negative load means that the server is not eligible for selection.
+            if isfinite(value) and value >= 0:
+                gauge.add_metric([label], value)
+        yield gauge
+    for name, text, field in _SERVER_COUNTERS:
+        counter = CounterMetricFamily(name, text, labels=["server"])
+        for label, server in named:
+            counter.add_metric([label], getattr(server, field))
+        yield counter
+    text = "The server's response time for page requests."
+    times = HistogramMetricFamily("dws_server_response_seconds", text, labels=["server"])
+    for label, each in zip(_unique(each.name for each in stats), stats, strict=True):
+        if len(each.response) == len(RESPONSE_BOUNDS_S) + 1:
+            # An older server reports no sum. Omitting the sum is better than exporting a wrong one.
+            times.add_metric([label], _buckets(each.response), sum_value=each.counters.get("response s"))
+    yield times
+
+
+def _pair_metric(pairs: Sequence[SilentPair]) -> Metric:
+    """Return the metric for partitioned server pairs. Healthy pairs are omitted, as there are n² of them."""
+    text = "Time since the server got a reply from the other server, although the balancer reaches both."
+    silence = GaugeMetricFamily("dws_pair_silence_seconds", text, labels=["server", "other"])
+    for names, age_s in {(pair.server, pair.other): pair.age_s for pair in pairs}.items():
+        silence.add_metric(names, age_s)
+    return silence
+
+
+def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
+    """Yield app metrics per process. A sum per app would decrease when a process exits, breaking counters."""
+    labels = ["app", "prefix", "process"]
+    # A restarted process may reuse the address of a dead one. The live process takes precedence.
+    processes = {
+        (each.name, each.prefix, each.endpoint): each
+        for each in sorted(apps, key=lambda each: each.state != DEAD)
+    }
+    text = "1 for the app process's current state, 0 for the other states."
+    states = GaugeMetricFamily("dws_app_state", text, labels=[*labels, "state"])
+    text = "Time until the app process started its response."
+    times = HistogramMetricFamily("dws_app_response_seconds", text, labels=labels)
+    for names, each in processes.items():
+        for state in dict.fromkeys([*_APP_STATES, each.state]):
+            states.add_metric([*names, state], float(state == each.state))
+        if len(each.response) == len(RESPONSE_BOUNDS_S) + 1:
+            times.add_metric(names, _buckets(each.response), sum_value=each.response_s)
+    yield from (states, times)
+    for kind, families in ((GaugeMetricFamily, _APP_GAUGES), (CounterMetricFamily, _APP_COUNTERS)):
+        for name, text, field in families:
+            family: Any = kind(name, text, labels=labels)
+            for names, each in processes.items():
+                family.add_metric(names, getattr(each, field))
+            yield family
+
+
+def _node_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
+    named = list(zip(_unique(each.name for each in stats), stats, strict=True))
+    for key, (name, text, factor, is_counter) in _PROCESS.items():
+        family: Any = (CounterMetricFamily if is_counter else GaugeMetricFamily)(name, text, labels=["node"])
+        for label, each in named:
+            if key in each.counters:
+                family.add_metric([label], each.counters[key] * factor)
+        yield family
+    text = "Events counted by each node, such as refused requests, malformed frames and retries."
+    events = CounterMetricFamily("dws_node_events", text, labels=["node", "event"])
+    for label, each in named:
+        kinds = [key for key in each.counters if key not in _NOT_EVENTS]
+        for key in kinds[:_EVENTS_MAX]:
+            events.add_metric([label, key], each.counters[key])
+    yield events
+
+
+def _buckets(counts: Sequence[int]) -> list[tuple[str, float]]:
+    """Convert per-bucket counts to the cumulative buckets that Prometheus expects."""
+    total, buckets = 0, []
+    for bound, count in zip((*RESPONSE_BOUNDS_S, inf), counts, strict=True):
+        total += count
+        buckets.append(("+Inf" if bound == inf else repr(bound), float(total)))
+    return buckets
+
+
+def _unique(names: Iterable[str]) -> list[str]:
+    """Add a suffix to duplicate names, because duplicate labels would invalidate the whole scrape."""
+    labels: dict[str, None] = {}
+    for name in names:
+        label, number = name, 2
+        while label in labels:
+            label, number = f"{name} #{number}", number + 1
+        labels[label] = None
+    return list(labels)

@@ -1,0 +1,335 @@
+"""The monitoring routes below /_dws/: status, Prometheus metrics, and the dashboard with its event stream.
+
+The cluster is polled once a second while a dashboard is open, and for another minute so that a reloaded page
+keeps its history. Otherwise it is queried only for status and metrics requests, at most once a second.
+
+An event stream ends after a time or size limit. The page then reconnects and requests the events it missed.
+"""
+
+import asyncio
+import base64
+import hashlib
+import re
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from dws.errors import DwsError, Unreachable
+from dws.http.monitoring.counters import GatewayStats
+from dws.http.monitoring.dashboard_model import FIELDS, DashboardModel
+from dws.limits import KIB, MIB
+from dws.messages import ClusterStatus, NodeStats, NodeStatsAre, ServerStatus, Status, to_plain
+from dws.response_times import quantile
+from dws.sdk.transport.asyncio_rpc import LoopCalls
+
+PREFIX: Final = "/_dws/"
+_ROUTES: Final = frozenset({"/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events"})
+
+#: Dashboards that may be open at one gateway process. More get 503.
+SUBSCRIBERS_MAX: Final = 64
+EVENT_MAX_BYTES: Final = 64 * KIB
+STREAM_MAX_BYTES: Final = 2 * MIB
+STREAM_MAX_S: Final = 120.0
+"""The two stream limits cap the memory and time that a slow reader can use. It reconnects afterwards."""
+
+_POLL_S: Final = 1.0
+_KEEP_POLLING_S: Final = 60.0
+_QUERY_TIMEOUT_S: Final = 0.8
+#: The servers queried per dashboard poll, in rotation. A metrics request queries all servers.
+_SERVERS_PER_POLL: Final = 50
+#: The most visited pages are requested only on every fifth poll, because servers must sort to find them.
+_HOT_EVERY: Final = 5
+_HOT_TOP: Final = 20
+_RECONNECT_MS: Final = 1000
+
+_DASHBOARD: Final = Path(__file__).with_name("dashboard") / "index.html"
+
+Headers = list[tuple[str, str]]
+_COMMON: Final[Headers] = [("x-content-type-options", "nosniff"), ("referrer-policy", "no-referrer")]
+_FRESH: Final[Headers] = [*_COMMON, ("cache-control", "no-store")]
+_JSON: Final[Headers] = [*_FRESH, ("content-type", "application/json; charset=utf-8")]
+_TEXT: Final[Headers] = [*_FRESH, ("content-type", "text/plain; charset=utf-8")]
+_EVENTS: Final[Headers] = [*_FRESH, ("content-type", "text/event-stream; charset=utf-8")]
+
+_json = msgspec.json.Encoder()
+
+
+class StatsSnapshot(Struct):
+    """The cluster status and node statistics from one round of queries."""
+
+    at: float
+    status: ClusterStatus
+    stats: list[NodeStatsAre]
+
+
+class MonitoringRoutes:
+    """The handler of the monitoring routes. It omits pages and apps whose name `is_private` matches."""
+
+    def __init__(
+        self,
+        calls: LoopCalls,
+        balancer: str,
+        name: str,
+        is_private: Callable[[str], bool] = lambda name: False,
+        redirects: GatewayStats | None = None,
+    ) -> None:
+        self.name = name
+        self.redirects = redirects or GatewayStats()
+        self.model = DashboardModel(name)
+        self.certificate_end_s: float | None = None
+        self._calls = calls
+        self._balancer = balancer
+        self._is_private = is_private
+        self._page, self._page_headers = _load_page()
+        self._subscribers = 0
+        self._poller: asyncio.Task[None] | None = None
+        self._watched_until = 0.0
+        self._event: asyncio.Future[bytes] | None = None
+        self._number = 0
+        self._poll_count = 0
+        self._query_task: asyncio.Task[StatsSnapshot] | None = None
+        self._snapshot: StatsSnapshot | None = None
+        self._closed = False
+
+    async def handle(self, path: str, scope: Any, proto: Any) -> bool:
+        """Handle the request if `path` is a monitoring route. Return False otherwise."""
+        if path not in _ROUTES:
+            return False
+        if scope.method not in ("GET", "HEAD"):
+            proto.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only\n")
+        elif path == "/_dws":
+            proto.response_empty(302, [*_FRESH, ("location", PREFIX)])
+        elif path == PREFIX:
+            proto.response_bytes(200, self._page_headers, self._page)
+        elif path == "/_dws/events":
+            if scope.method == "HEAD":
+                proto.response_empty(200, _EVENTS)
+            else:
+                await self._stream(scope.query_string, proto)
+        else:
+            await (self._status if path == "/_dws/status" else self._metrics)(proto)
+        return True
+
+    def close(self) -> None:
+        """Stop polling and end all event streams. The gateway closes the cluster connections afterwards."""
+        self._closed = True
+        for task in (self._poller, self._query_task):
+            if task is not None:
+                task.cancel()
+        self._publish(b"")
+
+    async def snapshot(self) -> StatsSnapshot:
+        """Return statistics for all servers, at most a second old. Concurrent callers share one query."""
+        if self._snapshot and time.monotonic() - self._snapshot.at < _POLL_S:
+            return self._snapshot
+        if self._query_task is None or self._query_task.done():
+            self._query_task = asyncio.create_task(self._query_all())
+        # A client that disconnects must not cancel the query for the others.
+        return await asyncio.shield(self._query_task)
+
+    async def _query_all(self) -> StatsSnapshot:
+        status = await self._query_status()
+        servers, stats = _reachable(status), []
+        for start in range(0, len(servers), _SERVERS_PER_POLL):
+            stats += await self._query_servers(servers[start : start + _SERVERS_PER_POLL], 0)
+        balancer = await self._query_node(self._balancer, NodeStats(0))
+        self._snapshot = StatsSnapshot(time.monotonic(), status, stats + ([balancer] if balancer else []))
+        return self._snapshot
+
+    async def _query_status(self) -> ClusterStatus:
+        status = await self._calls.ask(self._balancer, Status(), _QUERY_TIMEOUT_S)
+        if not isinstance(status, ClusterStatus):
+            raise Unreachable(f"{self._balancer} is not a balancer")
+        status.choices = [each for each in status.choices if not self._is_private(each.name)]
+        status.apps = [each for each in status.apps if not self._is_private(each.prefix)]
+        status.hot = [each for each in status.hot if not self._is_private(each.name)]
+        return status
+
+    async def _query_servers(self, servers: Iterable[ServerStatus], top: int) -> list[NodeStatsAre]:
+        """Return the statistics of the servers that reply in time."""
+        request = NodeStats(top)
+        found = await asyncio.gather(*(self._query_node(each.endpoint, request) for each in servers))
+        return [stats for stats in found if stats is not None]
+
+    async def _query_node(self, endpoint: str, request: NodeStats) -> NodeStatsAre | None:
+        try:
+            stats = await self._calls.ask(endpoint, request, _QUERY_TIMEOUT_S)
+        except DwsError:
+            return None
+        if not isinstance(stats, NodeStatsAre):
+            return None
+        if (clock_ms := stats.counters.pop("process clock ms", None)) is not None:
+            # Compute the offset now, while the node's timestamp is at most _QUERY_TIMEOUT_S old.
+            stats.counters["clock offset ms"] = round(clock_ms - 1000 * time.time())
+        stats.hot = [each for each in stats.hot if not self._is_private(each[0])]
+        stats.hot_last = [each for each in stats.hot_last if not self._is_private(each[0])]
+        stats.demand = [each for each in stats.demand if not self._is_private(each[0])]
+        return stats
+
+    async def _stream(self, query: str, proto: Any) -> None:
+        if self._subscribers >= SUBSCRIBERS_MAX or self._closed:
+            headers = [*_TEXT, ("retry-after", "10")]
+            proto.response_str(503, headers, f"too many open dashboards (limit: {SUBSCRIBERS_MAX})\n")
+            return
+        self._subscribers += 1
+        gone = asyncio.ensure_future(proto.client_disconnect())
+        try:
+            self._start_polling()
+            await self._send_events(_since(query), proto.response_stream(200, _EVENTS), gone)
+        finally:
+            self._subscribers -= 1
+            self._watched_until = time.monotonic() + _KEEP_POLLING_S
+            gone.cancel()
+
+    async def _send_events(self, since: float, transport: Any, gone: "asyncio.Future[Any]") -> None:
+        end = time.monotonic() + STREAM_MAX_S
+        event = self._history(since)
+        sent = 0
+        while event and not gone.done():
+            await transport.send_bytes(event)
+            sent += len(event)
+            left_s = end - time.monotonic()
+            if sent > STREAM_MAX_BYTES or left_s <= 0:
+                await transport.send_bytes(b"event: again\ndata: {}\n\n")
+                return
+            waited = self._next_event()
+            await asyncio.wait({gone, waited}, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+            event = waited.result() if waited.done() and not waited.cancelled() else b": still here\n\n"
+
+    def _history(self, since: float) -> bytes:
+        points = [point for point in self.model.points if point[0] > since]
+        history = {"fields": FIELDS, "points": points, "poll_s": _POLL_S, "feed": self._feed()}
+        # This lets the page distinguish another host with an earlier clock from a worker with less history.
+        history["clock_s"] = time.monotonic()
+        return b"retry: %d\n" % _RECONNECT_MS + encode_event("history", self._number, _json.encode(history))
+
+    def _feed(self) -> dict[str, Any]:
+        return self.model.feed(time.monotonic())
+
+    def _next_event(self) -> "asyncio.Future[bytes]":
+        if self._event is None or self._event.done():
+            self._event = asyncio.get_running_loop().create_future()
+            if self._closed:
+                # This stream was busy sending when `close` ended the others.
+                self._event.set_result(b"")
+        return self._event
+
+    def _publish(self, event: bytes) -> None:
+        if self._event is not None and not self._event.done():
+            self._event.set_result(event)
+
+    def _start_polling(self) -> None:
+        self._watched_until = time.monotonic() + _KEEP_POLLING_S
+        if self._poller is None or self._poller.done():
+            self._poller = asyncio.create_task(self._poll_loop())
+
+    async def _poll_loop(self) -> None:
+        due = time.monotonic()
+        while self._subscribers or time.monotonic() < self._watched_until:
+            await self._poll()
+            due = max(due + _POLL_S, time.monotonic())
+            await asyncio.sleep(due - time.monotonic())
+
+    async def _poll(self) -> None:
+        model, redirects = self.model, self.redirects
+        try:
+            status = await self._query_status()
+            servers = _reachable(status)
+            start = self._poll_count * _SERVERS_PER_POLL % max(1, len(servers))
+            top = _HOT_TOP if self._poll_count % _HOT_EVERY == 0 or len(servers) > _SERVERS_PER_POLL else 0
+            self._poll_count += 1
+            stats = await self._query_servers(servers[start : start + _SERVERS_PER_POLL], top)
+            model.add_poll(status, stats, redirects.counts, redirects.failures, time.monotonic())
+        except DwsError as error:
+            model.add_failure(str(error), time.monotonic())
+        self._number += 1
+        if self._subscribers:
+            self._publish(encode_event("feed", self._number, _encode_feed(model)))
+
+    async def _status(self, proto: Any) -> None:
+        try:
+            snapshot = await self.snapshot()
+        except DwsError as error:
+            body = _json.encode({"gateway": self.name, "error": str(error)})
+            proto.response_bytes(503, [*_JSON, ("retry-after", "1")], body)
+            return
+        counts = self.redirects.counts
+        report = {
+            "gateway": self.name,
+            "age_s": round(time.monotonic() - snapshot.at, 3),
+            "redirects": {
+                "answered": sum(counts),
+                "failed": self.redirects.failures,
+                "p50_s": quantile(counts, 0.5),
+                "p99_s": quantile(counts, 0.99),
+            },
+            "cluster": to_plain(snapshot.status),
+            "nodes": [to_plain(stats) for stats in snapshot.stats],
+        }
+        proto.response_bytes(200, _JSON, _json.encode(report))
+
+    async def _metrics(self, proto: Any) -> None:
+        # Imported lazily, because the import is slow and not every cluster is scraped.
+        from dws.http.monitoring.prometheus import CONTENT_TYPE, exposition
+
+        try:
+            snapshot: StatsSnapshot | None = await self.snapshot()
+        except DwsError:
+            snapshot = None
+        status, stats = (snapshot.status, snapshot.stats) if snapshot else (None, [])
+        body = exposition(status, stats, self.name, self.redirects, self.certificate_end_s)
+        proto.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
+
+
+def encode_event(event: str, number: int, data: bytes) -> bytes:
+    """Encode one server-sent event. `data` must be JSON on a single line."""
+    return b"event: %s\nid: %d\ndata: %s\n\n" % (event.encode(), number, data)
+
+
+def _encode_feed(model: DashboardModel) -> bytes:
+    """Encode the dashboard feed, dropping rows if long names would make it exceed EVENT_MAX_BYTES."""
+    servers, rows = 100, 10
+    while True:
+        data = _json.encode(model.feed(time.monotonic(), servers, rows))
+        if len(data) <= EVENT_MAX_BYTES or servers <= 1:
+            return data
+        servers //= 2
+        rows = max(1, rows // 2)
+
+
+def _reachable(status: ClusterStatus) -> list[ServerStatus]:
+    return [server for server in status.servers if server.state != "dead" and server.endpoint]
+
+
+def _since(query: str) -> float:
+    """Return the time of the last history point that the dashboard already has, or -1 if it has none."""
+    found = re.fullmatch(r"since=(\d{1,12}(?:\.\d{1,3})?)", query)
+    return float(found[1]) if found else -1.0
+
+
+def _load_page() -> tuple[bytes, Headers]:
+    """Return the dashboard HTML and its headers, whose CSP allows only the page's inline code and styles."""
+    page = _DASHBOARD.read_bytes()
+    sources = {
+        kind: " ".join(
+            f"'sha256-{base64.b64encode(hashlib.sha256(text).digest()).decode()}'"
+            for text in re.findall(rb"<%s>(.*?)</%s>" % (kind, kind), page, re.DOTALL)
+        )
+        for kind in (b"script", b"style")
+    }
+    policy = (
+        f"default-src 'none'; script-src {sources[b'script']}; style-src {sources[b'style']}; "
+        "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    )
+    headers = [
+        *_COMMON,
+        ("content-type", "text/html; charset=utf-8"),
+        ("cache-control", "no-store"),
+        ("content-security-policy", policy),
+        ("x-frame-options", "DENY"),
+    ]
+    return page, headers

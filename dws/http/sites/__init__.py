@@ -1,0 +1,1 @@
+"""Site behaviour: `_redirects`, `_headers`, folder listings and the choice of a release."""

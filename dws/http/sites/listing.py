@@ -1,0 +1,112 @@
+"""Directory listings: collecting the entries of a folder and rendering them as HTML."""
+
+import html
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from msgspec import Struct
+
+from dws.http.auth.basic_auth import AuthFiles, auth_rule_for
+from dws.http.content import builtin_pages
+from dws.http.content.urls import INDEX, is_rules_file
+from dws.httpd.headers import url_path
+from dws.limits import LIST_MAX_ENTRIES
+from dws.messages import List, Listing, Record
+from dws.names import RESERVED_PREFIX, is_in_releases
+from dws.releases import File
+
+#: The maximum number of entries in a listing. A longer listing is truncated and says so.
+_ENTRIES_MAX: Final = 10_000
+#: The maximum number of List requests per listing. An older balancer returns a subfolder's pages instead of
+#: the subfolder, so each large subfolder costs one more request.
+_REQUESTS_MAX: Final = 200
+#: A character that sorts after every name in a folder.
+_LAST: Final = "\U0010ffff"
+
+
+class Folder(Struct):
+    """The subfolders and pages directly below a path. `is_truncated` is true if there are more."""
+
+    folders: list[str]
+    files: list[Record]
+    is_truncated: bool = False
+
+
+async def list_folder(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder:
+    """List the folder `prefix`, which ends with a slash. `ask` sends a request to the balancer."""
+    found = Folder([], [])
+    after = ""
+    for _ in range(_REQUESTS_MAX):
+        listing = await ask(List(prefix, after, LIST_MAX_ENTRIES, "/"))
+        if not isinstance(listing, Listing):
+            break
+        after = listing.last
+        for name in listing.folders:
+            if not name.startswith(RESERVED_PREFIX) and not is_in_releases(name):
+                found.folders.append(name[len(prefix) : -1])
+        for record in listing.records:
+            if record.name.startswith(RESERVED_PREFIX):
+                continue
+            first, slash, _ = record.name[len(prefix) :].partition("/")
+            if is_in_releases(prefix + first):
+                continue
+            if not slash:
+                found.files.append(record)
+            elif not found.folders or found.folders[-1] != first:
+                found.folders.append(first)
+        if not listing.more:
+            return found
+        first, slash, _ = after[len(prefix) :].partition("/")
+        if slash:
+            # Skip the remaining pages of this subfolder.
+            after = f"{prefix}{first}/{_LAST}"
+        if len(found.files) + len(found.folders) > _ENTRIES_MAX:
+            break
+    found.is_truncated = True
+    return found
+
+
+def list_release_folder(files: Mapping[str, File], prefix: str, modified: float) -> Folder:
+    """List a folder of a release, given all the release's files below `prefix` by name."""
+    rests = (name[len(prefix) :].partition("/") for name in files)
+    entries = sorted({(first, slash) for first, slash, _ in rests})
+    found = Folder([], [], is_truncated=len(entries) > _ENTRIES_MAX)
+    for first, slash in entries[:_ENTRIES_MAX]:
+        if slash:
+            found.folders.append(first)
+        else:
+            file = files[prefix + first]
+            found.files.append(Record(prefix + first, 0, b"", file.size, file.digest, b"", "", modified, 0))
+    return found
+
+
+def hide_protected(folder: Folder, name: str, auth: AuthFiles) -> None:
+    """Remove rules files from a listing, and entries that need a different password than its index page."""
+    above = name.rstrip("/")
+    allowed = (None, auth_rule_for(f"{above}/{INDEX}", auth))
+    folder.files = [
+        each
+        for each in folder.files
+        if not is_rules_file(each.name) and auth_rule_for(each.name, auth) in allowed
+    ]
+    folder.folders = [each for each in folder.folders if auth_rule_for(f"{above}/{each}/", auth) in allowed]
+
+
+def render_listing(path: str, folder: Folder) -> str:
+    """Render a listing as an HTML page. `path` is the folder's URL path."""
+    rows = [_row("../", "")] if path != "/" else []
+    rows += [_row(f"{name}/", "") for name in sorted(folder.folders)]
+    rows += [_row(record.name.rpartition("/")[2], _detail_cells(record)) for record in folder.files]
+    notice = "<p>This listing is truncated.</p>\n" if folder.is_truncated else ""
+    return builtin_pages.page(f"Index of {path}", f"<table>\n{''.join(rows)}</table>\n{notice}")
+
+
+def _row(name: str, details: str) -> str:
+    # Without "./", a name with a colon would be read as a URL scheme.
+    return f'<tr><td><a href="./{html.escape(url_path(name))}">{html.escape(name)}</a></td>{details}</tr>\n'
+
+
+def _detail_cells(record: Record) -> str:
+    at = datetime.fromtimestamp(record.modified, UTC)
+    return f"<td>{record.size:,}</td><td>{at:%Y-%m-%d %H:%M}</td>"

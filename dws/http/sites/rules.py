@@ -1,0 +1,486 @@
+"""Parsing and evaluation of a site's `_redirects` and `_headers` files.
+
+The format follows Netlify and Cloudflare Pages. Where they differ:
+
+- The default redirect status is 301 (as on Netlify; Cloudflare uses 302).
+- A rule applies only if no page exists, unless its status ends with `!` (as on Netlify; Cloudflare always
+  applies it). A trailing slash is ignored, and `/news/*` matches `/news` (as on Netlify).
+- A status such as 404 serves the target with that status, and rules can match query parameters (Netlify
+  only).
+- Values of one header in one block are joined, and a later block replaces them (as on Netlify; Cloudflare
+  joins those too). Cloudflare's `! Name`, which removes a header, is also supported.
+
+Anyone who can upload a page can write these files. So no rule can make a server fetch a URL, match or target
+a path below `/_dws/`, or inject a header line. Rules are not applied again to a rewritten path, and a rule
+that would redirect to itself is skipped. An invalid line is skipped and reported, and the other lines still
+apply. An invalid password rule blocks its pages, or all pages if its path is unclear. No error or header
+quotes it.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from itertools import takewhile
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
+
+from dws.http.auth.basic_auth import NO_PASSWORDS, AuthRule, Passwords, digests_of
+from dws.http.auth.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
+from dws.limits import KIB, MIB
+from dws.names import RESERVED_PREFIX
+
+FILE_MAX_BYTES: Final = MIB
+#: The maximum number of redirect rules, and of paths in `_headers`. Cloudflare has the same limit.
+RULES_MAX: Final = 2_000
+#: The maximum number of non-comment lines, so that parsing is always fast.
+LINES_MAX: Final = 20_000
+#: The maximum characters in a line or header value. Many clients and proxies reject longer headers.
+LINE_MAX: Final = 8 * KIB
+#: Further errors are counted but not listed. Errors that affect a whole file are listed first.
+ERRORS_MAX: Final = 100
+
+REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
+
+#: Only the server may set these transport and metadata headers. A cookie would be shared by all visitors.
+SERVER_HEADERS: Final = frozenset(
+    {
+        "accept-ranges", "age", "allow", "alt-svc", "connection", "content-length",
+        "content-range", "date", "etag", "keep-alive", "last-modified", "location", "proxy-connection",
+        "server", "set-cookie", "te", "trailer", "transfer-encoding", "upgrade",
+    }
+)  # fmt: skip
+
+_TARGET: Final = re.compile("/|https?://", re.IGNORECASE)
+_STATUS: Final = re.compile("([0-9]{3})(!?)")
+_HOST: Final = re.compile(r"([\w.-]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.ASCII | re.IGNORECASE)
+_HEADER_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_CODINGS: Final = ("br", "deflate", "gzip", "zstd")
+#: Matches Basic-Auth even if it is misspelled or follows a path, but not inside one: /docs/basic-auth.html.
+_PASSWORD: Final = re.compile(
+    r"""^[\s!"'\ufeff-]*basic[\W_]?auth|(?<![\w/])basic[\W_]?auth\w*\s*:""", re.IGNORECASE
+)
+#: Matches another `name:password` on its own line below `Basic-Auth`, which would look like a header.
+_FURTHER_USER: Final = re.compile(r"[^\s:/-]+:\S")
+#: A path followed by a comment, second path, query or quotation marks would not match what was intended.
+_AMBIGUOUS_PATH: Final = re.compile(r"""\s[#/]|//|[?"\\\ufeff]|[:,;{']$""")
+_WIDE_TEXT: Final = re.compile(r"\x00.\x00")
+_STRAY_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
+_SLASHES: Final = re.compile("/{2,}")
+
+# Characters that `quote` keeps, besides letters, digits and "_.-~": in a path, and in a user-written URL.
+_IN_PATH: Final = "/:@!$&'()*+,;="
+_IN_URL: Final = _IN_PATH + "%?[]"
+
+
+class Redirect(NamedTuple):
+    """A redirect response. `location` is a path or absolute URL in ASCII, ready for the Location header."""
+
+    status: int
+    location: str
+
+
+class Rewrite(NamedTuple):
+    """An instruction to serve another page of the same site. `path` is decoded, like a page name."""
+
+    status: int
+    path: str
+
+
+class _Target(NamedTuple):
+    """A rule's URL-encoded target, with placeholders. `origin` is empty for a page of the same site."""
+
+    origin: str
+    path: str
+    query: str
+    fragment: str
+
+
+class _RedirectRule(NamedTuple):
+    source: Pattern
+    parameters: dict[str, str]  # the query must have exactly these parameters
+    target: _Target
+    status: int
+    forced: bool
+
+    def captures(self, query: dict[str, str]) -> dict[str, str] | None:
+        """Return the values of the rule's query placeholders, or None if the query does not match."""
+        if query.keys() != self.parameters.keys():
+            return None
+        found = {}
+        for name, wanted in self.parameters.items():
+            if placeholder := PLACEHOLDER.fullmatch(wanted):
+                found[placeholder[1]] = query[name]
+            elif query[name] != wanted:
+                return None
+        return found
+
+    def outcome(
+        self, path: str, query: str, captures: dict[str, str], page_exists: bool
+    ) -> Redirect | Rewrite | None:
+        """Return the rule's redirect or rewrite, or None if its target is forbidden or it would loop."""
+        location_path = _fill(self.target.path, captures)
+        if not self.target.origin:
+            location_path = _SLASHES.sub("/", location_path)  # "//host" would be another host
+        page = unquote(location_path)
+        if _forbidden(page):
+            return None
+        if self.status not in REDIRECTS:
+            return Rewrite(self.status, page)
+        if not self.target.origin and self._would_loop(path, page, captures, page_exists):
+            return None
+        location = self.target.origin + location_path
+        # The request's query is passed on only if the rule did not match on query parameters.
+        if own := _fill(self.target.query, captures, kept="/") or ("" if self.parameters else _encode(query)):
+            location += "?" + own
+        if self.target.fragment:
+            location += "#" + _fill(self.target.fragment, captures)
+        return Redirect(self.status, location)
+
+    def _would_loop(self, path: str, page: str, captures: dict[str, str], page_exists: bool) -> bool:
+        """Return True if the rule would match its own target again, such as `/* /en/:splat` under /en/."""
+        if page == path:
+            return not self.parameters  # the redirect drops the parameters, so the rule would not match again
+        if page_exists and page.rstrip("/") == path.rstrip("/"):
+            return True  # the server would redirect back to add or remove the slash
+        if self.parameters or len(page) < len(path) or self.source.match(page) is None:
+            return False
+        shape = unquote(_fill(self.target.path, dict.fromkeys(captures, "*"))).split("*")
+        return matches_chunks(shape, path)
+
+
+class _Block(NamedTuple):
+    """The headers that are set and removed for one path in `_headers`."""
+
+    values: dict[str, str]
+    removed: set[str]
+
+
+class Rules:
+    """The redirect and header rules of one site. Paths are decoded, start with `/` and are site-relative."""
+
+    def __init__(
+        self,
+        redirects: Sequence[_RedirectRule] = (),
+        headers: Sequence[tuple[Pattern, _Block]] = (),
+        errors: Sequence[str] = (),
+        passwords: Passwords = NO_PASSWORDS,
+    ) -> None:
+        self.passwords = passwords
+        self._redirects = RuleIndex((rule.source, rule) for rule in redirects)
+        self._headers = RuleIndex(headers)
+        #: True if any rule applies even when the requested page exists.
+        self.has_forced = any(rule.forced for rule in redirects)
+        #: One message for each skipped line, with its file, line number and reason.
+        self.errors = list(errors[:ERRORS_MAX])
+        if len(errors) > ERRORS_MAX:
+            self.errors.append(f"and {len(errors) - ERRORS_MAX:,} more errors")
+
+    @classmethod
+    def parse(cls, redirects: bytes = b"", headers: bytes = b"") -> "Rules":
+        """Parse the contents of `_redirects` and `_headers`. Errors are collected, never raised."""
+        errors: list[str] = []
+        redirections = _parse_redirects(redirects, errors)
+        file = _HeadersFile(headers, errors)
+        return cls(redirections, file.blocks, errors, file.passwords)
+
+    def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
+        """Return the redirect or rewrite of the first matching rule. `query` is the raw query string."""
+        if (page_exists and not self.has_forced) or _forbidden(path):
+            return None
+        given = dict(reversed(parse_qsl(query, keep_blank_values=True))) if query else {}
+        for rule, captures in self._redirects.matching(path):
+            if rule.parameters:
+                more = rule.captures(given)
+                if more is None:
+                    continue
+                captures |= more
+            if page_exists and not rule.forced:
+                return None
+            outcome = rule.outcome(path, query, captures, page_exists)
+            if outcome is not None:
+                return outcome
+        return None
+
+    def headers(self, path: str) -> list[tuple[str, str]]:
+        """Return the custom headers for `path` in file order, with unique lower-case names."""
+        return list(self._block_for(path).values.items())
+
+    def removed(self, path: str) -> frozenset[str]:
+        """Return the lower-case names of the headers that the site removes for `path`, defaults included."""
+        return frozenset(self._block_for(path).removed)
+
+    def _block_for(self, path: str) -> _Block:
+        merged = _Block({}, set())
+        if _forbidden(path):
+            return merged
+        for block, captures in self._headers.matching(path):
+            for name in block.removed:
+                merged.values.pop(name, None)
+            merged.removed.update(block.removed)
+            for name, value in block.values.items():
+                merged.values[name] = _fill(value, captures)
+                merged.removed.discard(name)
+        return merged
+
+
+class FolderRules(Rules):
+    """A site's rules combined with those of a release deployed into one of its folders.
+
+    The release's rules take precedence. Their paths, like those of its passwords, are relative to the folder.
+    """
+
+    def __init__(self, outer: Rules, folder: str, inner: Rules) -> None:
+        self._outer = outer
+        self._folder = folder
+        self._inner = inner
+        self.passwords, self.errors = outer.passwords, outer.errors
+        self.has_forced = outer.has_forced or inner.has_forced
+
+    def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
+        """Return the redirect or rewrite for `path`, which must be inside the release's folder."""
+        target = self._inner.target(path.removeprefix(self._folder), query, page_exists=page_exists)
+        if isinstance(target, Rewrite):
+            return Rewrite(target.status, self._folder + target.path)
+        if target is not None and target.location.startswith("/"):
+            return Redirect(target.status, quote(self._folder, _IN_PATH) + target.location)
+        return target or self._outer.target(path, query, page_exists=page_exists)
+
+    def _block_for(self, path: str) -> _Block:
+        merged = self._outer._block_for(path)
+        if not path.startswith(f"{self._folder}/"):
+            return merged
+        own = self._inner._block_for(path.removeprefix(self._folder))
+        kept = {name: value for name, value in merged.values.items() if name not in own.removed}
+        return _Block(kept | own.values, (merged.removed - own.values.keys()) | own.removed)
+
+
+#: The rules of a site that has neither file.
+NO_RULES: Final = Rules()
+
+
+def too_large(name: str, size_bytes: int) -> str:
+    return f"{name}: file too large ({size_bytes:,} bytes, limit: {FILE_MAX_BYTES:,}), so it is ignored"
+
+
+def _parse_redirects(data: bytes, errors: list[str]) -> list[_RedirectRule]:
+    rules: list[_RedirectRule] = []
+    for where, line in _lines("_redirects", data, errors, lines_left=RULES_MAX):
+        try:
+            rules.append(_parse_redirect(line))
+        except ValueError as error:
+            errors.append(f"{where}: {error}")
+    return rules
+
+
+def _parse_redirect(line: str) -> _RedirectRule:
+    """Parse a line of the form `source [name=value ...] target [status[!]] [# comment]`."""
+    if _PASSWORD.search(line.partition(" #")[0]):
+        raise ValueError("Basic-Auth has no effect in _redirects; move it to _headers")
+    source, *words = takewhile(lambda word: not word.startswith("#"), line.split())
+    if source.endswith("*") and words and words[0].startswith("200"):
+        # serve these pages, and skip later rules
+        words.insert(0, "/" + source.removeprefix("/")[:-1] + ":splat")
+    index = next((index for index, word in enumerate(words) if _TARGET.match(word)), None)
+    if index is None:
+        raise ValueError("missing target: expected a path starting with / or a URL starting with https://")
+    target, *rest = words[index:]
+    for word in rest:
+        if "=" in word:
+            raise ValueError(f"{_quoted(word)}: conditions on the visitor are not supported")
+    status = _STATUS.fullmatch(rest[0] if rest else "301")
+    if status is None or len(rest) > 1:
+        raise ValueError(f"{_quoted(' '.join(rest))} is not a status; write a space in a path as %20")
+    code = int(status[1])
+    if code not in REDIRECTS and code != 200 and not 400 <= code <= 599:
+        raise ValueError(f"status {code} is not supported")
+
+    source, _, query = source.partition("#")[0].partition("?")
+    query_words = words[:index] + [word for word in query.split("&") if word]
+    for word in query_words:
+        if "=" not in word:
+            raise ValueError(f"{_quoted(word)} is not a name=value parameter; write a space in a path as %20")
+    parameters = dict(parse_qsl("&".join(query_words), keep_blank_values=True))
+    pattern = _pattern(source, used=PLACEHOLDER.findall(target))
+    parsed_target = _target(target)
+    if parsed_target.origin and code not in REDIRECTS:
+        raise ValueError(f"status {code} requires a target on this site; use 301 or 302 for an external URL")
+    return _RedirectRule(pattern, parameters, parsed_target, code, forced=bool(status[2]))
+
+
+def _target(text: str) -> _Target:
+    if text.startswith("//"):
+        raise ValueError(f"{_quoted(text)}: a URL must start with https://")
+    url = urlsplit(text)
+    if url.scheme and not _HOST.fullmatch(url.netloc):
+        raise ValueError(f"{_quoted(url.netloc)} is not a valid host; write non-ASCII names as xn--...")
+    path = _encode(url.path) or "/"
+    if reason := _forbidden(unquote(path, errors="strict")):
+        raise ValueError(reason)
+    origin = f"{url.scheme}://{url.netloc}" if url.scheme else ""
+    return _Target(origin, path, _encode(url.query), _encode(url.fragment))
+
+
+class _HeadersFile:
+    """A parser of `_headers`. It fills `blocks` and `passwords`, and appends errors to the given list."""
+
+    def __init__(self, data: bytes, errors: list[str]) -> None:
+        self.blocks: list[tuple[Pattern, _Block]] = []
+        self._errors = errors
+        self._block: _Block | None = None
+        self._auth_rules: dict[Pattern, AuthRule | None] = {}
+        self._path: Pattern | None = None  # the path for the next password; None if it is ambiguous
+        self._blocked = ""  # the reason why all pages are blocked, if they are
+        self._is_below_password = False
+        unread: list[str] = []
+        for where, line in _lines("_headers", data, unread, lines_left=LINES_MAX):
+            if len(self.blocks) == RULES_MAX and _is_path(line):
+                unread.insert(0, f"{where}: too many paths; the rest is ignored")
+                break
+            try:
+                self._parse_line(where, line)
+            except ValueError as error:
+                errors.append(f"{where}: {error}")
+        if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, _decode(data).splitlines()))):
+            self._blocked = unread[0] = f"{unread[0]}; a password could be missed, so all pages are blocked"
+        elif _WIDE_TEXT.search(_decode(data)):
+            # This happens when PowerShell appends UTF-16 to a file, for example.
+            self._blocked = "_headers: the file mixes text encodings, so all pages are blocked"
+            unread.append(self._blocked)
+        errors[:0] = unread
+
+    @property
+    def passwords(self) -> Passwords:
+        if self._blocked:
+            return Passwords.closed(self._blocked)
+        return Passwords(list(self._auth_rules.items())) if self._auth_rules else NO_PASSWORDS
+
+    def _parse_line(self, where: str, line: str) -> None:
+        text = line.strip()
+        is_further = self._is_below_password and _FURTHER_USER.match(text) and not _is_path(line)
+        self._is_below_password = bool(is_further or _PASSWORD.search(text))
+        if self._is_below_password:
+            self._parse_password(where, text)
+        elif _is_path(line):
+            # Start the block before parsing, so that the headers of an invalid path are dropped with it.
+            self._block, self._path = _Block({}, set()), None
+            pattern = _pattern(text)
+            self.blocks.append((pattern, self._block))
+            self._path = None if _AMBIGUOUS_PATH.search(text) else pattern
+        elif self._block is None:
+            raise ValueError("a header must come after the path that it applies to")
+        else:
+            if "/" in text.partition(":")[0] or not (":" in text or text.startswith("!")):
+                self._path = None  # this line may have been intended as the next path
+            _add_header(self._block, text)
+
+    def _parse_password(self, where: str, text: str) -> None:
+        name, _, value = text.partition(":")
+        name = "".join(name.lower().split())
+        if self._path is None or "/" in name:
+            self._blocked = f"{where}: Basic-Auth does not follow a valid path, so all pages are blocked"
+            self._errors.append(self._blocked)
+        elif name == "!basic-auth" and not value:
+            self._auth_rules.setdefault(self._path, None)
+        else:
+            rule = self._auth_rules.get(self._path) or AuthRule()
+            try:
+                rule = rule._replace(digests=rule.digests | digests_of(value if name == "basic-auth" else ""))
+            except ValueError as error:
+                rule = AuthRule(error=f"{where}: {error}; the pages of this path are blocked")
+                self._errors.append(rule.error)
+            self._auth_rules[self._path] = rule
+
+
+def _is_path(line: str) -> bool:
+    return bool(_TARGET.match(line.strip())) or not (line[0].isspace() or ":" in line or line[0] == "!")
+
+
+def _add_header(block: _Block, text: str) -> None:
+    removal = text.startswith("!")
+    name, colon, value = text.removeprefix("!").partition(":")
+    name, value = name.strip().lower(), value.strip().replace("\t", " ")
+    if not _HEADER_NAME.fullmatch(name) or removal == bool(colon):
+        raise ValueError("the line is neither 'Name: value' nor '! Name'")  # do not quote a possible password
+    if name in SERVER_HEADERS or (removal and name == "vary"):  # without Vary, caches mix up encodings
+        raise ValueError(f"the {name} header is controlled by the server")
+    if removal:
+        block.removed.add(name)
+    elif not (value and value.isascii() and value.isprintable()):
+        raise ValueError(f"the value of {name} must be non-empty, printable ASCII")
+    elif name == "content-encoding":
+        if value.lower() not in _CODINGS:
+            raise ValueError(f"content-encoding must be one of {', '.join(_CODINGS)}")
+        block.values[name] = value.lower()
+    else:
+        whole = f"{block.values[name]}, {value}" if name in block.values else value
+        if len(whole) > LINE_MAX:
+            raise ValueError(f"the combined values of {name} are too long (limit: {LINE_MAX:,} characters)")
+        block.values[name] = whole
+
+
+def _pattern(text: str, used: Sequence[str] = ()) -> Pattern:
+    if _TARGET.match(text) and not text.startswith("/"):
+        raise ValueError(f"{_quoted(text)}: rules apply to every host, so use a path instead of a URL")
+    pattern = Pattern(text, used)
+    if reason := _forbidden(pattern.folder):
+        raise ValueError(reason)
+    return pattern
+
+
+def _lines(name: str, data: bytes, errors: list[str], lines_left: int) -> Iterator[tuple[str, str]]:
+    """Yield (location, line) for each line that is neither blank nor a comment."""
+    if len(data) > FILE_MAX_BYTES:
+        errors.append(too_large(name, len(data)))
+        return
+    text = _decode(data).replace("\r\n", "\n").replace("\r", "\n")
+    for number, line in enumerate(text.split("\n"), 1):
+        if not line.strip() or line.lstrip().startswith("#"):
+            continue
+        where = f"{name}, line {number}"
+        if lines_left == 0:
+            errors.insert(0, f"{where}: too many lines; the rest is ignored")
+            return
+        lines_left -= 1
+        if len(line) > LINE_MAX:
+            errors.append(f"{where}: line too long ({len(line):,} characters, limit: {LINE_MAX:,})")
+        else:
+            yield where, line
+
+
+def _decode(data: bytes) -> str:
+    """Decode a text file as UTF-8, UTF-16 or Windows-1252. Never raises."""
+    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
+        return data.decode("utf-16", errors="replace")
+    if b"\0" in data[:2]:  # UTF-16 without a byte order mark, starting with an ASCII character
+        return data.decode("utf-16-be" if data[0] == 0 else "utf-16-le", errors="replace")
+    try:
+        return data.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        return data.decode("cp1252", errors="replace")
+
+
+def _forbidden(path: str) -> str:
+    """Return the reason why rules may not match or target `path`, or "" if they may."""
+    if path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]:
+        return f"{RESERVED_PREFIX} is reserved for dws"
+    if "/." in path and any(segment in (".", "..") for segment in path.split("/")):
+        return "a path must not contain '.' or '..' segments"
+    return ""
+
+
+def _fill(text: str, captures: dict[str, str], kept: str = _IN_PATH) -> str:
+    """Substitute placeholders in `text`. Values are URL-encoded, so they cannot inject URL syntax."""
+    if not captures or ":" not in text:
+        return text
+    return PLACEHOLDER.sub(
+        lambda found: quote(captures[found[1]], kept, errors="replace") if found[1] in captures else found[0],
+        text,
+    )
+
+
+def _encode(text: str) -> str:
+    """Percent-encode text for a URL, keeping existing escapes."""
+    return quote(_STRAY_PERCENT.sub("%25", text), _IN_URL, errors="replace")
+
+
+def _quoted(text: str) -> str:
+    return repr(text if len(text) <= 80 else text[:80] + "…")

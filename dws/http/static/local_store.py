@@ -1,0 +1,162 @@
+"""Reading pages from the local web server's store, with their digests verified before they are sent.
+
+Small pages are verified whole. For a large page, the requested chunks are verified in a thread and the result
+is trusted for a minute, so the page can be sent straight from its file in constant memory.
+"""
+
+import asyncio
+import logging
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+import lmdb
+from blake3 import blake3
+
+from dws.http.static.page_cache import EvictedPage
+from dws.limits import CHUNK_BYTES, KIB
+from dws.messages import Record
+from dws.names import format_version
+from dws.stores.page_reader import PageReader
+
+_log = logging.getLogger("dws.http.endpoint")
+
+_READERS_EVERY_S: Final = 60.0
+_CHECKED_S: Final = 60.0
+_HEAD_BYTES: Final = 64 * KIB
+_CHECKED_FILES_MAX: Final = 4_096
+
+
+class _VerifiedChunks:
+    """Which chunks of a file were right, until when that is believed."""
+
+    __slots__ = ("chunks", "until")
+
+    def __init__(self, count: int, until: float) -> None:
+        self.chunks = bytearray(count)
+        self.until = until
+
+
+class LocalStore:
+    """damaged: told of each page whose bytes are wrong here. Belongs to the loop's thread."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, reader: PageReader, damaged: Callable[[str, int], None]
+    ) -> None:
+        self._loop = loop
+        self._reader = reader
+        self._damaged = damaged
+        self._threads = ThreadPoolExecutor(2, "dws-check")
+        self._checked: OrderedDict[tuple[str, int], _VerifiedChunks] = OrderedDict()
+        self._checking: dict[tuple[str, int], asyncio.Lock] = {}
+        self._readers_at = 0.0
+
+    def close(self) -> None:
+        self._threads.shutdown(cancel_futures=True)
+
+    def tick(self, now: float) -> None:
+        """About once a second."""
+        if now >= self._readers_at:
+            self._readers_at = now + _READERS_EVERY_S
+            self._reader.check_readers()
+
+    def record(self, name: str, version: int) -> Record | None:
+        """None: not held here, or the disk fails: another holder may do better."""
+        try:
+            return self._reader.record(name, version)
+        except (OSError, lmdb.Error) as error:
+            _log.error("cannot read %r: %s", name[:200], error)
+            return None
+
+    async def body(self, record: Record) -> bytes | None:
+        """A whole page, of at most GET_MAX_BYTES; None if it is not to be had here as it should be."""
+        if record.size <= CHUNK_BYTES:
+            body = self.read(record)
+        else:
+            body = await self._loop.run_in_executor(self._threads, self.read, record)
+        if body is None:
+            self._tell_damaged(record)
+        return body
+
+    async def file(self, record: Record, start: int, end: int) -> Path | None:
+        """The file that holds these bytes at their offsets, as of a minute ago at most; None as above."""
+        if await self._check(record, start, end):
+            return self._reader.page_file(record)
+        self._tell_damaged(record)
+        return None
+
+    async def head(self, record: Record) -> bytes | None:
+        """The first bytes of a large page, as they are."""
+        read = self._reader.read
+        return await self._loop.run_in_executor(
+            self._threads, read, record.name, record.version, 0, _HEAD_BYTES
+        )
+
+    def read(self, record: Record) -> bytes | None:
+        """As `body`, in the caller's thread; damage is left for that to report."""
+        try:
+            body = self._reader.get(record.name, record.version)
+        except (OSError, lmdb.Error) as error:
+            _log.error("cannot read %r: %s", record.name[:200], error)
+            return None
+        is_right = body is not None and len(body) == record.size and blake3(body).digest() == record.digest
+        return body if is_right else None
+
+    def read_again(self, page: EvictedPage) -> bytes | None:
+        """As `read`, from where it lay the last time."""
+        record = page.record
+        try:
+            if page.get is None:
+                page.get = self._reader.getter(record.name, record.version)
+            body = page.get()
+        except (OSError, lmdb.Error):
+            return self.read(record)  # which tells what is wrong
+        return body if body is not None and blake3(body).digest() == record.digest else None
+
+    def _tell_damaged(self, record: Record) -> None:
+        # One that was dropped meanwhile is none.
+        if self.record(record.name, record.version) is not None:
+            _log.error("%s (version %s) is corrupt on this disk", record.name, format_version(record.version))
+            self._damaged(record.name, record.version)
+
+    async def _check(self, record: Record, start: int, end: int) -> bool:
+        key = (record.name, record.version)
+        first, last = start // CHUNK_BYTES, (end - 1) // CHUNK_BYTES + 1
+        if self._is_checked(key, first, last):
+            return True
+        # A request for the same page meanwhile waits, and then finds its chunks checked.
+        lock = self._checking.setdefault(key, asyncio.Lock())
+        try:
+            async with lock:
+                if self._is_checked(key, first, last):
+                    return True
+                checked = self._checked.get(key)
+                if checked is None or checked.until < time.monotonic():
+                    count = -(-record.size // CHUNK_BYTES)
+                    checked = self._checked[key] = _VerifiedChunks(count, time.monotonic() + _CHECKED_S)
+                    self._checked.move_to_end(key)
+                    if len(self._checked) > _CHECKED_FILES_MAX:
+                        self._checked.popitem(last=False)
+                missing = [chunk for chunk in range(first, last) if not checked.chunks[chunk]]
+                if not await self._loop.run_in_executor(self._threads, self._check_now, record, missing):
+                    return False
+                for chunk in missing:
+                    checked.chunks[chunk] = 1
+                return True
+        finally:
+            if not lock.locked():
+                self._checking.pop(key, None)
+
+    def _is_checked(self, key: tuple[str, int], first: int, last: int) -> bool:
+        checked = self._checked.get(key)
+        if checked is None or checked.until < time.monotonic():
+            return False
+        return checked.chunks.count(1, first, last) == last - first
+
+    def _check_now(self, record: Record, chunks: list[int]) -> bool:
+        """In a thread."""
+        digests = self._reader.digest_list(record.name, record.version)
+        return digests is not None and self._reader.check_chunks(record, digests, chunks)

@@ -1,0 +1,109 @@
+"""The access log: one line per response, in the combined format of Apache and nginx.
+
+Whatever a client sends, its entry is one line of printable ASCII with the same fields and no credentials.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from email.utils import formatdate
+from functools import lru_cache
+from time import time
+from typing import Any, Final
+from urllib.parse import unquote
+
+from dws.httpd.headers import url_path
+from dws.httpd.log_file import LogFile
+from dws.httpd.trusted_proxies import TrustedProxies
+from dws.runtime.processes import AccessLogSettings
+
+#: Three fields of this size keep a line below 4 KiB, the limit of goaccess and of an atomic pipe write.
+_FIELD_MAX_CHARS: Final = 1200
+_METHOD_MAX_CHARS: Final = 20
+#: Cache size for each kind of formatted field. Clients send the same values repeatedly.
+_CACHE_SIZE: Final = 512
+
+_UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
+_PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
+_SECRET_NAME: Final = re.compile(r"token|secret|passw|signature|credential|key$|^(auth|code|pwd|sig)$", re.I)
+#: Matches a JSON Web Token, as issued by `dws token`, or the user name and password in a URL.
+_CREDENTIALS: Final = re.compile(r"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)[^/?@ ]+(?=@)")
+_REDACTED: Final = "REDACTED"
+
+
+class AccessLog:
+    """A formatter of access log entries. It trusts X-Forwarded-For only from the `proxies` networks."""
+
+    def __init__(self, file: LogFile, proxies: Sequence[str] = ()) -> None:
+        self._append = file.append
+        self._visitor = TrustedProxies(proxies).visitor
+        self._second = 0.0
+        self._time = ""
+
+    def record(self, scope: Any, peer: str, status: int, size_bytes: int | None) -> None:
+        """Log a response to the TCP peer `peer`. `size_bytes` is the body size, or None if unknown."""
+        if not 0.0 <= (now := time()) - self._second < 1.0:
+            self._second, self._time = now // 1, f" - - [{time_field(now)}] "
+        fields = scope.headers
+        # Truncate the values before they become cache keys.
+        path, query = scope.path[:_FIELD_MAX_CHARS], scope.query_string[:_FIELD_MAX_CHARS]
+        referer = fields.get("referer", "")[:_FIELD_MAX_CHARS]
+        agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
+        self._append(
+            f"{self._visitor(peer, fields)}{self._time}"
+            f"{_format_request(scope.method, path, query, scope.http_version, status, size_bytes)}"
+            f"{_format_client(referer, agent)}"
+        )
+
+
+@contextmanager
+def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
+    """Open the access log, or yield None if it is disabled. Raises ConfigError if it cannot be opened."""
+    if not settings.path:
+        yield None
+        return
+    with LogFile(settings.path) as file:
+        yield AccessLog(file, settings.proxies)
+
+
+def time_field(now: float) -> str:
+    """Format a log timestamp in UTC, with English month names in every locale."""
+    _, day, month, year, clock, _ = formatdate(now).split()
+    return f"{day}/{month}/{year}:{clock} +0000"
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_request(
+    method: str, path: str, query: str, version: str, status: int, size_bytes: int | None
+) -> str:
+    target = _sanitize(f"{url_path(path)}?{query}" if query else url_path(path))
+    request = f"{method[:_METHOD_MAX_CHARS]} {target} HTTP/{version}"
+    return f'"{request}" {status} {"-" if size_bytes is None else size_bytes}'
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_client(referer: str, agent: str) -> str:
+    return f' "{_format_field(referer)}" "{_format_field(agent)}"\n'
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_field(field: str) -> str:
+    return _sanitize(field) if field else "-"
+
+
+def _sanitize(text: str) -> str:
+    text = text[:_FIELD_MAX_CHARS]
+    if "=" in text:
+        text = _PARAMETER.sub(_without_secret, text)
+    if "eyJ" in text or "@" in text:
+        text = _CREDENTIALS.sub(_REDACTED, text)
+    # A truncated escape sequence at the end would swallow the closing quotation mark.
+    return _UNSAFE.sub(_escaped, text)[:_FIELD_MAX_CHARS].rstrip("\\")
+
+
+def _without_secret(parameter: re.Match[str]) -> str:
+    return f"{parameter[1]}={_REDACTED}" if _SECRET_NAME.search(unquote(parameter[1])) else parameter[0]
+
+
+def _escaped(character: re.Match[str]) -> str:
+    return "".join(f"\\x{byte:02X}" for byte in character[0].encode("latin-1", "replace"))

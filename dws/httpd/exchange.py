@@ -1,0 +1,288 @@
+"""A request and its response. The application receives the same object as both `scope` and `proto`.
+
+Only the first response given for a request is sent, framed so that the next response cannot be mistaken for a
+part of it. A truncated body never looks complete.
+"""
+
+import asyncio
+import logging
+from typing import Final, Protocol, Self
+from urllib.parse import unquote_to_bytes
+
+from dws.httpd.access_log import AccessLog
+from dws.httpd.headers import (
+    TEXT_HEADERS,
+    WITHOUT_BODY,
+    HeaderFields,
+    Headers,
+    HttpProtocolError,
+    ResponseHead,
+    response_head,
+)
+from dws.httpd.tls import Tls
+from dws.httpd.writer import PIECE_BYTES, ClientGone, FileRange, ResponseWriter
+
+_log = logging.getLogger("dws.http.exchange")
+
+_CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+class ServerContext(Protocol):
+    """The per-process state that all responses use."""
+
+    access_log: AccessLog | None
+
+    @property
+    def end_of_head(self) -> bytes: ...
+
+
+class Channel(Protocol):
+    """The interface that an exchange needs from its connection."""
+
+    host: str
+    port: int
+    tls: Tls | None
+    left: asyncio.Event
+    writer: ResponseWriter
+
+    @property
+    def service(self) -> ServerContext: ...
+    def write(self, data: bytes | memoryview) -> None: ...
+    def has_client_closed(self) -> bool: ...
+    def switch(self, exchange: "Exchange") -> bool: ...
+    def wake(self) -> None: ...
+    def abort(self) -> None: ...
+    def reset(self) -> None: ...
+
+
+class Exchange:
+    """One HTTP request and its response. Use it only on the event loop's thread.
+
+    `raw_path` is the path as received. `path` is percent-decoded once, with U+FFFD for invalid UTF-8.
+    """
+
+    # Class-level defaults avoid assignments for each request.
+    refusal: HttpProtocolError | None = None
+    wire = b""
+    """The raw request bytes, set only for a cacheable GET that arrived complete and alone in one read."""
+    stream: "Stream | None" = None
+    unread: bytes | bytearray = b""
+    _is_broken = False
+    _arrived: asyncio.Event | None = None
+
+    def __init__(
+        self, connection: Channel, method: str, target: bytes, version: str, headers: HeaderFields
+    ) -> None:
+        self.connection = connection
+        self.method = method
+        self.http_version = version
+        self.headers = headers
+        path, _, query = target.partition(b"#")[0].partition(b"?")
+        self.path = self.raw_path = path.decode("utf-8", "replace")
+        if "%" in self.path:
+            self.path = unquote_to_bytes(path).decode("utf-8", "replace")
+        self.query_string = query.decode("latin-1")
+        self.keep_alive = False
+        """True if the connection can be reused for another request."""
+        self.is_received = False
+        self.is_answered = False
+
+    @property
+    def scheme(self) -> str:
+        return "http" if self.connection.tls is None else "https"
+
+    @property
+    def client(self) -> str:
+        return f"{self.connection.host}:{self.connection.port}"
+
+    def is_awaited(self) -> bool:
+        """Return True if the client has not closed its side of the connection."""
+        return not self.connection.has_client_closed()
+
+    async def client_disconnect(self) -> None:
+        """Wait until the client closes its side of the connection."""
+        await self.connection.left.wait()
+
+    def send_continue(self) -> None:
+        """Send 100 Continue if the client expects it."""
+        if self.http_version == "1.1" and self.headers.get("expect", "").lower() == "100-continue":
+            self.connection.write(_CONTINUE)
+
+    def __aiter__(self) -> Self:
+        if not (self.is_received or self.is_answered or self.stream):
+            self.send_continue()
+        return self
+
+    async def __anext__(self) -> bytes:
+        """Return the body bytes received since the last call. Raises ClientGone if the body is truncated."""
+        while not self.unread:
+            if self.is_received:
+                raise StopAsyncIteration
+            if self._is_broken:
+                raise ClientGone
+            self._arrived = asyncio.Event()
+            await self._arrived.wait()
+        part, self.unread = bytes(self.unread), b""
+        self.connection.wake()
+        return part
+
+    def add_body(self, part: bytes) -> None:
+        self.unread = self.unread or bytearray()
+        self.unread += part
+        self._wake_reader()
+
+    def end_body(self) -> None:
+        self.is_received = True
+        self._wake_reader()
+
+    def break_body(self) -> None:
+        self._is_broken = True
+        self._wake_reader()
+
+    def _wake_reader(self) -> None:
+        if self._arrived is not None:
+            self._arrived.set()
+
+    def response_empty(self, status: int, headers: Headers) -> None:
+        self.response_bytes(status, headers, b"")
+
+    def response_str(self, status: int, headers: Headers, body: str) -> None:
+        self.response_bytes(status, headers, body.encode())
+
+    def response_bytes(self, status: int, headers: Headers, body: bytes | memoryview) -> None:
+        # For HEAD and 304, keep the Content-Length in `headers`, which describes the body of a GET.
+        if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
+            self.is_answered = True
+
+    def response_prepared(self, head: ResponseHead, body: bytes, status: int = 200) -> None:
+        """Send a response whose head was already serialized for this body."""
+        if not self.is_answered:
+            self._write(status, head, body)
+            self.is_answered = True
+
+    def response_file_range(self, status: int, headers: Headers, path: str, start: int, end: int) -> None:
+        """Send a byte range of a file. Raises OSError, with nothing sent, if the file cannot be opened."""
+        file = FileRange(path, start, end)
+        if self._send_head(status, headers, end - start):
+            self.is_answered = True
+            if self._has_body(status):
+                self.connection.writer.add(file)
+                return
+        file.close()
+
+    def response_stream(self, status: int, headers: Headers) -> "Stream":
+        """Start a streamed response, honouring any Content-Length. Raises ClientGone if it cannot start."""
+        head = self._send_head(status, headers, None)
+        if head is None:
+            raise ClientGone
+        length = head.length if self._has_body(status) else 0
+        self.stream = Stream(self, length, is_chunked=length is None and self.http_version == "1.1")
+        return self.stream
+
+    def switch_protocols(self, protocol: str, headers: Headers) -> "Stream":
+        """Send 101. From then on, the request body and the returned stream carry the connection's raw bytes.
+
+        Raises ValueError for an invalid header, and ClientGone if the client left or did not wait for the
+        101.
+        """
+        connection, service = self.connection, self.connection.service
+        head = response_head(101, (("upgrade", protocol), ("connection", "Upgrade"), *headers), None)
+        if self.is_answered or not connection.switch(self):
+            raise ClientGone
+        self.keep_alive = self.is_received = False
+        connection.write(head.lines + service.end_of_head)
+        if service.access_log is not None:
+            service.access_log.record(self, connection.host, 101, None)
+        self.stream = Stream(self, None, is_chunked=False)
+        return self.stream
+
+    def fail(self) -> None:
+        """Send 500, or abort the stream in progress. Does nothing if the response is already complete."""
+        self.response_str(500, TEXT_HEADERS, "internal server error; see the server log\n")
+
+    def _has_body(self, status: int) -> bool:
+        return self.method != "HEAD" and status not in WITHOUT_BODY
+
+    def _send_head(
+        self, status: int, headers: Headers, length: int | None, body: bytes | memoryview = b""
+    ) -> ResponseHead | None:
+        """Send the response head and `body`. Return None if another response was sent instead."""
+        if self.stream is not None:
+            self.stream.abort()
+        if self.is_answered:
+            return None
+        try:
+            head = response_head(status, tuple(headers), length)
+        except ValueError as error:
+            _log.error("%s %s: %s", self.method, ascii(self.path[:200]), error)
+            self.fail()
+            return None
+        self._write(status, head, body)
+        return head
+
+    def _write(self, status: int, head: ResponseHead, body: bytes | memoryview) -> None:
+        connection = self.connection
+        service = connection.service
+        lines, length = head
+        size_bytes = length if self._has_body(status) else 0
+        if size_bytes is None:
+            if self.http_version == "1.1":
+                lines += b"transfer-encoding: chunked\r\n"
+            else:
+                self.keep_alive = False
+        if not (self.keep_alive and self.is_received):
+            self.keep_alive = False
+            lines += b"connection: close\r\n"
+        elif self.http_version == "1.0":
+            lines += b"connection: keep-alive\r\n"
+        if size_bytes and len(body) < PIECE_BYTES:
+            connection.write(lines + service.end_of_head + body)
+        else:
+            connection.write(lines + service.end_of_head)
+            if size_bytes:
+                connection.write(body)
+        if service.access_log is not None:
+            service.access_log.record(self, connection.host, status, size_bytes)
+
+
+class Stream:
+    """A streamed response body with backpressure. `length` is the declared Content-Length, if any."""
+
+    def __init__(self, exchange: Exchange, length: int | None, *, is_chunked: bool) -> None:
+        self._exchange = exchange
+        self._connection = exchange.connection
+        self._left_bytes = length
+        self._is_chunked = is_chunked
+
+    async def send_bytes(self, part: bytes | memoryview) -> None:
+        """Send a part of the body, dropping any bytes beyond the declared length. Raises ClientGone."""
+        connection = self._connection
+        await connection.writer.wait_writable()
+        if self._exchange.is_answered:
+            raise ClientGone
+        if self._left_bytes is not None:
+            part = part[: self._left_bytes]
+            self._left_bytes -= len(part)
+        if part:
+            connection.write(b"%x\r\n%b\r\n" % (len(part), bytes(part)) if self._is_chunked else part)
+
+    def end(self) -> None:
+        self._finish(is_complete=not self._left_bytes)
+
+    def abort(self) -> None:
+        """Abort an unfinished response by closing the connection."""
+        self._finish(is_complete=False)
+
+    def _finish(self, *, is_complete: bool) -> None:
+        exchange = self._exchange
+        if exchange.is_answered:
+            return
+        exchange.is_answered, exchange.stream = True, None
+        if not is_complete:
+            exchange.keep_alive = False
+            if self._left_bytes is None and exchange.http_version == "1.0":
+                # Here a normal close marks the end of the body, so it would look complete.
+                self._connection.reset()
+        elif self._is_chunked:
+            self._connection.write(b"0\r\n\r\n")
+        self._connection.wake()

@@ -1,0 +1,190 @@
+"""An incremental HTTP/1.1 request parser.
+
+httptools does the strict parsing. This module adds a size limit for request heads, drops trailer fields,
+ignores Upgrade offers until `switch` is called, and percent-encodes non-ASCII request targets.
+"""
+
+import re
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+import httptools
+
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import HeaderFields, HttpProtocolError, check_request, origin_form
+from dws.limits import KIB
+
+#: The size limit for the request line and headers together. A larger request gets 431.
+HEAD_MAX_BYTES: Final = 64 * KIB
+#: The overhead counted for each header, as in HTTP/2, because many short headers also use memory.
+_FIELD_BYTES: Final = 32
+_TOO_LARGE: Final = f"request line and headers too large (limit: {HEAD_MAX_BYTES:,} bytes)"
+_UNKNOWN_METHOD: Final = "unsupported HTTP method"
+_REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
+_METHOD_MAX_BYTES: Final = 20
+_END: Final = b"\r\n\r\n"
+_NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
+#: Repeated lines of these fields are joined into one list (RFC 9110, 5.3), so that no handler can miss one.
+_ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
+
+
+class RequestParser:
+    """The parser of one connection. It calls `make(method, target, version, headers)` for each request."""
+
+    def __init__(self, make: Callable[[str, bytes, str, HeaderFields], Exchange]) -> None:
+        self.requests: deque[Exchange] = deque()
+        """The requests whose headers are complete. The caller removes them."""
+        self.is_between = True
+        """True if the next byte is certain to start a new request."""
+        self.is_switched = False
+        self._make = make
+        self._parser = httptools.HttpRequestParser(self)
+        self._incoming: Exchange | None = None
+        self._target = self._line_start = b""
+        self._fields = HeaderFields()
+        self._head_bytes = 0
+        #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
+        self._buffered_bytes = 0
+        self._is_upgrade = False
+        self._has_ended = False
+
+    def feed(self, data: bytes) -> None:
+        """Parse more input. Invalid input ends parsing and queues a final request whose `refusal` is set."""
+        if self.is_switched:
+            if self._incoming is not None:
+                self._incoming.add_body(data)
+            return
+        was_between = self.is_between
+        self._feed(data)
+        self.is_between = self._incoming is None and not self._has_ended and data.endswith(_END)
+        is_one_head = was_between and self.is_between and data.find(_END) == len(data) - len(_END)
+        if is_one_head and data.startswith(b"GET /"):
+            request = self.requests[-1]
+            if request.keep_alive and request.http_version == "1.1" and "upgrade" not in request.headers:
+                request.wire = data
+
+    def switch(self, exchange: Exchange) -> bool:
+        """Treat all further input as this request's body. Return False if input ended or was pipelined."""
+        if self._has_ended or self.requests:
+            return False
+        self._incoming = exchange
+        self.is_switched, self.is_between = True, False
+        return True
+
+    def _feed(self, data: bytes) -> None:
+        # curl sends a non-ASCII query unencoded, which httptools would reject.
+        while self._incoming is None and not self._has_ended and not data.isascii():
+            line, end, data = data.partition(b"\n")
+            if _REQUEST_LINE.match(self._line_start + line):
+                line = _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
+            self._parse(line + end)
+        self._parse(data)
+
+    def _parse(self, data: bytes) -> None:
+        while data and not self._has_ended:
+            self._buffered_bytes += len(data)
+            try:
+                self._parser.feed_data(data)
+            except httptools.HttpParserUpgrade as upgrade:
+                data = self._without_upgrade() + data[upgrade.args[0] :]
+            except httptools.HttpParserCallbackError as error:
+                if not isinstance(error.__context__, HttpProtocolError):
+                    raise
+                self.refuse(error.__context__)
+            except httptools.HttpParserInvalidMethodError:
+                self.refuse(HttpProtocolError(501, _UNKNOWN_METHOD))
+            except httptools.HttpParserError as error:
+                self.refuse(HttpProtocolError(400, f"malformed HTTP/1.1 request: {error}"))
+            else:
+                if self._buffered_bytes:
+                    self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
+                if self._buffered_bytes > HEAD_MAX_BYTES:
+                    self.refuse(HttpProtocolError(431, _TOO_LARGE))
+                return
+
+    def refuse(self, refusal: HttpProtocolError) -> None:
+        """Queue an error response and stop parsing. Inside a body, abort the body: its reader responds."""
+        if self._incoming is None and not self._has_ended:
+            method = self._parser.get_method().decode() if self._target else "-"
+            refused = self._make(method, self._target, "1.1", self._fields)
+            refused.refusal = refusal
+            self.requests.append(refused)
+        self.end()
+
+    def end(self) -> None:
+        """Stop accepting input, and mark an unfinished request body as truncated."""
+        if not self._has_ended:
+            self._has_ended = True
+            # Break the reference cycles, so that no garbage collection is needed.
+            del self._parser, self._make
+        if self._incoming is not None:
+            self._incoming.break_body()
+            self._incoming = None
+
+    def _without_upgrade(self) -> bytes:
+        """Replace the parser, and return a synthetic head that makes the new one read the request body.
+
+        httptools skips the body of a request with an Upgrade header, which `curl --http2` and Java send.
+        """
+        assert self._incoming is not None
+        self._parser = httptools.HttpRequestParser(self)
+        self._is_upgrade = False
+        fields = self._incoming.headers
+        framing = (name for name in ("content-length", "transfer-encoding") if name in fields)
+        lines = ["PUT / HTTP/1.1", *(f"{name}: {fields[name]}" for name in framing), "", ""]
+        return "\r\n".join(lines).encode("latin-1")
+
+    # -- called by httptools -----------------------------------------------------------------------
+
+    def on_url(self, part: bytes) -> None:
+        self._target += part
+        self._head_bytes += len(part)
+        if self._head_bytes > HEAD_MAX_BYTES:
+            raise HttpProtocolError(431, _TOO_LARGE)
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._head_bytes += len(name) + len(value) + _FIELD_BYTES
+        if self._head_bytes > HEAD_MAX_BYTES:
+            raise HttpProtocolError(431, _TOO_LARGE)
+        fields, lower, text = self._fields, name.lower().decode(), value.rstrip().decode("latin-1")
+        if lower not in fields:
+            fields[lower] = text
+        elif lower in _ETAG_LISTS:
+            # Without a space, which is also how an S3 signature joins them.
+            fields[lower] += f",{text}"
+        else:
+            fields.repeated = [*fields.repeated, (lower, text)]
+
+    def on_headers_complete(self) -> None:
+        if self._incoming is not None:
+            return  # this is the synthetic head from _without_upgrade
+        parser, target, fields = self._parser, self._target, self._fields
+        method, version = parser.get_method().decode(), parser.get_http_version()
+        check_request(version, fields)
+        if method == "CONNECT":
+            raise HttpProtocolError(501, _UNKNOWN_METHOD)
+        if target[:1] != b"/":
+            target = origin_form(method, target, fields)
+        self._incoming = exchange = self._make(method, target, version, fields)
+        exchange.keep_alive = parser.should_keep_alive()
+        self.requests.append(exchange)
+        self._is_upgrade = parser.should_upgrade()
+        self._fields = HeaderFields()
+        self._head_bytes = self._buffered_bytes = 0
+
+    def on_body(self, part: bytes) -> None:
+        assert self._incoming is not None
+        self._buffered_bytes = 0
+        self._incoming.add_body(part)
+
+    def on_message_complete(self) -> None:
+        if self._is_upgrade:
+            return
+        assert self._incoming is not None
+        self._incoming.end_body()
+        self._incoming = None
+        self._target = self._line_start = b""
+        self._head_bytes = self._buffered_bytes = 0
+        if self._fields:
+            self._fields = HeaderFields()

@@ -1,0 +1,107 @@
+"""The scheduler that runs all connections of a process and passes their requests to the application.
+
+An error in one request or connection does not affect the others. An application provides:
+
+    async __rsgi__(scope, proto)     responds before it returns; both arguments are the request's exchange
+    begin(scope, proto) -> bool      optional, tried first: True if it handles the request without a task
+    access_log, response_cache       optional
+"""
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Callable
+from email.utils import formatdate
+from time import time
+from typing import Any
+
+from dws.httpd.access_log import AccessLog
+from dws.httpd.connection import Connection, ResponseSource
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import ALLOW, TEXT_HEADERS
+from dws.httpd.writer import ClientGone
+
+_log = logging.getLogger("dws.http.service")
+
+
+class HttpService:
+    def __init__(self, app: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self.connections: set[Connection] = set()
+        self.tls: ssl.SSLContext | None = None
+        """The TLS context for new connections."""
+        self.access_log: AccessLog | None = getattr(app, "access_log", None)
+        self.response_cache: ResponseSource | None = getattr(app, "response_cache", None)
+        self._app = app
+        self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
+        self._loop = loop
+        self._due: list[Connection] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._date_s = 0.0
+        self._end_of_head = b""
+        self.tick(loop.time())
+
+    @property
+    def end_of_head(self) -> bytes:
+        """The Date header and the blank line. A date from the last tick could precede a Last-Modified."""
+        if (second := time() // 1) != self._date_s:
+            self._date_s = second
+            self._end_of_head = f"date: {formatdate(second, usegmt=True)}\r\n\r\n".encode()
+        return self._end_of_head
+
+    def tick(self, now: float) -> None:
+        """Update the clock and check connection timeouts. Must be called at least once a second."""
+        self.now = now
+        for connection in list(self.connections):
+            connection.tick(now)
+
+    def schedule(self, connection: Connection) -> None:
+        if not self._due:
+            self._loop.call_soon(self._round)
+        self._due.append(connection)
+
+    def _round(self) -> None:
+        """Process all scheduled connections, then flush them all.
+
+        Python runs slower for a while after each system call, so reads, processing and writes are batched.
+        """
+        due, self._due = self._due, []
+        for step in (Connection.advance, Connection.flush):
+            for connection in due:
+                try:
+                    step(connection)
+                except ConnectionError:
+                    connection.abort()
+                except Exception:
+                    _log.exception("internal error on the connection from %s", connection.host)
+                    connection.abort()
+
+    def begin(self, exchange: Exchange) -> None:
+        """Pass a request to the application, or send the error response if it could not be parsed."""
+        if (refusal := exchange.refusal) is not None:
+            exchange.response_str(refusal.status, [*TEXT_HEADERS, ALLOW], f"{refusal.text}\n")
+            return
+        try:
+            if self._begin(exchange, exchange):
+                return
+        except Exception:
+            _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
+            exchange.fail()
+            return
+        task = self._loop.create_task(self._respond(exchange))
+        # The event loop holds only weak references to tasks.
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _respond(self, exchange: Exchange) -> None:
+        try:
+            await self._app.__rsgi__(exchange, exchange)
+            if exchange.stream is not None:
+                exchange.stream.end()
+        except ClientGone:
+            _log.debug("%s disconnected before the response was complete", exchange.client)
+        except Exception:
+            _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
+        finally:
+            if not exchange.is_answered and exchange.connection.left.is_set():
+                exchange.connection.abort()
+            exchange.fail()

@@ -1,0 +1,61 @@
+"""Running several HTTP worker processes on one port under a supervising parent.
+
+Each worker has its own listening socket, and the kernel distributes connections among them. The parent keeps
+the sockets open, so connections for a dead worker wait for its replacement. Workers receive the parent's
+settings, so a restarted worker is not affected by later changes to the configuration file.
+"""
+
+import logging
+import socket
+from collections.abc import Callable, Sequence
+
+from msgspec import Struct
+
+from dws.runtime.child_command import child_command
+from dws.runtime.prefork import WorkerSlot, supervise_slots
+from patterns.zeromq import interrupts
+
+_log = logging.getLogger("dws.http.workers")
+
+
+class Worker(Struct, frozen=True):
+    """A worker's zero-based slot number, which its replacement reuses, and its inherited file descriptors."""
+
+    number: int
+    listener: int
+    shared: tuple[int, ...]
+
+    def listening_socket(self) -> socket.socket:
+        listener = socket.socket(fileno=self.listener)
+        listener.setblocking(False)
+        return listener
+
+
+def run_workers(
+    role: str,
+    settings: Struct,
+    listeners: Sequence[socket.socket],
+    on_listening: Callable[[int], None],
+    shared: tuple[int, ...] = (),
+) -> int:
+    """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.
+
+    All workers inherit the descriptors in `shared`. Return the exit code, non-zero if they reject the
+    settings.
+    """
+    slots = []
+    for number, listener in enumerate(listeners):
+        worker = Worker(number, listener.fileno(), shared)
+        command = child_command("http-worker", role, worker, settings)
+        slots.append(WorkerSlot(command, f"worker {number}", _log, [worker.listener, *shared]))
+    with supervise_slots(slots) as poll:
+        try:
+            on_listening(listeners[0].getsockname()[1])
+            code = 0
+            while not code and not interrupts.is_noted():
+                code = poll()
+            return code
+        finally:
+            # Close before waiting for the last responses, because no worker would accept a new connection.
+            for listener in listeners:
+                listener.close()

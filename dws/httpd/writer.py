@@ -1,0 +1,204 @@
+"""The output queue of a connection, which preserves order and applies backpressure.
+
+A slow client costs at most one copied piece, however large the page is: queued bytes are held by reference,
+and files are sent with sendfile unless the connection uses TLS.
+"""
+
+import asyncio
+import fcntl
+import os
+import termios
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from dws.httpd.headers import Headers
+from dws.httpd.tls import Tls
+from dws.limits import KIB, MIB
+
+#: The maximum number of bytes copied at once, for encryption or to combine small writes.
+PIECE_BYTES: Final = 64 * KIB
+#: The bytes sent to one client before yielding to other connections.
+_TURN_BYTES: Final = 2 * MIB
+#: A client that accepts no bytes for this long is disconnected.
+_STALLED_S: Final = 60.0
+
+
+class ClientGone(Exception):
+    """The client has disconnected before its request body or the response was complete."""
+
+
+class FileRange:
+    """The bytes of an open file that are still to be sent."""
+
+    def __init__(self, path: str, start: int, end: int) -> None:
+        self._path = path
+        self._descriptor = os.open(path, os.O_RDONLY)
+        self._start = start
+        self._end = end
+
+    def __len__(self) -> int:
+        return self._end - self._start
+
+    def send(self, socket: int) -> int:
+        """Send as many bytes as the socket accepts now, and return their number."""
+        try:
+            sent = os.sendfile(socket, self._descriptor, self._start, min(len(self), _TURN_BYTES))
+        except BlockingIOError:
+            return 0
+        self._start += sent
+        return sent
+
+    def read(self) -> bytes:
+        piece = os.pread(self._descriptor, min(len(self), PIECE_BYTES), self._start)
+        if not piece and len(self):
+            raise OSError(f"{self._path} was truncated while it was being sent")
+        self._start += len(piece)
+        return piece
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+
+class ResponseWriter:
+    """The output queue of one connection. `socket` is the transport's file descriptor."""
+
+    def __init__(self, transport: asyncio.Transport, socket: int, tls: Tls | None) -> None:
+        self.tls = tls
+        self.waiting_bytes = 0
+        self.is_blocked = False
+        """True while the transport buffers bytes that the kernel has not accepted. The protocol sets it."""
+        transport.set_write_buffer_limits(0)
+        self._transport = transport
+        self._socket = socket
+        self._waiting: deque[bytes | memoryview | FileRange] = deque()
+        self._sent_bytes = 0
+        self._progress: tuple[int, int, bytes] | None = None
+        self._progress_at = 0.0
+        self._writable: asyncio.Event | None = None
+        self._drained: asyncio.Event | None = None
+
+    def add(self, part: bytes | memoryview | FileRange) -> None:
+        self._waiting.append(part)
+        self.waiting_bytes += len(part)
+        if self._transport.is_closing():
+            self.discard()
+
+    def send(self, piece: bytes) -> None:
+        """Write bytes immediately, bypassing the queue, which must be empty."""
+        self._sent_bytes += self._write(piece)
+
+    def flush(self) -> None:
+        """Send queued output until the socket is full or this round's quota is used. Raises OSError."""
+        waiting, until_bytes = self._waiting, self._sent_bytes + _TURN_BYTES
+        while waiting and not self.is_blocked and self._sent_bytes < until_bytes:
+            if self._transport.is_closing():
+                self.discard()
+                return
+            first = waiting[0]
+            if isinstance(first, FileRange):
+                sent = self._send_file(first)
+            elif len(first) == self.waiting_bytes <= PIECE_BYTES:
+                waiting.popleft()
+                sent = self._write(first)
+            else:
+                sent = self._write(self._piece())
+            self._sent_bytes += sent
+            self.waiting_bytes -= sent
+        if self._writable is not None and not waiting:
+            self._writable.set()
+        self._notify_if_drained()
+
+    def unblock(self) -> None:
+        """Record that the kernel has accepted everything that the transport had buffered."""
+        self.is_blocked = False
+        self._notify_if_drained()
+
+    def _notify_if_drained(self) -> None:
+        if self._drained is not None and not (self.waiting_bytes or self.is_blocked):
+            self._drained.set()
+            self._drained = None
+
+    def _piece(self) -> bytes | memoryview:
+        """Dequeue the next piece to write: several small parts joined, or one large part without copying."""
+        parts: list[bytes | memoryview] = []
+        waiting, size_bytes = self._waiting, 0
+        while waiting and not isinstance(part := waiting[0], FileRange):
+            size_bytes += len(part)
+            if size_bytes > PIECE_BYTES:
+                if parts:
+                    break
+                if self.tls is not None:
+                    waiting[0] = memoryview(part)[PIECE_BYTES:]
+                    return part[:PIECE_BYTES]
+            parts.append(part)
+            waiting.popleft()
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    def _send_file(self, file: FileRange) -> int:
+        sent = file.send(self._socket) if self.tls is None else 0
+        if not sent:
+            # Also used if the socket is full, so that the transport reports when it is writable again.
+            sent = self._write(file.read())
+        if not len(file):
+            self._waiting.popleft()
+            file.close()
+        return sent
+
+    def _write(self, piece: bytes | memoryview) -> int:
+        self._transport.write(piece if self.tls is None else self.tls.encrypt(piece))
+        return len(piece)
+
+    async def wait_writable(self) -> None:
+        """Wait until the queue has capacity for more output. Raises ClientGone."""
+        if self.waiting_bytes >= PIECE_BYTES:
+            self._writable = asyncio.Event()
+            await self._writable.wait()
+        if self._transport.is_closing():
+            raise ClientGone
+
+    async def drained(self) -> None:
+        """Wait until the kernel has taken all bytes, or the connection is closed."""
+        if (self.waiting_bytes or self.is_blocked) and not self._transport.is_closing():
+            self._drained = self._drained or asyncio.Event()
+            await self._drained.wait()
+
+    def is_stalled(self, now: float) -> bool:
+        """Return True if the client has accepted no bytes for too long. Call regularly while blocked."""
+        # Include the kernel's buffer: a slow client can read from it for minutes before writes resume.
+        with_kernel = fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))
+        progress = (self._sent_bytes, self._transport.get_write_buffer_size(), with_kernel)
+        if progress != self._progress:
+            self._progress, self._progress_at = progress, now
+        return now - self._progress_at >= _STALLED_S
+
+    def discard(self) -> None:
+        while self._waiting:
+            if isinstance(part := self._waiting.pop(), FileRange):
+                part.close()
+        self.waiting_bytes = 0
+        for event in (self._writable, self._drained):
+            if event is not None:
+                event.set()
+
+
+async def send_stream(
+    proto: Any,
+    status: int,
+    headers: Headers,
+    part: bytes | memoryview,
+    next_part: Callable[[], Awaitable[bytes | memoryview]],
+) -> None:
+    """Stream a response: first `part`, then the results of `next_part` until one is empty.
+
+    Raises ClientGone. If `next_part` raises or ends early, the client sees an aborted response.
+    """
+    stream = proto.response_stream(status, headers)
+    try:
+        await stream.send_bytes(part)
+        while part := await next_part():
+            await stream.send_bytes(part)
+    except BaseException:
+        stream.abort()
+        raise
+    stream.end()

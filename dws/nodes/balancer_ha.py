@@ -1,0 +1,162 @@
+"""The process of a high-availability balancer, which starts as a standby and may become the leader.
+
+A balancer that loses leadership reopens its catalog and starts over as a standby.
+"""
+
+import logging
+import os
+import random
+import socket
+import threading
+import time
+from contextlib import ExitStack
+from typing import Any, Final
+
+import zmq
+
+from dws.addresses import host_port
+from dws.auth.keyring import keyring_of
+from dws.balancer.balancer import Balancer
+from dws.balancer.core.effects import EndRun
+from dws.balancer.ha.election import LeaderElection
+from dws.balancer.ha.log import FollowerStatus
+from dws.balancer.ha.standby import Standby
+from dws.errors import DwsError, Refused
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
+from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
+from dws.nodes.decision_log import Handle, Used
+from dws.nodes.shared_log import SharedLog, lease_clock
+from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
+from dws.stores.etcd import Etcd, parse_etcd_address
+from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
+from patterns.request_reply import NO_REALM
+from patterns.zeromq import interrupts
+
+_log = logging.getLogger("dws.peers")
+
+_RETRY_S: Final = 1.0
+
+
+def serve_ha(settings: BalancerSettings) -> int:
+    """Run the balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start or continue."""
+    if settings.rebuild:
+        raise Refused(
+            "cannot rebuild a catalog that several balancers share: stop all balancers, rebuild one "
+            "with `--rebuild --peers none`, and then start it with --peers on a new etcd prefix"
+        )
+    host = advertised(settings.bind, settings.advertise)
+    parse_etcd_address(settings.peers)
+    while True:
+        incarnation = _Incarnation(settings, host)
+        left = incarnation.run()
+        if left is None:
+            return 0
+        if left.error:
+            raise Refused(left.text)
+        # Keep the same port across runs, even if it was chosen automatically.
+        settings.port = incarnation.port
+        if left.copy and not _copy_from(settings, incarnation.leader):
+            return 0
+
+
+def _copy_from(settings: BalancerSettings, leader: str) -> bool:
+    """Replace this balancer's catalog with the leader's. Return False if the process should exit."""
+    stopped = threading.Event()
+    interrupts.take(lambda *_: stopped.set())
+    keyring = keyring_of(settings.keys)
+    secure = keyring.secure if keyring is not None else None
+    if leader:
+        try:
+            endpoint = with_offset(leader, SERVERS_OFFSET)
+            install_copy(settings.data, fetch_catalog(endpoint, secure, lambda: not stopped.is_set()))
+            _log.info("copied the catalog from %s", leader)
+        except DwsError as error:
+            _log.warning("cannot copy the catalog from %s: %s; retrying", leader, error)
+    # Start over after a failure too, because the leader may have changed by then.
+    return not stopped.wait(_RETRY_S)
+
+
+def _realm(store: SharedLmdbCatalogStore) -> bytes:
+    return store.head.cluster or NO_REALM
+
+
+class _Incarnation:
+    """One run of a high-availability balancer, from opening the catalog as a standby until it steps down."""
+
+    def __init__(self, settings: BalancerSettings, host: str) -> None:
+        self._settings = settings
+        self._left: EndRun | None = None
+        self._store = store = SharedLmdbCatalogStore(settings.data)
+        try:
+            self._standby = Standby(store.head, store.load(), settings.config, time.monotonic())
+            self._node = BalancerNode(settings, self._standby, host, _realm(store), self._make_log)
+        except BaseException:
+            store.close()
+            raise
+        self._snapshots = CatalogSnapshots(store)
+        self._node.front.read_catalog = self._snapshots.answer
+        self._standby.counted_elsewhere = self._node.counters
+        self.port = host_port(self._node.endpoint)[1]
+
+    @property
+    def leader(self) -> str:
+        """The client endpoint of the last known leader, or "" if no leader is known."""
+        leader = self._succession.leader
+        return leader.endpoint if leader is not None else ""
+
+    def run(self) -> EndRun | None:
+        """Run the node. Return the Leave effect that ended the run, or None if a signal stopped it."""
+        pages = len(self._standby.catalog.pages)
+        try:
+            self._node.run(f"on standby, sharing {self._settings.peers} with its peers; {pages} pages")
+        finally:
+            with ExitStack() as cleanup:
+                cleanup.callback(withdraw, self._settings.data)
+                cleanup.callback(self._store.close)
+                cleanup.callback(self._snapshots.close)
+                cleanup.callback(self._node.close)
+        return self._left
+
+    def _make_log(
+        self, context: "zmq.Context[zmq.Socket[bytes]]", handle: Handle, used: Used, endpoint: str
+    ) -> SharedLog:
+        store, head = self._store, self._store.head
+        name = self._settings.name or socket.gethostname()
+        me = FollowerStatus(os.urandom(16), name, endpoint, store.position.number)
+        is_new = not head.epoch
+        self._succession = LeaderElection(
+            me, store.position, head.cluster, head.epoch, is_new, random.Random(), lease_clock()
+        )
+        self._log = SharedLog(
+            context, store, self._succession, Etcd.parse(self._settings.peers), used,
+            handle=self._handle, count_servers=self._count_live_servers, lead=self._lead, leave=self._leave,
+        )  # fmt: skip
+        return self._log
+
+    def _handle(self, event: Any) -> None:
+        if self._node.cluster != _realm(self._store):
+            # The catalog was empty and has just received its cluster id from the shared log.
+            self._node.join(_realm(self._store))
+        self._node.handle(event)
+
+    def _count_live_servers(self) -> int:
+        machine = self._node.machine
+        assert isinstance(machine, Balancer | Standby)
+        return machine.hears(time.monotonic())
+
+    def _lead(self) -> None:
+        head = self._store.head
+        machine, recorder = make_balancer(self._settings, self._store, time.monotonic(), self._standby.warm())
+        machine.counted_elsewhere = self._node.counters
+        machine.standing = self._log.status
+        self._node.front.forget_balancer = lambda name: self._succession.forget(name, lease_clock())
+        self._node.front.grant = lambda lease_s: self._succession.grant(lease_s, lease_clock())
+        held = self._standby.held()
+        self._node.replace(machine, recorder, head.cluster)
+        _log.info("now the leader of cluster %s, epoch %d", head.cluster.hex()[:8], head.epoch)
+        for event in held:
+            self._node.handle(event)
+
+    def _leave(self, effect: EndRun) -> None:
+        self._left = effect
+        self._node.stop()

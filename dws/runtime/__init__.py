@@ -1,0 +1,1 @@
+"""Process support for all nodes: child processes, prefork workers, endpoints and DNS."""

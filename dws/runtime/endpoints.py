@@ -1,0 +1,88 @@
+"""Helpers for binding ports, and for the node.json file in which a running node publishes its endpoint."""
+
+import json
+import os
+import random
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import zmq
+
+from dws.addresses import endpoint_error, endpoints_error, host_port, split_list
+from dws.errors import ConfigError, Refused
+from dws.stores.atomic_files import write_atomic
+from dws.stores.store_directory import make_directory
+
+#: A balancer uses three consecutive ports: for clients, for web servers and for heartbeats.
+SERVERS_OFFSET: Final = 1
+BEATS_OFFSET: Final = 2
+_TRIES: Final = 50
+
+
+def endpoints_of(text: str) -> list[str]:
+    """Split a comma-separated list into unique endpoints. Raise ConfigError naming all invalid ones."""
+    if error := endpoints_error(text):
+        raise ConfigError(error)
+    return split_list(text)
+
+
+def with_offset(endpoint: str, offset: int) -> str:
+    """Return `endpoint` with `offset` added to its port. Raise ConfigError if the result is invalid."""
+    if error := endpoint_error(endpoint, ports=1 + offset):
+        raise ConfigError(error)
+    host, port = host_port(endpoint)
+    return f"tcp://{host}:{port + offset}"
+
+
+def advertised(bind: str, advertise: str) -> str:
+    """Return the host to advertise to other nodes. Raise ConfigError if it is a wildcard address."""
+    host = advertise or bind
+    if host in ("0.0.0.0", "*", "::"):
+        raise ConfigError(f"cannot advertise a wildcard address (bound to {bind}); pass --advertise HOST")
+    return host
+
+
+def bind(socket: "zmq.Socket[bytes]", host: str, port: int) -> int:
+    """Bind `socket` to `port`, or to any free port if that is 0, and return the port."""
+    try:
+        socket.bind(f"tcp://{host}:{port or '*'}")
+    except zmq.ZMQError as error:
+        if error.errno == zmq.EADDRINUSE:
+            text = f"port {port} on {host} is already in use: stop its listener, or choose another --port"
+            raise Refused(text) from None
+        raise ConfigError(f"cannot bind to {host}:{port}: {error}") from None
+    return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rsplit(":", 1)[1])
+
+
+def bind_in_a_row(sockets: "list[zmq.Socket[bytes]]", host: str, port: int) -> int:
+    """Bind sockets to consecutive ports starting at `port` (0 for any free range). Return the first port."""
+    if port:
+        for offset, socket in enumerate(sockets):
+            bind(socket, host, port + offset)
+        return port
+    for _ in range(_TRIES):
+        # Stay below Linux's ephemeral range, or an outgoing connection could take the port during a restart.
+        first = random.randrange(20_000, 32_000, 4)
+        bound = []
+        try:
+            for offset, socket in enumerate(sockets):
+                bind(socket, host, first + offset)
+                bound.append(socket)
+            return first
+        except Refused:
+            for offset, socket in enumerate(bound):
+                socket.unbind(f"tcp://{host}:{first + offset}")
+    raise Refused(f"found no {len(sockets)} consecutive free ports on {host} in {_TRIES} tries; pass --port")
+
+
+def announce(data: Path, role: str, name: str, endpoint: str) -> None:
+    """Write node.json, which shows that this process is running and gives its endpoint."""
+    info = {"schema": 1, "role": role, "name": name, "pid": os.getpid(), "endpoint": endpoint}
+    make_directory(data)
+    write_atomic(data / "node.json", json.dumps(info) + "\n")
+
+
+def withdraw(data: Path) -> None:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        (data / "node.json").unlink()

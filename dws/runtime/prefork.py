@@ -1,0 +1,131 @@
+"""Prefork worker processes, which are restarted with backoff and never outlive their parent."""
+
+import logging
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from dws.runtime.processes import Backoff, node_environment, restart_text
+from patterns.zeromq import interrupts
+
+_POLL_INTERVAL_S: Final = 0.1
+#: How long a stopping or replaced worker may take to finish its requests, plus a margin. It is then killed.
+_STOP_TIMEOUT_S: Final = 35.0
+#: The exit code for a usage error, which a worker also returns if its app cannot be loaded.
+_USAGE_EXIT_CODE: Final = 2
+
+
+class WorkerSlot:
+    """A slot that keeps one worker process running. Each worker inherits the `inherited` file descriptors."""
+
+    def __init__(
+        self, command: Sequence[str], name: str, log: logging.Logger, inherited: Sequence[int] = ()
+    ) -> None:
+        self._command = command
+        self._name = name
+        self._log = log
+        self._inherited = inherited
+        self._backoff = Backoff(0.5, 30.0)
+        self._start_at = 0.0
+        self._started_at = 0.0
+        self._starts = 0
+        self._process: subprocess.Popen[bytes] | None = None
+        self._lifeline = -1
+        self._old: list[tuple[subprocess.Popen[bytes], int]] = []
+        """The replaced workers that are still finishing their requests, each with its lifeline pipe."""
+
+    def start(self) -> None:
+        read, self._lifeline = os.pipe()
+        try:
+            self._process = subprocess.Popen(
+                [*self._command, "--lifeline", str(read)],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[read, *self._inherited],
+                # Ctrl-C reaches only the parent, which then stops the worker.
+                start_new_session=True,
+                env=node_environment() | {"PYTHONUNBUFFERED": "1"},
+            )
+        finally:
+            os.close(read)
+        self._started_at = time.monotonic()
+        self._starts += 1
+
+    def look(self, now: float) -> int | None:
+        """Restart the worker if it has exited. Return its exit code if the first start had a usage error.
+
+        Later usage errors are retried, because the worker may have read a file that was still being written.
+        """
+        for old in list(self._old):
+            if old[0].poll() is not None:
+                self._old.remove(old)
+                os.close(old[1])
+        if self._process is None:
+            if now >= self._start_at:
+                self.start()
+            return None
+        code = self._process.poll()
+        if code is None:
+            return None
+        self._process = None
+        os.close(self._lifeline)
+        if code == _USAGE_EXIT_CODE and self._starts == 1:
+            return code
+        pause_s = self._backoff.after(now - self._started_at)
+        self._start_at = now + pause_s
+        self._log.error("%s exited with status %d; %s", self._name, code, restart_text(pause_s))
+        return None
+
+    def replace(self) -> None:
+        """Start a new worker, and let the current one exit once it has finished its requests."""
+        if self._process is not None:
+            self._process.terminate()
+            self._old.append((self._process, self._lifeline))
+        self.start()
+
+    def stop(self) -> None:
+        for process in self._all():
+            process.send_signal(signal.SIGTERM)
+            process.send_signal(signal.SIGCONT)
+
+    def wait(self, until: float) -> None:
+        for process in self._all():
+            try:
+                process.wait(max(0.0, until - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()
+
+    def _all(self) -> Iterator[subprocess.Popen[bytes]]:
+        if self._process is not None:
+            yield self._process
+        yield from (process for process, _ in self._old)
+
+
+@contextmanager
+def supervise_slots(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
+    """Run the workers and catch termination signals for the duration of the `with` block.
+
+    Yield a function to call in a loop. It waits briefly, restarts dead workers, and returns the exit code of
+    a worker that cannot start, or 0.
+    """
+
+    def look() -> int:
+        if interrupts.wait(_POLL_INTERVAL_S):
+            return 0
+        return max(slot.look(time.monotonic()) or 0 for slot in slots)
+
+    with interrupts.noted(_STOP_TIMEOUT_S + 5.0):
+        try:
+            for slot in slots:
+                slot.start()
+            yield look
+        finally:
+            for slot in slots:
+                slot.stop()
+            until = time.monotonic() + _STOP_TIMEOUT_S
+            for slot in slots:
+                slot.wait(until)

@@ -1,0 +1,236 @@
+"""Running a node as a child process, with restart backoff and log rotation.
+
+Each node runs in its own session, so Ctrl-C reaches only the supervisor. A lifeline pipe makes the node exit
+when the supervisor dies. The node's output is appended to its log, so the log can be truncated while in use.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import Struct
+
+import dws
+from dws.runtime.endpoints import withdraw
+
+# The size at which a log is rotated, and the number of old logs that are kept.
+LOG_MAX_BYTES: Final = 16 << 20
+LOGS_KEPT: Final = 3
+TAIL_LINES: Final = 15
+_TAIL_BYTES: Final = 16 << 10
+
+
+#: A process that ran for this long is not in a crash loop, so it is restarted without delay.
+STEADY_S: Final = 10.0
+
+
+class Backoff:
+    """Exponential backoff for restarting a process. The first restart is immediate. The delay then doubles
+    from `first_s` up to `most_s`, and resets once the process stays up for STEADY_S."""
+
+    def __init__(self, first_s: float = 3.0, most_s: float = 60.0) -> None:
+        self._first_s = first_s
+        self._most_s = most_s
+        self._next_s = 0.0
+
+    def after(self, up_s: float) -> float:
+        """Return the restart delay for a process that exited after running for `up_s` seconds."""
+        if up_s >= STEADY_S:
+            self._next_s = 0.0
+        delay = self._next_s
+        self._next_s = min(2 * delay, self._most_s) if delay else self._first_s
+        return delay
+
+
+#: The access log path that means standard output.
+STANDARD_OUTPUT: Final = "-"
+
+
+class AccessLogSettings(Struct, frozen=True):
+    """The access log settings of a node that serves HTTP. `path` is a file, STANDARD_OUTPUT, or "" for no
+    log. `proxies` lists the trusted proxy networks."""
+
+    path: str = ""
+    proxies: tuple[str, ...] = ()
+
+
+def tls_flags(cert: Path | None, key: Path | None) -> list[str]:
+    """Return the command-line flags that pass a TLS certificate and key to a child node."""
+    return [*(["--tls-cert", str(cert)] if cert else []), *(["--tls-key", str(key)] if key else [])]
+
+
+def restart_text(delay_s: float) -> str:
+    """Return the log phrase that says when a process will be restarted."""
+    return f"restarting it in {delay_s:g} s" if delay_s else "restarting it"
+
+
+class NodeProcess:
+    """The child process of one named node, across restarts. This class is not thread-safe."""
+
+    def __init__(
+        self, name: str, role: str, arguments: Sequence[str], data: Path, log: Path, backoff: Backoff
+    ) -> None:
+        """Prepare to run `dws serve` with `arguments`. The node writes its node.json in `data`."""
+        self.name = name
+        self.role = role
+        self.arguments = list(arguments)
+        self.data = data
+        self.log = log
+        self.shares_stdout = False
+        """If True, the node's stdout goes to the supervisor's stdout and not to the log file."""
+        self.endpoint = ""
+        self.starts = 0
+        self.restart_at: float | None = None
+        self._backoff = backoff
+        self._process: subprocess.Popen[bytes] | None = None
+        self._lifeline: int | None = None
+        self._started_at = 0.0
+        self._log_from = 0
+
+    def start(self) -> None:
+        """Start the process. Its endpoint is known once `announced` returns True."""
+        self.log.parent.mkdir(parents=True, exist_ok=True)
+        # Remove any stale node.json. The new process could get the same pid, for example in a container.
+        withdraw(self.data)
+        read, write = os.pipe()
+        try:
+            with self.log.open("ab") as log:
+                self._log_from = log.tell()
+                self._process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", "dws", "serve", *self.arguments, "--lifeline", str(read)],
+                    stdin=subprocess.DEVNULL,
+                    stdout=None if self.shares_stdout else log,
+                    stderr=log,
+                    pass_fds=[read],
+                    start_new_session=True,
+                    env=node_environment(),
+                )
+        except BaseException:
+            os.close(write)
+            raise
+        finally:
+            os.close(read)
+        self._lifeline = write
+        self._started_at = time.monotonic()
+        self.restart_at = None
+        self.endpoint = ""
+        self.starts += 1
+
+    @property
+    def pid(self) -> int | None:
+        return self._process.pid if self._process is not None else None
+
+    def exit_code(self) -> int | None:
+        """Return the exit code (negative for a signal), or None if the process is running or not started."""
+        return self._process.poll() if self._process is not None else None
+
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.poll() is None
+
+    def announced(self) -> bool:
+        """Return True once the current process has published its endpoint in node.json."""
+        if not self.endpoint:
+            try:
+                info: dict[str, Any] = json.loads((self.data / "node.json").read_text("utf-8"))
+            except (OSError, ValueError):
+                return False
+            # Ignore a file written by a previous process that is still exiting.
+            if info.get("pid") == self.pid:
+                self.endpoint = str(info["endpoint"])
+        return bool(self.endpoint)
+
+    def ended(self) -> float:
+        """Record that the process has exited, and return the delay before its restart."""
+        self._close_lifeline()
+        delay = self._backoff.after(time.monotonic() - self._started_at)
+        self._process = None
+        self.endpoint = ""
+        self.restart_at = time.monotonic() + delay
+        return delay
+
+    def signal(self, number: int) -> None:
+        if self._process is not None:
+            self._process.send_signal(number)
+
+    def reap(self) -> None:
+        """Wait for a killed process to exit, so that `exit_code` returns its status."""
+        if self._process is not None:
+            self._process.wait()
+
+    def terminate(self) -> None:
+        """Send SIGTERM, and then SIGCONT so that a suspended process can handle it."""
+        self.signal(signal.SIGTERM)
+        self.signal(signal.SIGCONT)
+
+    def wait(self, until: float) -> bool:
+        """Wait for the process to exit, and return True. At `until`, kill it and return False. Killing a node
+        is safe, because all acknowledged data is already fsynced."""
+        if self._process is None:
+            return True
+        try:
+            self._process.wait(max(0.0, until - time.monotonic()))
+            return True
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+            return False
+        finally:
+            self._close_lifeline()
+            self._process = None
+            self.endpoint = ""
+
+    def _close_lifeline(self) -> None:
+        if self._lifeline is not None:
+            os.close(self._lifeline)
+            self._lifeline = None
+
+    def tail(self) -> list[str]:
+        """Return the last lines that the node has logged since it was last started."""
+        try:
+            with self.log.open("rb") as log:
+                size = log.seek(0, os.SEEK_END)
+                log.seek(max(0, size - _TAIL_BYTES, min(self._log_from, size)))
+                return log.read().decode(errors="backslashreplace").splitlines()[-TAIL_LINES:]
+        except OSError:
+            return []
+
+    def last_error(self) -> str:
+        """Return the latest ERROR line among the last lines of the log, or "" if there is none."""
+        return next((line for line in reversed(self.tail()) if " ERROR " in line), "")
+
+    def rotate_log(self) -> None:
+        """Rotate the log when the supervisor starts: NAME.log becomes NAME.log.1, and so on."""
+        if self.log.exists() and self.log.stat().st_size:
+            for number in range(LOGS_KEPT - 1, 0, -1):
+                older = self.log.with_name(f"{self.log.name}.{number}")
+                if older.exists():
+                    older.replace(self.log.with_name(f"{self.log.name}.{number + 1}"))
+            self.log.replace(self.log.with_name(f"{self.log.name}.1"))
+
+    def cut_log(self) -> None:
+        """Copy a running node's log to NAME.log.1 and truncate it, if it exceeds LOG_MAX_BYTES."""
+        try:
+            if self.log.stat().st_size > LOG_MAX_BYTES:
+                shutil.copyfile(self.log, self.log.with_name(f"{self.log.name}.1"))
+                os.truncate(self.log, 0)
+        except OSError:
+            pass  # for example, the disk is full; keeping the node running matters more than its log
+
+
+def node_environment() -> dict[str, str]:
+    """Return a child node's environment. DWS_* settings are removed, so only its arguments configure it."""
+    kept = {key: value for key, value in os.environ.items() if not _is_setting(key)}
+    package = str(Path(dws.__file__).resolve().parent.parent)
+    path = [package, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+    return kept | {"DWS_CONFIG": "", "PYTHONPATH": os.pathsep.join(dict.fromkeys(path))}
+
+
+def _is_setting(variable: str) -> bool:
+    return variable.startswith("DWS_") and not variable.startswith("DWS_TEST_")

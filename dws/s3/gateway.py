@@ -1,0 +1,100 @@
+"""Admits S3 requests, passes them to their operation, and turns failures into S3 error responses.
+
+If the cluster has keys, any origin may send requests, because browsers never sign a request automatically.
+Without keys a signature proves nothing, so other websites can neither write nor read a response.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from dws.auth.keyring import Keyring
+from dws.errors import DwsError
+from dws.http.auth import csrf
+from dws.http.content.builtin_pages import RETRY_AFTER
+from dws.httpd.budget import Claim, SharedBudget
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import ANY_ORIGIN
+from dws.httpd.writer import ClientGone
+from dws.s3.bodies import UploadLimits
+from dws.s3.errors import S3Error, s3_error
+from dws.s3.request import READS, S3Request
+from dws.s3.xml import DECLARATION
+
+_log = logging.getLogger("dws.s3.door")
+
+_REQUESTS_MAX: Final = 1000
+#: Rate limit for warnings. While the balancer is down, every request fails for the same reason.
+_WARN_EVERY_S: Final = 1.0
+_CORS: Final = (ANY_ORIGIN, ("access-control-expose-headers", "*"))
+_PREFLIGHT: Final = [
+    ANY_ORIGIN,
+    ("access-control-allow-methods", "GET, HEAD, PUT, POST, DELETE"),
+    ("access-control-allow-headers", "*, authorization"),
+    ("access-control-max-age", "3600"),
+]
+
+
+class S3Gateway:
+    """The S3 request handler. `own_hosts` are the host names under which browsers may reach it."""
+
+    def __init__(
+        self, operate: Callable[[S3Request], Awaitable[None]], keyring: Keyring | None, limits: UploadLimits,
+        own_hosts: frozenset[str] = frozenset(),
+    ) -> None:  # fmt: skip
+        self._operate = operate
+        self._keyring = keyring
+        self._limits = limits
+        self._own_hosts = own_hosts
+        # Sent even without an Origin header: a browser may give a script the cached response of an <img>.
+        self._common_headers = _CORS if keyring is not None else ()
+        self._requests = SharedBudget(
+            _REQUESTS_MAX, "too many concurrent requests on this S3 gateway; retry later"
+        )
+        self._warned_at = -math.inf
+
+    async def handle(self, exchange: Exchange) -> None:
+        if exchange.is_received:
+            # Without this, after an empty body botocore reuses this response's status for the next one.
+            exchange.send_continue()
+        try:
+            await self._dispatch(exchange)
+        except S3Error as error:
+            self._send_error(exchange, error)
+        except DwsError as error:
+            self._send_error(exchange, s3_error(error))
+        except ClientGone:
+            raise
+        except Exception:
+            _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
+            self._send_error(exchange, S3Error("InternalError", "internal error; see the S3 gateway's log"))
+
+    async def _dispatch(self, exchange: Exchange) -> None:
+        secrets = tuple(self._keyring.secrets()) if self._keyring is not None else None
+        if secrets is None and exchange.method not in READS:
+            if csrf.csrf_error(exchange.headers, self._own_hosts):
+                raise S3Error(
+                    "AccessDenied", "cross-origin writes are allowed only if the cluster has keys configured"
+                )
+        if exchange.method == "OPTIONS":
+            exchange.response_empty(200, _PREFLIGHT)
+            return
+        request = S3Request(exchange, secrets, time.time(), self._limits, self._common_headers)
+        try:
+            with Claim(self._requests, 1):
+                await self._operate(request)
+        finally:
+            request.close()
+
+    def _send_error(self, exchange: Exchange, error: S3Error) -> None:
+        """Send an S3 error response, or abort the response if it has already started."""
+        headers = [("content-type", "application/xml"), *error.headers, *self._common_headers]
+        if error.status == 503:
+            headers.append(RETRY_AFTER)
+        is_server_error = error.status >= 500 and error.code != "NotImplemented"
+        if is_server_error and (now := time.monotonic()) - self._warned_at >= _WARN_EVERY_S:
+            self._warned_at = now
+            _log.warning("S3 request failed with %s: %a", error.code, str(error))
+        exchange.response_bytes(error.status, headers, DECLARATION.encode() + error.document())

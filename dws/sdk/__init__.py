@@ -1,0 +1,1 @@
+"""The public Python client, which `dws.connect` returns. Start with client.py."""

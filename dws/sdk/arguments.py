@@ -1,0 +1,160 @@
+"""Validates the arguments of client calls. A wrong type raises TypeError, a bad value a DwsError."""
+
+import io
+from collections.abc import AsyncIterable, Callable, Container, Iterable, Mapping, Sequence
+from inspect import iscoroutinefunction
+from pathlib import Path
+from typing import Any
+
+from dws.auth.keys import ClientKey
+from dws.errors import BadRequest, ConfigError, OverBound
+from dws.limits import (
+    BATCH_MAX_PAGES,
+    KEEP_MAX_S,
+    LIST_MAX_ENTRIES,
+    NAME_MAX_BYTES,
+    PAGE_MAX_BYTES,
+    SPANS_MAX,
+    TIME_MAX,
+)
+from dws.messages import Span
+from dws.names import check_name
+from dws.places import parse_place
+from dws.sdk.sources import SizedStream
+
+
+def checked_key(key: str | ClientKey | None) -> Callable[[], ClientKey] | None:
+    own = ClientKey.parse(key) if isinstance(key, str) else key
+    return None if own is None else lambda: own
+
+
+def checked_place(place: str) -> str:
+    try:
+        return parse_place(place)
+    except ValueError as error:
+        raise ConfigError(f"place: {error}") from None
+
+
+def check_is_name(name: Any) -> None:
+    if not isinstance(name, str):
+        raise TypeError(f"name: expected a page name (str), not {_kind(name)}")
+
+
+def checked_names(names: Iterable[str]) -> list[str]:
+    """Return the page names as a list. A single string is rejected, although it is iterable."""
+    if isinstance(names, str | bytes) or not isinstance(names, Iterable):
+        raise TypeError(f"names: expected several page names, such as a list of str, not {_kind(names)}")
+    listed = list(names)
+    for name in listed:
+        check_is_name(name)
+    return listed
+
+
+def check_pages(pages: Any, *, can_await: bool) -> None:
+    """Validate the `pages` argument of `put`. Async sources are allowed only if `can_await` is True."""
+    if not isinstance(pages, Mapping):
+        raise TypeError(f"pages: expected a mapping of page names to sources, not {_kind(pages)}")
+    for name, source in pages.items():
+        check_is_name(name)
+        if isinstance(source, bytes | bytearray | memoryview | Path):
+            continue
+        if isinstance(source, Span | list | tuple):
+            _check_spans(f"pages[{name!r}]", [source] if isinstance(source, Span) else source)
+            continue
+        stream = source.stream if isinstance(source, SizedStream) else source
+        read = getattr(stream, "read", None)
+        if iscoroutinefunction(read) or (read is None and isinstance(stream, AsyncIterable)):
+            if not can_await:
+                raise TypeError(f"pages[{name!r}]: {_kind(stream)} is asynchronous; use dws.connect_async")
+        elif not callable(read) or isinstance(stream, io.TextIOBase):
+            what = f"pages[{name!r}]: expected bytes, a pathlib.Path or a binary stream"
+            raise TypeError(f"{what}, not {_kind(source)}")
+
+
+def _check_spans(what: str, spans: Sequence[Any]) -> None:
+    if not 1 <= len(spans) <= SPANS_MAX:
+        raise OverBound(f"{what}: a page must have 1 to {SPANS_MAX:,} spans, got {len(spans):,}")
+    for span in spans:
+        if not isinstance(span, Span):
+            raise TypeError(f"{what}: expected a list of dws.Span, but it contains {_kind(span)}")
+        check_is_name(span.name)
+        check_name(span.name)
+        if any(type(number) is not int for number in (span.version, span.start, span.end)):
+            raise TypeError(f"{what}: expected integers as version, start and end, not {span}")
+        if not (0 < span.version < 1 << 64 and 0 <= span.start <= span.end <= PAGE_MAX_BYTES):
+            raise BadRequest(f"{what}: a span needs a page version and 0 <= start <= end <= size, got {span}")
+    if (size := sum(span.size for span in spans)) > PAGE_MAX_BYTES:
+        raise OverBound(f"{what}: the spans total {size:,} bytes (page size limit: {PAGE_MAX_BYTES:,})")
+
+
+def check_batch(pages: Mapping[str, object]) -> None:
+    if not pages:
+        raise OverBound("a batch must contain at least one page")
+    if len(pages) > BATCH_MAX_PAGES:
+        raise OverBound(f"too many pages in one batch: {len(pages):,} (limit: {BATCH_MAX_PAGES:,})")
+    for name in pages:
+        check_name(name)
+
+
+def check_copies(copies: object) -> None:
+    if copies is not None and (not isinstance(copies, int) or isinstance(copies, bool)):
+        raise TypeError(f"copies: expected an int or None, not {_kind(copies)}")
+
+
+def check_expiry(keep_s: object, expires: Mapping[str, object]) -> None:
+    if keep_s is not None and not (isinstance(keep_s, int | float) and 0 < keep_s <= KEEP_MAX_S):
+        raise ConfigError(f"keep_s must be None or seconds in the range (0, {KEEP_MAX_S:,}], got {keep_s!r}")
+    for name, end in expires.items():
+        if not (isinstance(end, int | float) and 0 <= end <= TIME_MAX):
+            raise ConfigError(f"expires[{name!r}] must be a time in seconds since 1970, got {end!r}")
+
+
+def check_per_page(names: Container[str], **arguments: object) -> None:
+    """Raise unless each argument is None or a mapping whose keys are all among `names`.
+
+    The protocol carries these values with the page that is written, so any other entry would be ignored.
+    """
+    for argument, values in arguments.items():
+        if values is None:
+            continue
+        if not isinstance(values, Mapping):
+            raise TypeError(f"{argument}: expected a mapping with page names as keys, not {_kind(values)}")
+        for name in values:
+            if name not in names:
+                raise ConfigError(
+                    f"{argument}: {name!r} is not a page of this call; "
+                    "each key must be the name of a page that the call stores or removes"
+                )
+
+
+def check_listing(limit: object, **texts: object) -> None:
+    if not (type(limit) is int and 1 <= limit <= LIST_MAX_ENTRIES):
+        raise ConfigError(f"limit must be an integer from 1 to {LIST_MAX_ENTRIES:,}, got {limit!r}")
+    for argument, text in texts.items():
+        if not isinstance(text, str):
+            raise TypeError(f"{argument}: expected a str, not {_kind(text)}")
+        if len(text) > NAME_MAX_BYTES or text.encode(errors="replace").decode() != text:
+            rule = f"valid UTF-8 with at most {NAME_MAX_BYTES:,} characters"
+            raise BadRequest(f"{argument} must be {rule}, got {text[:80]!r}")
+
+
+def check_target(target: Any, *, can_await: bool) -> None:
+    if not can_await and iscoroutinefunction(getattr(target, "write", None)):
+        raise TypeError(f"target: {_kind(target)} is asynchronous; use dws.connect_async")
+    if not (isinstance(target, Path) or callable(getattr(target, "write", None))):
+        raise TypeError(f"target: expected a pathlib.Path or a binary stream, not {_kind(target)}")
+
+
+def check_is_directory_path(directory: Any) -> None:
+    if not isinstance(directory, Path):
+        raise TypeError(f"directory: expected a pathlib.Path, not {_kind(directory)}")
+
+
+def check_exclude(patterns: Any) -> None:
+    """Validate `exclude`. A single string is rejected: its character `*` would exclude everything."""
+    if isinstance(patterns, str | bytes) or not isinstance(patterns, Iterable):
+        raise TypeError(f"exclude: expected several patterns, such as a list of str, not {_kind(patterns)}")
+
+
+def _kind(value: Any) -> str:
+    return type(value).__name__

@@ -1,0 +1,130 @@
+"""The asyncio client, with the same methods as the blocking client."""
+
+import asyncio
+import random
+import warnings
+import weakref
+from collections.abc import AsyncIterator, Callable
+from typing import Self
+
+import zmq
+
+from dws.auth.keys import ClientKey
+from dws.client.download import Page
+from dws.messages import Record
+from dws.sdk.arguments import checked_key, checked_place
+from dws.sdk.calls import ClientCalls
+from dws.sdk.transfers import ChunkReader
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.dispatcher import OnSilence
+from dws.sdk.transport.leader_rpc import LeaderCalls
+from dws.sdk.transport.trace_hooks import Observer
+
+
+def connect_async(
+    balancer: str = "tcp://127.0.0.1:5600",
+    *,
+    timeout_s: float = 10.0,
+    context: "zmq.Context[zmq.Socket[bytes]] | None" = None,
+    seed: int | None = None,
+    observer: Observer | None = None,
+    on_silence: OnSilence = None,
+    key: str | ClientKey | None = None,
+    max_stale_s: float = 0.0,
+    place: str = "",
+) -> "AsyncClient":
+    """Return an asyncio client for the running event loop. The arguments are those of `dws.connect`.
+
+    The connection is opened on first use. Raises RuntimeError if no event loop is running.
+    """
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        raise RuntimeError("no event loop is running: call dws.connect_async in a coroutine") from None
+    own, rng = checked_key(key), random.Random(seed)
+    calls = LeaderCalls(
+        loop, balancer, own().secure if own else None, max_stale_s, checked_place(place), context=context,
+        rng=rng, observer=observer,
+    )  # fmt: skip
+    runner = LoopRunner(calls, key=own, rng=rng, on_silence=on_silence)
+    client = AsyncClient(runner, timeout_s=timeout_s)
+    _close_if_dropped(client, f"client of {balancer}", lambda: not runner.closed, runner.close)
+    return client
+
+
+class AsyncClient(ClientCalls):
+    """An asyncio client of a dws cluster. Create it with `dws.connect_async`.
+
+    All tasks of one event loop can share it, and cancelling a call does not affect other calls. Cluster
+    failures raise a subclass of `dws.DwsError`.
+    """
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the client's connections. Calls that are in progress raise DwsError."""
+        self._runner.close()
+
+    async def open(self, name: str) -> "AsyncOpenPage":
+        """Open a page of any size as an async iterator of verified chunks. Raises NotFound."""
+        return AsyncOpenPage(self, await self._open(name))
+
+    async def list(self, prefix: str = "/") -> AsyncIterator[Record]:
+        """Yield the record of every page whose name starts with `prefix`, sorted by name."""
+        listing = None
+        while listing := await self._next_listing(prefix, listing):
+            for record in listing.records:
+                yield record
+
+
+class AsyncOpenPage:
+    """An async iterator over the chunks of a page. Close it if you stop before the end."""
+
+    def __init__(self, client: AsyncClient, reader: ChunkReader) -> None:
+        self._client = client  # keeps the client from being garbage-collected and closed
+        self._reader = reader
+        _close_if_dropped(self, f"page {reader.page.name}", lambda: reader.is_in_progress, reader.close)
+
+    @property
+    def page(self) -> Page:
+        return self._reader.page
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if chunk := await self._reader.next():
+            return bytes(chunk)
+        raise StopAsyncIteration
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        self._reader.close()
+
+
+def _close_if_dropped(
+    owner: object, what: str, is_open: Callable[[], bool], close: Callable[[], None]
+) -> None:
+    """Call `close` and emit a ResourceWarning if `owner` is garbage-collected while it is still open."""
+    loop = asyncio.get_running_loop()
+
+    def dropped() -> None:
+        if not is_open():
+            return
+        if loop.is_running():
+            # The garbage collector can run in any thread and at any point.
+            loop.call_soon_threadsafe(close)
+        else:
+            close()
+        warnings.warn(f"unclosed {what}", ResourceWarning, stacklevel=3)
+
+    weakref.finalize(owner, dropped).atexit = False

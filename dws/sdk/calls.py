@@ -1,0 +1,616 @@
+"""The public client methods, shared by the blocking client and the asyncio client.
+
+The methods are coroutines that await only their runner. The asyncio runner suspends them. The thread runner
+blocks instead, and needs no event loop.
+"""
+
+import secrets
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from math import ceil
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from dws import messages
+from dws.client.batching.coalescer import can_share
+from dws.client.download import Page, ReadPages
+from dws.client.operation import SimpleRequest
+from dws.client.outbox import PutItem
+from dws.client.upload import BatchResult, RemovePages
+from dws.errors import BadRequest, NotFound, OverBound, Refused
+from dws.limits import (
+    BATCH_MAX_PAGES,
+    CHUNK_BYTES,
+    GET_MAX_BYTES,
+    KEEP_MAX_S,
+    LIST_MAX_ENTRIES,
+    LOCATE_MAX_NAMES,
+    MIB,
+)
+from dws.messages import (
+    ANY,
+    Drain,
+    Forget,
+    List,
+    NodeStats,
+    Pause,
+    Ping,
+    Rebalance,
+    Resume,
+    Stat,
+    Status,
+    Why,
+)
+from dws.names import check_name, check_sendable
+from dws.sdk.arguments import (
+    check_batch,
+    check_copies,
+    check_exclude,
+    check_expiry,
+    check_is_directory_path,
+    check_is_name,
+    check_listing,
+    check_pages,
+    check_per_page,
+    check_target,
+    checked_names,
+)
+from dws.sdk.content_types import content_type
+from dws.sdk.file_scan import scan_tree
+from dws.sdk.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
+from dws.sdk.transfers import (
+    BatchWriter,
+    ChunkReader,
+    Extra,
+    Source,
+    items_of,
+    put_deadline,
+    set_extra,
+    write_all,
+)
+from dws.sdk.transport.dispatcher import Dispatcher
+from dws.sdk.write_order import removal_order, storing_stages
+
+#: 0 selects the cluster's configured number of copies.
+_DEFAULT_COPIES: Final = 0
+_UPLOAD_WINDOW: Final = 4
+_UPLOAD_BATCH_BYTES: Final = 8 * MIB
+#: Expiry times are whole seconds, and pages with the same time are removed in the order of their names.
+_HEADERS_EXTRA_KEEP_S: Final = 1.0
+
+IsWanted = Callable[[], bool] | None
+
+
+class ClientState:
+    """The attributes that the blocking client and the asyncio client have in common."""
+
+    def __init__(self, runner: Dispatcher, *, timeout_s: float = 10.0) -> None:
+        self.balancer = runner.balancers.given
+        self.place = runner.directory.place
+        self.timeout_s = timeout_s
+        self.served = runner.served
+        """The number of pages (or chunks of large pages) that each web server delivered to this client."""
+        self._runner = runner
+        self._directory = runner.directory
+
+    @property
+    def leader(self) -> str:
+        """The endpoint of the balancer that this client believes to be the leader."""
+        return self._runner.balancers.endpoint
+
+    @property
+    def relay(self) -> str:
+        """The endpoint of the balancer that relays requests to an unreachable leader, or "" if none."""
+        return self._runner.balancers.relay
+
+
+class ClientCalls(ClientState):
+    async def get(self, name: str) -> bytes:
+        """Return the content of a page.
+
+        Raises NotFound if the page does not exist, and OverBound if it exceeds 64 MiB (use `download` then).
+        """
+        check_is_name(name)
+        try:
+            return (await self._get_some([name], None))[name]
+        except NotFound:
+            check_name(name)
+            raise
+
+    async def get_many(self, names: Sequence[str], on_progress: OnProgress = None) -> dict[str, bytes]:
+        """Return the content of several pages by name. Each group of 1,000 names is a consistent snapshot.
+
+        `on_progress` is called with a Progress as data arrives. Raises NotFound if any page does not exist,
+        and OverBound if one exceeds 64 MiB.
+        """
+        names = checked_names(names)
+        pages: dict[str, bytes] = {}
+        try:
+            for start in range(0, len(names), LOCATE_MAX_NAMES):
+                some = list(dict.fromkeys(names[start : start + LOCATE_MAX_NAMES]))
+                pages |= await self._get_some(some, on_progress)
+        except NotFound:
+            # Validate names only after a failure, so that successful reads do not pay for it.
+            for name in names:
+                check_name(name)
+            raise
+        return pages
+
+    async def _get_some(self, names: list[str], on_progress: OnProgress) -> dict[str, bytes]:
+        runner = self._runner
+        if on_progress is None and runner.has_concurrent_calls():
+            small, large = await runner.run_coalesced(runner.coalescer.get, names, self.timeout_s)
+        else:
+            check_sendable(names)
+            reading = ReadPages(self._directory, self._deadline(), names)
+            if on_progress is None:
+                small, large = await runner.result(reading)
+            else:
+                small, large = await self._read_with_progress(reading, names, on_progress)
+            runner.count(reading.sources)
+        pages: dict[str, bytes] = small
+        for page in large:
+            if page.size > GET_MAX_BYTES:
+                raise OverBound(
+                    f"{page.name} is too large for get: {page.size:,} bytes (limit: {GET_MAX_BYTES:,}); "
+                    f"use download or open"
+                )
+            chunks = []
+            with closing(ChunkReader(runner, self.timeout_s, page.name, page)) as reader:
+                while chunk := await reader.next():
+                    chunks.append(chunk)
+            pages[page.name] = b"".join(chunks)
+        return pages
+
+    async def _read_with_progress(
+        self, reading: ReadPages, names: list[str], on_progress: Callable[[Progress], None]
+    ) -> Any:
+        runner = self._runner
+        reported_bytes, is_over = 0, False
+
+        def has_progress() -> bool:
+            return reading.finished or reading.received_bytes != reported_bytes
+
+        try:
+            runner.begin(reading)
+            while not is_over:
+                await runner.until((reading,), has_progress)
+                is_over, reported_bytes = reading.finished, reading.received_bytes
+                on_progress(Progress(0, len(names), reported_bytes, None, 0, 0, names[0]))
+        finally:
+            runner.forget(reading)
+        runner.raise_if_failed(reading)
+        return reading.result
+
+    async def _open(self, name: str) -> ChunkReader:
+        check_is_name(name)
+        reader = ChunkReader(self._runner, self.timeout_s, name)
+        try:
+            await reader.locate()
+        except BaseException:
+            reader.close()
+            raise
+        return reader
+
+    async def download(self, name: str, target: Path | BinaryIO, on_progress: OnProgress = None) -> Page:
+        """Write a page of any size to a file or binary stream, and return its name, version and size.
+
+        A file is replaced atomically. A stream's `write` receives bytes or memoryviews. `on_progress` is
+        called with a Progress as data arrives. Raises NotFound if the page does not exist.
+        """
+        check_is_name(name)
+        check_target(target, can_await=self._runner.can_await)
+        if isinstance(target, Path):
+            return await self._download_file(name, target, on_progress)
+        with closing(ChunkReader(self._runner, self.timeout_s, name, None, on_progress)) as reader:
+            while chunk := await reader.next():
+                await write_all(self._runner, target, chunk)
+        return reader.page
+
+    async def _download_file(self, name: str, path: Path, on_progress: OnProgress) -> Page:
+        if path.exists() and not path.is_file():
+            # Write directly to a device or pipe. A rename would replace it with a regular file.
+            with await self._runner.offload(lambda: path.open("wb")) as file:
+                return await self.download(name, file, on_progress)
+        # The temporary name omits the target's name, which may already have the maximum length.
+        part = path.with_name(f".{secrets.token_hex(4)}.part")
+        try:
+            with part.open("wb") as file:
+                page = await self.download(name, file, on_progress)
+            await self._runner.offload(part.replace, path)
+        finally:
+            part.unlink(missing_ok=True)
+        return page
+
+    async def put(
+        self,
+        pages: Mapping[str, Source],
+        *,
+        copies: int | None = None,
+        conditions: Mapping[str, int] | None = None,
+        content_types: Mapping[str, str] | None = None,
+        modified: Mapping[str, float] | None = None,
+        keep_s: float | None = None,
+        expires: Mapping[str, float] | None = None,
+        extras: Mapping[str, Extra] | None = None,
+        timeout_s: float = 60.0,
+        on_progress: OnProgress = None,
+        is_wanted: IsWanted = None,
+    ) -> PutResult:
+        """Store pages atomically, and return once every required copy is on disk.
+
+        One call is one batch: at most 1,000 pages and 64 MiB, or a single page of any size.
+
+        Args:
+            pages: Maps each name to bytes, a Path, a binary stream, or `dws.Span` ranges of stored pages.
+            copies: The number of replicas. The default is the cluster's setting.
+            conditions: Maps a name to the version that the page must have. 0 means that it must not exist.
+            content_types: Maps a name to its media type. The default is guessed from the name's suffix.
+            modified: Maps a name to its modification time in seconds since 1970. The default is now.
+            keep_s: Delete the pages after this many seconds. None removes any earlier expiry.
+            expires: Maps a name to its expiry time in seconds since 1970, and overrides `keep_s`.
+            extras: Maps a name to its user metadata: a dict of strings of up to 4 KiB, or a function that
+                returns one. For a stream, the function is called at the stream's end.
+            timeout_s: How long the call may go without progress.
+            on_progress: Called with a Progress as bytes are sent and copies are stored.
+            is_wanted: Called before the batch commits. Return False to abort the put with NeverStored.
+
+        Raises:
+            Conflict: A condition failed. Nothing was stored.
+            ConfigError: `conditions`, `expires` or `extras` has a name that is not in `pages`.
+            OutcomeUnknown: The balancer stopped replying, so the put may or may not have taken effect.
+        """
+        runner = self._runner
+        check_pages(pages, can_await=runner.can_await)
+        check_batch(pages)
+        check_copies(copies)
+        # `content_types` and `modified` may have unused names, so that several puts can share one table.
+        check_per_page(pages, conditions=conditions, expires=expires, extras=extras)
+        check_expiry(keep_s, expires or {})
+        copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
+        with ExitStack() as held, _IsWantedGuard(is_wanted) as guard:
+            items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
+            for item in items:
+                item.condition = (conditions or {}).get(item.name, ANY)
+                item.content_type = (content_types or {}).get(item.name) or content_type(item.name)
+                item.modified = (modified or {}).get(item.name, time.time())
+                item.expires = ceil((expires or {}).get(item.name, 0))
+                if extras and item.name in extras:
+                    set_extra(item, extras[item.name])
+            stored: BatchResult
+            if on_progress is None and runner.has_concurrent_calls() and can_share(items):
+                join = partial(runner.coalescer.put, is_wanted=guard)
+                deadline = put_deadline(items, timeout_s)
+                stored = await runner.run_coalesced(join, items, copies, keep_s, deadline, timeout_s)
+                skipped = set(stored.skipped)
+                size_bytes = sum(item.size for item in items if item.name not in skipped)
+            else:
+                writer = BatchWriter(runner, items, copies, keep_s, timeout_s, on_progress)
+                operation = writer.operation
+                operation.is_wanted = guard or operation.is_wanted
+                await writer.run()
+                stored, size_bytes = operation.result, writer.progress.bytes_done
+        return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
+
+    async def upload(
+        self,
+        directory: Path,
+        to: str = "/",
+        *,
+        follow_links: bool = False,
+        exclude: Sequence[str] = (),
+        copies: int | None = None,
+        keep_s: float | None = None,
+        if_absent: bool = False,
+        timeout_s: float = 60.0,
+        on_progress: OnProgress = None,
+    ) -> UploadResult:
+        """Store every file below `directory` as a page under the prefix `to`.
+
+        Each batch of files is atomic, but the whole tree is not. Unchanged files are skipped. `_headers`
+        files are stored first and expire last. See `put` for the arguments that are not listed here.
+
+        Args:
+            follow_links: Store the targets of symbolic links. By default, a link is an error.
+            exclude: Patterns in .gitignore syntax, relative to `directory`, for files to leave out.
+            if_absent: Raise Conflict instead of replacing a page that already exists.
+
+        Raises:
+            BadName: Some files cannot be stored. The error lists them all, and nothing was sent.
+        """
+        check_is_directory_path(directory)
+        check_exclude(exclude)
+        scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude)
+        files = await self._runner.offload(scan)
+        return await self.upload_files(
+            files, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
+            on_progress=on_progress,
+        )  # fmt: skip
+
+    async def upload_files(
+        self,
+        files: Sequence[tuple[str, Path, int]],
+        *,
+        copies: int | None = None,
+        keep_s: float | None = None,
+        if_absent: bool = False,
+        timeout_s: float = 60.0,
+        on_progress: OnProgress = None,
+    ) -> UploadResult:
+        """Store files given as (page name, path, size) tuples, with the same behavior as `upload`."""
+        check_copies(copies)
+        check_expiry(keep_s, {})
+        size_bytes = sum(size for _, _, size in files)
+        total = Progress(0, len(files), 0, size_bytes, 0, copies or _DEFAULT_COPIES, "")
+        result = UploadResult(0, 0, 0, 0, total.copies)
+        conditions = {name: messages.ABSENT for name, _, _ in files} if if_absent else {}
+        store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
+
+        def on_stored(items: list[PutItem], stored: BatchResult) -> None:
+            _add_batch(result, items, stored)
+            total.text = items[-1].name
+            if if_absent:
+                # The expiry of a `_headers` file is set by a second put, which must replace only this one.
+                conditions.update((item.name, stored.version) for item in items)
+
+        def on_sent(pending_bytes: int) -> None:
+            done = result.bytes + pending_bytes
+            if on_progress is not None and (result.pages, done) != (total.pages_done, total.bytes_done):
+                total.pages_done, total.bytes_done = result.pages, done
+                on_progress(total)
+
+        # A single batch is atomic, so it needs no order.
+        is_one_batch = len(list(_split_into_batches(files))) == 1
+        stages = ([], files) if is_one_batch else storing_stages(lambda: files, itemgetter(0))
+        headers, others = map(list, stages)
+        # `keep_s` counts from each batch. `_headers` files get their expiry last, so that they expire last.
+        await store(headers, keep_s=0.0, on_stored=on_stored, on_sent=on_sent)
+        await store(others, keep_s=keep_s or 0.0, on_stored=on_stored, on_sent=on_sent)
+        if keep_s:
+            await store(headers, keep_s=min(keep_s + _HEADERS_EXTRA_KEEP_S, KEEP_MAX_S))
+        return result
+
+    async def _store_files(
+        self,
+        files: Sequence[tuple[str, Path, int]],
+        *,
+        conditions: Mapping[str, int],
+        copies: int,
+        keep_s: float,
+        timeout_s: float,
+        on_stored: Callable[[list[PutItem], BatchResult], None] = lambda items, stored: None,
+        on_sent: Callable[[int], None] = lambda pending_bytes: None,
+    ) -> None:
+        """Store the files in concurrent batches, which become visible in any order.
+
+        Args:
+            on_stored: called for each batch once it is visible.
+            on_sent: called with the number of bytes sent for the batches that are not visible yet.
+        """
+        waiting = deque(_split_into_batches(files))
+        runner = self._runner
+        running: dict[BatchWriter, ExitStack] = {}
+        try:
+            while waiting or running:
+                while waiting and len(running) < _UPLOAD_WINDOW:
+                    with ExitStack() as held:
+                        items = await self._file_items(waiting.popleft(), held, conditions, bool(keep_s))
+                        writer = BatchWriter(runner, items, copies, keep_s, timeout_s)
+                        held.callback(runner.forget, writer.operation)
+                        runner.begin(writer.operation)
+                        running[writer] = held.pop_all()
+                operations = [writer.operation for writer in running]
+                await runner.until(operations, lambda: any(writer.needs_caller() for writer in running))
+                for writer in list(running):
+                    if await writer.attend():
+                        running.pop(writer).close()
+                        on_stored(writer.items, writer.operation.result)
+                # Include unfinished batches, because one of them may be a page of many GiB.
+                on_sent(sum(writer.progress.bytes_done for writer in running))
+        finally:
+            for held in running.values():
+                held.close()
+
+    async def _file_items(
+        self, files: list[tuple[str, Path, int]], held: ExitStack, conditions: Mapping[str, int],
+        has_expiry: bool,
+    ) -> list[PutItem]:  # fmt: skip
+        paths = {name: path for name, path, _ in files}
+        if len(paths) < len(files):
+            [(twice, _)] = Counter(name for name, _, _ in files).most_common(1)
+            raise BadRequest(f"duplicate page name in one batch: {twice}")
+        items = await items_of(self._runner, paths, held, has_expiry=has_expiry)
+        for item in items:
+            item.condition = conditions.get(item.name, ANY)
+            item.content_type = content_type(item.name)
+            item.modified = paths[item.name].stat().st_mtime
+        return items
+
+    async def remove(
+        self,
+        names: Sequence[str],
+        *,
+        conditions: Mapping[str, int] | None = None,
+        timeout_s: float = 30.0,
+        is_wanted: IsWanted = None,
+    ) -> RemoveResult:
+        """Remove pages, and return the number that existed. A missing page is not an error.
+
+        Each group of 1,000 names is removed atomically, and `_headers` files go last. `conditions` and
+        `is_wanted` work as in `put`, and `timeout_s` applies to each group. Raises Conflict if a condition
+        fails, and ConfigError if `conditions` has a name that is not in `names`.
+        """
+        removed = 0
+        unique = removal_order(dict.fromkeys(checked_names(names)))
+        check_per_page(set(unique), conditions=conditions)
+        for start in range(0, len(unique), BATCH_MAX_PAGES):
+            some = {
+                name: (conditions or {}).get(name, ANY) for name in unique[start : start + BATCH_MAX_PAGES]
+            }
+            deadline = time.monotonic() + timeout_s
+            operation = RemovePages(self._directory, deadline, self._runner.new_id, some)
+            with _IsWantedGuard(is_wanted) as guard:
+                operation.is_wanted = guard or operation.is_wanted
+                removed += await self._runner.result(operation)
+        return RemoveResult(removed)
+
+    async def listing(
+        self, prefix: str = "/", *, after: str = "", delimiter: str = "", limit: int = LIST_MAX_ENTRIES
+    ) -> messages.Listing:
+        """Return up to `limit` records and folders whose names start with `prefix`, in UTF-8 byte order.
+
+        If the result's `more` is True, call again with its `last` as `after`. Names that contain `delimiter`
+        after the prefix are grouped into `folders`, each of which ends with the delimiter.
+        """
+        check_listing(limit, prefix=prefix, after=after, delimiter=delimiter)
+        listing: messages.Listing = await self._call(List(prefix, after, limit, delimiter))
+        if listing.delimiter != delimiter:
+            raise Refused("the balancer runs an older dws version without folder listings; upgrade it first")
+        return listing
+
+    async def _next_listing(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
+        """Return the part of a listing after `before` (the first part if None), or None at the end."""
+        if before is None:
+            return await self.listing(prefix)
+        return await self.listing(prefix, after=before.last) if before.more else None
+
+    async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:
+        """Return each page's metadata (`record`) and servers (`holders`), or None for a missing page."""
+        wanted = checked_names(names)
+        stats: list[messages.PageStat | None] = []
+        for start in range(0, len(wanted), LOCATE_MAX_NAMES):
+            some = wanted[start : start + LOCATE_MAX_NAMES]
+            if self._runner.has_concurrent_calls():
+                stats += await self._runner.run_coalesced(self._runner.coalescer.stat, some, self.timeout_s)
+            else:
+                check_sendable(some)
+                stats += (await self._call(Stat(some))).pages
+        return stats
+
+    async def status(self) -> messages.ClusterStatus:
+        """Return the status of the cluster and its servers, as shown by `dws status`."""
+        status: messages.ClusterStatus = await self._call(Status())
+        return status
+
+    async def drain(self, server: str, number: int = 0) -> messages.Maintained:
+        """Start copying all pages off a web server, or stop sending new requests to an app of that name.
+
+        `number` selects among servers with the same name. `status` reports how much is left to move. Raises
+        Refused or TooFewServers if the server cannot be drained.
+        """
+        return await self._maintain(Drain(server, number))
+
+    async def pause(self, server: str, number: int = 0, *, for_s: float = 600.0) -> messages.Maintained:
+        """Suspend re-replication of a web server's pages for `for_s` seconds of planned downtime.
+
+        `number` selects among servers with the same name. Raises Refused if the balancer rejects the request.
+        """
+        return await self._maintain(Pause(server, number, for_s))
+
+    async def resume(self, server: str, number: int = 0) -> messages.Maintained:
+        """Cancel the drain or pause of a server. Raises Refused if the balancer rejects the request."""
+        return await self._maintain(Resume(server, number))
+
+    async def forget(self, server: str, number: int = 0, *, force: bool = False) -> messages.Maintained:
+        """Permanently remove a dead web server, or an absent balancer, from the cluster.
+
+        Raises Refused if that is unsafe. With `force`, a server is removed even if it has a page's last copy.
+        """
+        return await self._maintain(Forget(server, number, force))
+
+    async def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:
+        """Start evening out the data stored per server, or `stop` doing so. `status` shows the progress."""
+        reply: messages.Rebalancing = await self._call(Rebalance(stop))
+        return reply.status
+
+    async def _maintain(self, request: Drain | Pause | Resume | Forget) -> messages.Maintained:
+        maintained: messages.Maintained = await self._call(request)
+        return maintained
+
+    async def why(self, name: str) -> messages.Because:
+        """Return which server a read of this page would use, and why. Raises NotFound."""
+        check_is_name(name)
+        because: messages.Because = await self._call(Why(name, self.place))
+        if not because.version:
+            raise NotFound(f"no such page: {name}")
+        return because
+
+    async def node_stats(self, server: str, top: int = 20, number: int = 0) -> messages.NodeStatsAre:
+        """Return a web server's counters and its `top` most visited pages.
+
+        `number` selects among servers with the same name, by default the newest. Raises NotFound if none
+        matches.
+        """
+        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
+        with self._runner.lock:
+            same = [each for each, known in self._directory.servers.items() if known.name == server]
+        if not same or (number and number not in same):
+            raise NotFound(f"no web server named {server}{f' with number {number}' if number else ''}")
+        stats: messages.NodeStatsAre = await self._call(NodeStats(top), number or max(same))
+        return stats
+
+    async def ping(self) -> int:
+        """Check that the balancer replies, and return its current epoch."""
+        epoch: int = (await self._call(Ping())).epoch
+        return epoch
+
+    async def _call(self, message: Any, server: int = 0) -> Any:
+        return await self._runner.result(SimpleRequest(self._directory, self._deadline(), message, server))
+
+    def _deadline(self) -> float:
+        return time.monotonic() + self.timeout_s
+
+
+class _IsWantedGuard:
+    """A context manager that wraps an `is_wanted` callback, which can run in another caller's thread.
+
+    An exception from the callback counts as False, and is raised to the callback's own caller on exit.
+    """
+
+    def __init__(self, is_wanted: IsWanted) -> None:
+        self._is_wanted = is_wanted
+        self._error: Exception | None = None
+
+    def __enter__(self) -> IsWanted:
+        return None if self._is_wanted is None else partial(self._ask, self._is_wanted)
+
+    def __exit__(self, *exc: object) -> None:
+        if self._error is not None:
+            raise self._error
+
+    def _ask(self, is_wanted: Callable[[], bool]) -> bool:
+        try:
+            return self._error is None and is_wanted()
+        except Exception as error:
+            self._error = error
+            return False
+
+
+def _add_batch(result: UploadResult, items: list[PutItem], stored: BatchResult) -> None:
+    result.pages += len(items)
+    result.bytes += sum(item.size for item in items)
+    result.skipped += len(stored.skipped)
+    result.copies = stored.copies
+    result.batches += 1
+
+
+def _split_into_batches(files: Sequence[tuple[str, Path, int]]) -> Iterator["list[tuple[str, Path, int]]"]:
+    """Split the files into batches. A file larger than one chunk gets a batch of its own."""
+    batch: list[tuple[str, Path, int]] = []
+    size_bytes = 0
+    for file in files:
+        _, _, size = file
+        if size > CHUNK_BYTES:
+            yield [file]
+            continue
+        if batch and (len(batch) == BATCH_MAX_PAGES or size_bytes + size > _UPLOAD_BATCH_BYTES):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(file)
+        size_bytes += size
+    if batch:
+        yield batch

@@ -1,0 +1,207 @@
+"""The blocking, thread-safe client, and `dws.connect`, which creates it."""
+
+import io
+import random
+import sys
+import warnings
+from collections.abc import Callable, Coroutine, Iterator
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec
+
+import zmq
+
+from dws import messages
+from dws.auth.keys import ClientKey
+from dws.client.download import Page
+from dws.sdk.arguments import (
+    checked_key,
+    checked_place,
+)
+from dws.sdk.calls import ClientCalls, ClientState
+from dws.sdk.results import Progress, PutResult, RemoveResult, UploadResult
+from dws.sdk.transfers import ChunkReader
+from dws.sdk.transport.dispatcher import Key, OnSilence, Result
+from dws.sdk.transport.thread_runner import Runner, complete
+from dws.sdk.transport.trace_hooks import Observer
+
+__all__ = ["Client", "OpenPage", "Progress", "PutResult", "RemoveResult", "UploadResult", "connect"]
+
+_Arguments = ParamSpec("_Arguments")
+
+
+def connect(
+    balancer: str = "tcp://127.0.0.1:5600",
+    *,
+    timeout_s: float = 10.0,
+    context: "zmq.Context[zmq.Socket[bytes]] | None" = None,
+    seed: int | None = None,
+    observer: Observer | None = None,
+    on_silence: OnSilence = None,
+    key: str | ClientKey | None = None,
+    max_stale_s: float = 0.0,
+    place: str = "",
+) -> "Client":
+    """Return a blocking client of a dws cluster. The connection is opened on first use.
+
+    Args:
+        balancer: The balancer's endpoint, or several separated by commas: "tcp://a:5600,tcp://b:5600".
+        timeout_s: How long a read or query may go without progress. Writes take their own timeout.
+        context: The ZeroMQ context to use. By default, the client creates its own.
+        seed: Makes request ids and batch ids reproducible, for tests.
+        observer: Notified of every message that is sent or received, as in `dws trace`.
+        on_silence: Called once, with the call's timeout, if the cluster has not replied after two seconds.
+        key: The output of `dws keys show ROLE`, if the cluster uses keys. A wrong key raises NotAllowed.
+        max_stale_s: Allow reads to be this many seconds out of date, so that page locations can be cached.
+            The client never reads a version older than one that it has already seen or written.
+        place: The location of this program, such as "north/room-2". Reads prefer the nearest copy.
+
+    Raises:
+        ConfigError: `balancer` is not of the form tcp://HOST:PORT, or another argument is invalid.
+    """
+    return Client(
+        balancer,
+        timeout_s=timeout_s,
+        context=context,
+        seed=seed,
+        observer=observer,
+        on_silence=on_silence,
+        key=checked_key(key),
+        max_stale_s=max_stale_s,
+        place=place,
+    )
+
+
+def _blocking(
+    call: Callable[Concatenate[ClientCalls, _Arguments], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate["Client", _Arguments], Result]:
+    @wraps(call)
+    def method(client: "Client", /, *arguments: _Arguments.args, **options: _Arguments.kwargs) -> Result:
+        return complete(call(client._calls, *arguments, **options))
+
+    return method
+
+
+class Client(ClientState):
+    """A blocking client of a dws cluster. Create it with `dws.connect`.
+
+    All threads of a process can share it, but a forked process must create its own. Cluster failures raise a
+    subclass of `dws.DwsError`.
+    """
+
+    def __init__(
+        self,
+        balancer: str,
+        *,
+        timeout_s: float = 10.0,
+        context: "zmq.Context[zmq.Socket[bytes]] | None" = None,
+        seed: int | None = None,
+        observer: Observer | None = None,
+        on_silence: OnSilence = None,
+        key: Key = None,
+        max_stale_s: float = 0.0,
+        place: str = "",
+    ) -> None:
+        rng, place = random.Random(seed), checked_place(place)
+        runner = Runner(balancer, context, rng, observer, on_silence, key, max_stale_s, place)
+        self._calls = ClientCalls(runner)
+        super().__init__(runner, timeout_s=timeout_s)
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the client's connections. Calls in progress in other threads raise DwsError."""
+        self._runner.close()
+
+    @property
+    def timeout_s(self) -> float:
+        return self._calls.timeout_s
+
+    @timeout_s.setter
+    def timeout_s(self, timeout_s: float) -> None:
+        self._calls.timeout_s = timeout_s
+
+    get = _blocking(ClientCalls.get)
+    get_many = _blocking(ClientCalls.get_many)
+    download = _blocking(ClientCalls.download)
+    put = _blocking(ClientCalls.put)
+    upload = _blocking(ClientCalls.upload)
+    upload_files = _blocking(ClientCalls.upload_files)
+    remove = _blocking(ClientCalls.remove)
+    listing = _blocking(ClientCalls.listing)
+    stat = _blocking(ClientCalls.stat)
+    status = _blocking(ClientCalls.status)
+    drain = _blocking(ClientCalls.drain)
+    pause = _blocking(ClientCalls.pause)
+    resume = _blocking(ClientCalls.resume)
+    forget = _blocking(ClientCalls.forget)
+    rebalance = _blocking(ClientCalls.rebalance)
+    why = _blocking(ClientCalls.why)
+    node_stats = _blocking(ClientCalls.node_stats)
+    ping = _blocking(ClientCalls.ping)
+
+    def open(self, name: str) -> "OpenPage":
+        """Open a page of any size as a binary stream, with its digests verified. Raises NotFound."""
+        return OpenPage(complete(self._calls._open(name)))
+
+    def list(self, prefix: str = "/") -> Iterator[messages.Record]:
+        """Yield the record of every page whose name starts with `prefix`, sorted by name."""
+        listing = None
+        while listing := complete(self._calls._next_listing(prefix, listing)):
+            yield from listing.records
+
+
+def calls_of(client: Client) -> ClientCalls:
+    """Return the client's methods as coroutines, for internal code. Run them with `complete`."""
+    return client._calls
+
+
+class OpenPage(io.RawIOBase):
+    """A readable binary stream of a page's content. It cannot seek, and is not thread-safe."""
+
+    def __init__(self, reader: ChunkReader) -> None:
+        self._reader = reader
+        self._rest: memoryview = memoryview(b"")
+
+    @property
+    def page(self) -> Page:
+        return self._reader.page
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        """Fill `buffer` and return the number of bytes read, which is smaller only at the page's end."""
+        target = memoryview(buffer).cast("B")
+        filled = 0
+        while filled < len(target) and (rest := self._unread()):
+            count = min(len(target) - filled, len(rest))
+            target[filled : filled + count] = rest[:count]
+            self._rest = rest[count:]
+            filled += count
+        return filled
+
+    def peek(self, size: int = 0, /) -> bytes:
+        """Return some of the next bytes without consuming them. `readline` uses this to find a line's end."""
+        return bytes(self._unread()[: max(size, io.DEFAULT_BUFFER_SIZE)])
+
+    def _unread(self) -> memoryview:
+        """Return the rest of the current chunk, or else the next chunk. It is empty at the page's end."""
+        if not self._rest:
+            self._rest = memoryview(complete(self._reader.next()))
+        return self._rest
+
+    def __del__(self, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not self.closed and not is_ending():
+            try:
+                # Omit `source`: a recorded warning would keep this page, and so its client, alive.
+                warnings.warn(f"unclosed page {self.page.name}", ResourceWarning, stacklevel=2)
+            finally:
+                self.close()
+
+    def close(self) -> None:
+        self._reader.close()
+        super().close()

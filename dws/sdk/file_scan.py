@@ -1,0 +1,151 @@
+"""Scans files and directories, and plans the page that each file becomes.
+
+A directory's contents go under the prefix, as with `cp -r directory/. prefix`. A single file goes under the
+prefix by its own name. Symbolic links (unless followed), special files and invalid names are all reported
+together, before anything is sent.
+"""
+
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from dws.errors import BadName, DwsError
+from dws.limits import GIB, PAGE_MAX_BYTES
+from dws.names import check_name, name_error
+from dws.sdk.ignore_patterns import IgnorePatterns
+
+
+class PlannedFile(NamedTuple):
+    """A file to upload, with its page name and its size in bytes."""
+
+    name: str
+    path: Path
+    size: int
+
+
+def scan_tree(
+    directory: Path, to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = ()
+) -> list[PlannedFile]:
+    """Return every file below `directory`, sorted by page name."""
+    if not directory.is_dir():
+        raise DwsError(f"{directory} is not a directory")
+    return scan([f"{directory}/"], to, follow_links=follow_links, exclude=exclude)
+
+
+def scan(
+    paths: Sequence[str], to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = ()
+) -> list[PlannedFile]:
+    """Return the files at these paths, sorted by page name. Raises BadName listing all unusable files.
+
+    Args:
+        follow_links: Follow symbolic links. Otherwise a link is an error, unless it is in `paths` with a
+            trailing slash.
+        exclude: Patterns in .gitignore syntax, relative to each directory. A listed file is matched by name.
+    """
+    prefix = to.rstrip("/")
+    if prefix or not to:
+        check_name(prefix)
+    scanner = _Scanner(follow_links, IgnorePatterns(exclude))
+    for path in paths:
+        scanner.add(path, prefix)
+    errors = scanner.errors + list(_duplicate_errors(scanner.files))
+    if errors:
+        raise BadName("these files cannot be stored, so nothing was sent:\n  " + "\n  ".join(errors))
+    return sorted(scanner.files)
+
+
+class _Scanner:
+    """Collects the files and the errors of a scan."""
+
+    def __init__(self, follow_links: bool, excluded: IgnorePatterns) -> None:
+        self.files: list[PlannedFile] = []
+        self.errors: list[str] = []
+        self._follow_links = follow_links
+        self._excluded = excluded
+        self._ancestors: dict[tuple[int, int], Path] = {}
+        """The directories currently being walked, by (device, inode). Used to detect link loops."""
+
+    def add(self, path: str, prefix: str) -> None:
+        """Scan a path that the user gave. Raises OSError if it does not exist."""
+        info = os.stat(path) if self._follow_links or path.endswith("/") else os.lstat(path)
+        if stat.S_ISDIR(info.st_mode):
+            self._walk(Path(path), prefix, "", info)
+        elif not self._excluded.names(Path(path).name):
+            self._take(f"{prefix}/{Path(path).name}", Path(path), info)
+
+    def _walk(self, directory: Path, prefix: str, inside: str, info: os.stat_result) -> None:
+        """Add every file below `directory`, including hidden ones. `inside` is the directory's path relative
+        to the scan root: empty, or ending with a slash."""
+        identity = info.st_dev, info.st_ino
+        if identity in self._ancestors:
+            parent = _display(self._ancestors[identity])
+            self._add_error(directory, f"is a link loop back to its parent {parent}; exclude it")
+            return
+        try:
+            with os.scandir(directory) as entries:
+                ordered = sorted(entries, key=lambda entry: entry.name)
+        except OSError as error:
+            self._add_error(directory, f"cannot be listed: {error.strerror}")
+            return
+        self._ancestors[identity] = directory
+        for entry in ordered:
+            path = Path(entry.path)
+            if self._excluded.names(f"{inside}{entry.name}", is_directory=self._is_directory(entry)):
+                continue
+            try:
+                found = entry.stat(follow_symlinks=self._follow_links)
+            except OSError as error:
+                if entry.is_symlink():
+                    self._add_error(path, f"is a broken symbolic link: {error.strerror}")
+                elif not isinstance(error, FileNotFoundError):  # a file that was just deleted is skipped
+                    self._add_error(path, str(error.strerror))
+                continue
+            if stat.S_ISDIR(found.st_mode):
+                self._walk(path, f"{prefix}/{entry.name}", f"{inside}{entry.name}/", found)
+            else:
+                self._take(f"{prefix}/{entry.name}", path, found)
+        del self._ancestors[identity]
+
+    def _is_directory(self, entry: "os.DirEntry[str]") -> bool:
+        links_to_directory = self._follow_links and entry.is_symlink() and os.path.isdir(entry.path)
+        return links_to_directory or entry.is_dir(follow_symlinks=False)
+
+    def _take(self, name: str, file: Path, info: os.stat_result) -> None:
+        if fault := _file_error(name, file, info):
+            self._add_error(file, fault)
+        else:
+            self.files.append(PlannedFile(name, file, info.st_size))
+
+    def _add_error(self, path: Path, text: str) -> None:
+        self.errors.append(f"{_display(path)}: {text}")
+
+
+def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
+    """Return the reason why this file cannot be stored as a page, or None if it can."""
+    if stat.S_ISLNK(info.st_mode):
+        return "is a symbolic link; enable following links to store its target, or exclude it"
+    if not stat.S_ISREG(info.st_mode):
+        return "is not a regular file"
+    if info.st_size > PAGE_MAX_BYTES:
+        return f"is too large: {info.st_size:,} bytes (page size limit: {PAGE_MAX_BYTES // GIB} GiB)"
+    if not os.access(file, os.R_OK):
+        return "is not readable: permission denied"
+    fault = name_error(name)
+    return f"invalid page name: {fault}" if fault else None
+
+
+def _duplicate_errors(files: list[PlannedFile]) -> Iterator[str]:
+    """Yield an error line for each file that has the same page name as an earlier file."""
+    first: dict[str, Path] = {}
+    for file in files:
+        before = first.setdefault(file.name, file.path)
+        if before is not file.path:
+            yield f"{_display(file.path)}: has the same page name ({file.name}) as {_display(before)}"
+
+
+def _display(path: Path) -> str:
+    """Format a path for display, escaping invalid UTF-8 and unprintable characters."""
+    text = os.fsencode(path).decode(errors="backslashreplace")
+    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)

@@ -1,0 +1,162 @@
+"""Runs client operations on an asyncio event loop, with one shared timer and no tasks.
+
+Only the loop's thread calls this code, so its callbacks take no lock.
+"""
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable, Collection
+from math import inf
+from typing import Any, Final
+
+import zmq
+
+from dws.client.operation import Operation
+from dws.errors import NotAllowed, Unreachable, WrongThread
+from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
+from dws.sdk.transport.leader_rpc import LeaderCalls
+
+#: A request that cannot be sent times out after this delay. Without a delay, it would be retried in a loop.
+_UNSENT_S: Final = 0.05
+#: uvloop rounds a shorter delay down to zero, which would cause a busy loop.
+_DELAY_MIN_S: Final = 0.001
+
+
+class _Reply:
+    """The `Replied` callback of one request."""
+
+    __slots__ = ("_asked", "_runner", "endpoint")
+
+    def __init__(self, runner: "LoopRunner", asked: PendingRequest) -> None:
+        self._runner = runner
+        self._asked = asked
+        _, _, self.endpoint = asked
+
+    def __call__(self, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
+        self._runner.on_reply(self._asked, body, frame)
+
+    def hoped_until(self) -> float:
+        return self._runner.hoped_until(self._asked)
+
+
+class LoopRunner(Dispatcher):
+    """Runs client operations on the event loop of `calls`, and closes `calls` when it is closed.
+
+    `key` returns the key of the connections, and is used to diagnose a rejected key. `rng` generates batch
+    ids.
+    """
+
+    can_await = True
+
+    def __init__(
+        self, calls: LeaderCalls, *, key: Key = None, rng: random.Random | None = None,
+        on_silence: OnSilence = None,
+    ) -> None:  # fmt: skip
+        super().__init__(calls.balancers, calls.directory, rng or random.Random(), on_silence, key)
+        self.loop = calls.loop
+        self._calls = calls
+        self._soon: asyncio.Handle | None = None
+        self._timer: asyncio.Handle | None = None
+        self._timer_at = inf
+
+    def close(self) -> None:
+        if not self.closed:
+            self._end_calls()
+            for handle in (self._soon, self._timer):
+                if handle is not None:
+                    handle.cancel()
+            self._calls.close()
+
+    def check_usable(self) -> None:
+        super().check_usable()
+        if asyncio.get_running_loop() is not self.loop:
+            raise WrongThread("this client belongs to another event loop: call dws.connect_async in yours")
+
+    def has_concurrent_calls(self) -> bool:
+        # Other tasks may be about to make calls in this loop iteration, and there is no way to check.
+        return True
+
+    async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
+        if is_over():
+            return
+        woken = self.loop.create_future()
+        self._waiters.add(works, is_over, lambda: None if woken.done() else woken.set_result(None))
+        try:
+            await woken
+        finally:
+            self._waiters.remove(works)
+
+    async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
+        return await asyncio.to_thread(function, *arguments)
+
+    async def during(self, operation: Operation, step: Awaitable[None]) -> None:
+        # Use a timeout as a cancel scope, so that the step stays in its task, as async generators require.
+        scope = asyncio.timeout(None)
+
+        def cancel() -> None:
+            self._waiters.remove((operation,))
+            scope.reschedule(0)
+
+        try:
+            async with scope:
+                self._waiters.add((operation,), lambda: operation.finished, cancel)
+                await step
+        except TimeoutError:
+            if not scope.expired():
+                raise
+        finally:
+            self._waiters.remove((operation,))
+
+    def on_reply(self, asked: PendingRequest, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
+        if body is None:
+            self._unanswered(asked, time.monotonic())
+        else:
+            self._replied(asked, body, frame)
+        self._reschedule()
+
+    def _run_due_work(self) -> None:
+        now = time.monotonic()
+        try:
+            self._run_timers(now)
+            self._start_coalesced(now)
+        finally:
+            self._soon = None
+            self._reschedule()
+
+    def _on_timer(self) -> None:
+        self._timer, self._timer_at = None, inf
+        self._reschedule()
+
+    def _reschedule(self) -> None:
+        if self._soon is not None or self.closed:
+            return
+        wake_at, now = self._wake_at(), time.monotonic()
+        if wake_at <= now:
+            # Run after the tasks that are ready now, so that their calls are coalesced.
+            self._soon = self.loop.call_soon(self._run_due_work)
+        elif wake_at < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self.loop.call_later(max(_DELAY_MIN_S, wake_at - now), self._on_timer)
+            self._timer_at = wake_at
+
+    def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
+        reply = _Reply(self, asked)
+        try:
+            self._calls.send_once(reply.endpoint, message, timeout_s, reply, data)
+        except Unreachable:
+            self.loop.call_later(_UNSENT_S, reply, None, None)
+
+    def _expire_requests(self, endpoint: str) -> None:
+        self._calls.hasten(endpoint)
+
+    def _drop(self, endpoint: str) -> None:
+        self._calls.drop(endpoint)
+
+    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
+        def found(looking: "asyncio.Future[NotAllowed | None]") -> None:
+            self._refused(looking.result())
+            self._reschedule()
+
+        self.loop.run_in_executor(None, look).add_done_callback(found)

@@ -1,0 +1,441 @@
+"""Drives a client's operations: delivers replies, timeouts and ticks to them, and wakes their callers.
+
+Subclasses add sockets and waiting, for threads or for asyncio. Operations and the directory are modified only
+under `lock`. Public methods acquire it, and private methods expect it to be held.
+"""
+
+import os
+import random
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from math import inf
+from typing import Any, Final, TypeVar
+
+import zmq
+
+from dws import messages
+from dws.auth.keys import ClientKey
+from dws.client.balancers import PING_S, PROBE_S, SILENT_S
+from dws.client.batching.caller import Caller
+from dws.client.batching.coalescer import Coalescer
+from dws.client.operation import Directory, Operation, Send
+from dws.client.page_stream import StreamPage
+from dws.client.upload import PutBatch
+from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable, WrongThread
+from dws.messages import Error
+from dws.sdk.transport.leader_discovery import LeaderDiscovery
+
+_SILENCE_S: Final = 2.0
+#: How long to wait for a reply before checking whether the key is rejected: on first use, and later.
+_REFUSED_FIRST_S: Final = 0.3
+_REFUSED_LATER_S: Final = 2.0
+_REFUSED_WITHIN_S: Final = 0.5
+#: A call that has no running operation this long after its deadline is failed.
+_LOST_S: Final = 5.0
+_CLOSED: Final = "the client is closed"
+
+Result = TypeVar("Result")
+
+#: Called once, with the operation's timeout in seconds, if the cluster has not replied at all yet.
+OnSilence = Callable[[float], None] | None
+#: Returns the current client key. None if the cluster does not use keys.
+Key = Callable[[], ClientKey] | None
+#: A request in flight: (operation, tag, endpoint). The operation is None for a probe for the leader.
+PendingRequest = tuple[Operation | None, Any, str]
+#: The object that a call waits on: its own operation, or its Caller in a shared operation.
+Work = Operation | Caller
+
+
+class _Waiters:
+    """The calls that are asleep. Separate from the dispatcher, so that operations do not keep it alive."""
+
+    def __init__(self) -> None:
+        self._of: dict[Work, tuple[Callable[[], bool], Callable[[], None]]] = {}
+
+    def add(self, works: Collection[Work], is_over: Callable[[], bool], wake: Callable[[], None]) -> None:
+        """Call `wake` whenever one of `works` advances and `is_over` returns True, possibly repeatedly."""
+        for work in works:
+            self._of[work] = is_over, wake
+
+    def remove(self, works: Collection[Work]) -> None:
+        for work in works:
+            self._of.pop(work, None)
+
+    def moved(self, work: Work) -> None:
+        if waiter := self._of.get(work):
+            is_over, wake = waiter
+            if is_over():
+                wake()
+
+
+class Dispatcher(ABC):
+    """The base class of the thread and asyncio runners of client operations. `rng` generates batch ids."""
+
+    can_await = False
+    """True if calls may await other objects, such as the caller's async streams."""
+
+    def __init__(
+        self, balancers: LeaderDiscovery, directory: Directory, rng: random.Random, on_silence: OnSilence,
+        key: Key,
+    ) -> None:  # fmt: skip
+        self.balancers = balancers
+        self.directory = directory
+        self.closed = False
+        # Reentrant, because the garbage collector may close a page in a thread that holds the lock.
+        self.lock = threading.RLock()
+        self.served: Counter[str] = Counter()
+        # Avoid bound methods here: pending requests would keep this object alive.
+        self.new_id = partial(rng.randbytes, 16)
+        self._count = partial(_count, self.served, directory)
+        self.coalescer = Coalescer(directory, self.new_id, self._count)
+        self._has_coalesced = False
+        """False until the first coalesced call. Until then, the coalescer does not need polling."""
+        self._on_silence = on_silence
+        self._key = key
+        self._pid = os.getpid()
+        self._waiters = _Waiters()
+        self._running: set[Operation] = set()
+        self._wanting: set[StreamPage] = set()
+        """Streaming reads that are waiting for free space in their link's window."""
+        self._tick_at = inf
+        """No running operation needs a tick before this time."""
+        self._heard_at = 0.0
+        self._silence_check_at = inf
+        """When to check whether the lack of replies means a rejected key or a new leader."""
+        self._silence_checked_at = 0.0
+        self._refused_at = 0.0
+        """The earliest time of the next check for a rejected key."""
+        self._silence_limit_s = SILENT_S if balancers.others else _REFUSED_LATER_S
+        """How long the client waits without any reply before it checks for the cause."""
+
+    @abstractmethod
+    def has_concurrent_calls(self) -> bool:
+        """Return True if a new call could be coalesced with others. This only affects performance."""
+
+    @abstractmethod
+    async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
+        """Wait until `is_over` returns True, which it must do once `works` have finished.
+
+        `is_over` is called under the lock, immediately and whenever one of `works` may have advanced.
+        """
+
+    @abstractmethod
+    async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
+        """Call a blocking function without delaying other callers."""
+
+    @abstractmethod
+    async def during(self, operation: Operation, step: Awaitable[None]) -> None:
+        """Await `step`, which may be cancelled as soon as `operation` finishes."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connections. Calls that are in progress raise DwsError."""
+
+    @abstractmethod
+    def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
+        """Send a request; `_replied` or `_unanswered` follows. A bad endpoint may raise ZMQError."""
+
+    @abstractmethod
+    def _expire_requests(self, endpoint: str) -> None:
+        """Make all pending requests to this endpoint time out now."""
+
+    @abstractmethod
+    def _drop(self, endpoint: str) -> None:
+        """Close the connection to this endpoint."""
+
+    @abstractmethod
+    def _reschedule(self) -> None:
+        """Update the wake-up timer, because `_wake_at` may now return an earlier time."""
+
+    @abstractmethod
+    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
+        """Run the blocking `look` check for a rejected key, and pass its result to `_refused`."""
+
+    def check_usable(self) -> None:
+        """Raise DwsError if the client is closed, or WrongThread after a fork (libzmq's threads are gone)."""
+        if os.getpid() != self._pid:
+            raise WrongThread("a client cannot be used in a forked process; connect again after the fork")
+        if self.closed:
+            raise DwsError(_CLOSED)
+
+    async def result(self, operation: Operation, on_step: Callable[[], None] | None = None) -> Any:
+        """Run an operation and return its result, or raise its error. `on_step` is called under the lock
+        whenever the operation may have advanced."""
+
+        def is_over() -> bool:
+            if on_step is not None:
+                on_step()
+            return operation.finished
+
+        try:
+            self.begin(operation)
+            await self.until((operation,), is_over)
+        except BaseException:
+            self.forget(operation)
+            raise
+        self.raise_if_failed(operation)
+        return operation.result
+
+    async def run_coalesced(self, join: Callable[..., Caller], *arguments: Any) -> Any:
+        """Run a call through `join`, a method of the coalescer, and return its result or raise its error."""
+        self.check_usable()
+        with self.lock:
+            if self.closed:
+                raise DwsError(_CLOSED)
+            self._has_coalesced = True
+            caller = join(*arguments, time.monotonic(), self._waiters.moved)
+            self._reschedule()
+        try:
+            await self.until((caller,), lambda: caller.finished or self._fail_if_lost(caller))
+        except BaseException:
+            with self.lock:
+                if not caller.finished and (unused := self.coalescer.leave(caller)) is not None:
+                    self.forget(unused)
+                self._reschedule()
+            raise
+        self.raise_if_failed(caller)
+        return caller.result
+
+    def begin(self, operation: Operation) -> None:
+        self.check_usable()
+        with self.lock:
+            if self.closed:
+                raise DwsError(_CLOSED)
+            self._begin(operation, time.monotonic())
+            self._reschedule()
+
+    def nudge(self, operation: Operation) -> None:
+        """Resume an operation after its caller has supplied or consumed data."""
+        with self.lock:
+            if operation in self._running:
+                self._advance(operation, ())
+                self._reschedule()
+
+    def forget(self, operation: Operation) -> None:
+        """Cancel an operation and ignore its replies. A put is aborted without waiting for confirmation."""
+        if operation not in self._running or os.getpid() != self._pid:
+            return
+        with self.lock:
+            self._give_up(operation, DwsError("the operation was cancelled"))
+            self._advance(operation, ())
+
+    def count(self, sources: dict[int, int]) -> None:
+        """Add the number of pages or chunks that each server delivered to the `served` statistics."""
+        with self.lock:
+            self._count(sources)
+
+    def raise_if_failed(self, work: Work) -> None:
+        if work.error is None:
+            return
+        if isinstance(work.error, Unreachable):
+            raise Unreachable(self.balancers.no_answer(time.monotonic() - work.began))
+        raise work.error
+
+    def _begin(self, operation: Operation, now: float) -> None:
+        operation.began = now
+        if not self._running:
+            self._silence_check_at = now + (self._silence_limit_s if self._heard_at else _REFUSED_FIRST_S)
+        self._running.add(operation)
+        self._advance(operation, operation.start(now))
+
+    def _advance(self, operation: Operation, sends: Sequence[Send]) -> None:
+        """Send an operation's requests, tick it, and wake its caller. Other operations are not ticked."""
+        if sends:
+            self._send(operation, sends)
+        if not operation.finished:
+            late_sends = operation.tick(time.monotonic())
+            if late_sends:
+                self._send(operation, late_sends)
+            self._tick_at = min(self._tick_at, operation.wake_at())
+        if operation.finished:
+            self._running.discard(operation)
+        if type(operation) is StreamPage:
+            if operation.share is not None and operation.share.is_wanting:
+                self._wanting.add(operation)
+            else:
+                self._wanting.discard(operation)
+        self._waiters.moved(operation)
+
+    def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
+        balancers = self.balancers
+        if balancers.relay:
+            self._send_probes(balancers.direct_probes(time.monotonic()))
+        for send in sends:
+            message = send.message
+            if send.server == 0:
+                endpoint = balancers.asked
+                message = balancers.wrapped(message, send.timeout_s)
+            elif send.server in self.directory.servers:
+                endpoint = self.directory.servers[send.server].endpoint
+            else:
+                self._send(operation, operation.unanswered(send.tag, time.monotonic()))
+                continue
+            try:
+                self._request((operation, send.tag, endpoint), message, send.timeout_s, send.data)
+            except zmq.ZMQError as error:
+                if send.server == 0:
+                    operation.fail(ConfigError(f"cannot connect to {endpoint!r}: {error}"))
+                    return
+                self._send(operation, operation.unanswered(send.tag, time.monotonic()))
+            except Exception as error:
+                # For example, an unencodable argument. Raise it in its caller, not in the socket thread.
+                self._give_up(operation, error)
+                return
+
+    def _give_up(self, operation: Operation, error: Any) -> None:
+        if not operation.finished:
+            operation.fail(error)
+            if isinstance(operation, PutBatch):
+                self._send(operation, operation.abort())
+
+    def _replied(self, asked: PendingRequest, body: memoryview, frame: "zmq.Frame | None") -> None:
+        operation, tag, endpoint = asked
+        if operation is not None and operation not in self._running:
+            return
+        now = self._heard_at = time.monotonic()
+        try:
+            message = messages.decode_reply(body)
+        except messages.MalformedMessage:
+            if operation is not None:
+                self._advance(operation, operation.unanswered(tag, now))
+            return
+        if operation is None:
+            self._update_leader(endpoint, message, tag, now)
+            return
+        if type(message) is Error and message.leader is not None:
+            self._update_leader(endpoint, message, None, now)
+        self._on_silence = None
+        self._silence_check_at = now + self._silence_limit_s
+        share = operation.share if type(operation) is StreamPage else None
+        data = b"" if frame is None else frame.buffer
+        self._advance(operation, operation.answered(tag, message, data, now))
+        if share is not None:
+            # The reply may have freed window space for other reads on the same link.
+            for other in list(self._wanting):
+                if other is not operation and other.share in share.line.wanting:
+                    self._advance(other, ())
+
+    def _unanswered(self, asked: PendingRequest, now: float) -> None:
+        operation, tag, endpoint = asked
+        if operation in self._running:
+            if endpoint == self.balancers.asked:
+                self._on_balancer_timeout(now)
+            self._advance(operation, operation.unanswered(tag, now))
+
+    def hoped_until(self, asked: PendingRequest) -> float:
+        operation, tag, _ = asked
+        return operation.hoped_until(tag) if operation in self._running else 0.0
+
+    def _fail(self, operations: list[Operation], error: DwsError) -> None:
+        for operation in operations:
+            operation.fail(error)
+            self._advance(operation, ())
+
+    def _fail_if_lost(self, caller: Caller) -> bool:
+        """Fail an overdue call that has no running operation, and return True if it did.
+
+        This happens if a KeyboardInterrupt hits the thread that was about to start the operation.
+        """
+        is_lost = caller.operation not in self._running and time.monotonic() > caller.deadline + _LOST_S
+        if is_lost:
+            caller.fail(TimedOut("the call timed out before it could start"))
+        return is_lost
+
+    def _end_calls(self) -> None:
+        self.closed = True
+        self.coalescer.fail(DwsError(_CLOSED))
+        for operation in list(self._running):
+            self._give_up(operation, DwsError(_CLOSED))
+            self._advance(operation, ())
+
+    def _wake_at(self) -> float:
+        """Return the next time at which a timer is due or coalesced calls must start."""
+        return min(self._tick_at, self._silence_check_at, self.coalescer.wake_at())
+
+    def _start_coalesced(self, now: float) -> None:
+        for operation in self.coalescer.due(now):
+            self._begin(operation, now)
+
+    def _run_timers(self, now: float) -> None:
+        if now >= self._silence_check_at:
+            self._diagnose_silence(now)
+        if now >= self._tick_at:
+            self._tick_all()
+        if self._on_silence is not None:
+            self._report_silence(now, self._on_silence)
+
+    def _tick_all(self) -> None:
+        self._tick_at = inf
+        try:
+            # Iterate over a copy, because the garbage collector may close a page and modify the set.
+            for operation in list(self._running):
+                self._advance(operation, ())
+        except BaseException:
+            # The remaining operations still need their tick.
+            self._tick_at = 0.0
+            raise
+
+    def _report_silence(self, now: float, on_silence: Callable[[float], None]) -> None:
+        for operation in list(self._running):
+            if now - operation.began >= _SILENCE_S:
+                self._on_silence = None
+                on_silence(operation.ends_at - operation.began)
+                return
+
+    def _on_balancer_timeout(self, now: float) -> None:
+        """Handle a timed-out balancer request by probing for the leader, even if other peers replied."""
+        balancers = self.balancers
+        balancers.late()
+        if balancers.others or balancers.addresses.named:
+            # Probe immediately, because the next reply to another caller would postpone the check.
+            self._send_probes(balancers.search(-inf, now))
+            self._silence_check_at = min(self._silence_check_at, now)
+
+    def _diagnose_silence(self, now: float) -> None:
+        """Check whether the leader changed or the key is rejected. libzmq reports neither."""
+        if all(operation.waits_for_caller for operation in list(self._running)):
+            self._silence_check_at = now + self._silence_limit_s if self._running else inf
+            return
+        balancers = self.balancers
+        self._send_probes(balancers.search(self._heard_at, now))
+        others = balancers.others
+        # If other balancers are known, wait for their replies before suspecting the key.
+        is_alone = not others or self._heard_at < self._silence_checked_at
+        self._silence_checked_at = now
+        if is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._refused_at:
+            from dws.auth.key_mismatch import refusal
+
+            endpoints, key = ",".join([balancers.endpoint, *others]), self._key() if self._key else None
+            self._check_key_rejection(partial(refusal, endpoints, key, _REFUSED_WITHIN_S))
+            self._refused_at = time.monotonic() + _REFUSED_LATER_S
+        self._silence_limit_s = SILENT_S if others else _REFUSED_LATER_S
+        is_more_to_come = others or balancers.addresses.is_pending
+        self._silence_check_at = time.monotonic() + (PROBE_S if is_more_to_come else _REFUSED_LATER_S)
+
+    def _send_probes(self, looks: Sequence[tuple[str, Any]]) -> None:
+        for endpoint, look in looks:
+            self._request((None, look, endpoint), look, PING_S)
+
+    def _update_leader(self, endpoint: str, answer: Any, look: Any, now: float) -> None:
+        if left := self.balancers.told(endpoint, answer, look, now):
+            self._expire_requests(left)
+        # Even a client with one configured balancer may now know of a second one, the leader.
+        self._silence_limit_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S
+
+    def _refused(self, error: NotAllowed | None) -> None:
+        """Fail operations because the key is rejected. An operation that was running at the last reply may
+        have taken effect, so it continues until its deadline."""
+        if error is not None:
+            for endpoint in (self.balancers.endpoint, *self.balancers.others):
+                # The socket may have stopped reconnecting.
+                self._drop(endpoint)
+            self._fail([each for each in list(self._running) if each.began >= self._heard_at], error)
+
+
+def _count(served: Counter[str], directory: Directory, sources: dict[int, int]) -> None:
+    for number, pages in sources.items():
+        served[directory.name(number)] += pages

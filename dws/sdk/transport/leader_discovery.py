@@ -1,0 +1,50 @@
+"""Leader discovery for clients and HTTP processes: adds DNS resolution and probe timing to the tracker."""
+
+from math import inf
+from typing import Any, Final
+
+from dws.client.balancers import PROBE_S, LeaderTracker
+from dws.client.operation import Directory
+from dws.messages import Error, Ping, Relay
+from dws.runtime.dns import Addresses
+from dws.runtime.endpoints import endpoints_of
+
+#: The balancers' host names are resolved again after this long without a reply.
+_RESOLVE_AFTER_S: Final = 1.0
+
+
+class LeaderDiscovery(LeaderTracker):
+    """Finds the leader among the comma-separated endpoints in `given`. Raises ConfigError if invalid."""
+
+    def __init__(self, given: str, directory: Directory) -> None:
+        endpoints = endpoints_of(given)
+        super().__init__(endpoints, directory)
+        self.given = given
+        self.addresses = Addresses(endpoints)
+        self._search_at = -inf
+
+    def search(self, heard_at: float, now: float) -> list[tuple[str, Ping | Relay]]:
+        """Return the probes to send if no reply came since `heard_at`, or none if probes were just sent."""
+        if now < self._search_at:
+            return []
+        self._search_at = now + PROBE_S
+        if now >= heard_at + _RESOLVE_AFTER_S:
+            self.set_endpoints(self.addresses.look_up(now))
+        return self.probes()
+
+    def told(self, endpoint: str, answer: Any, look: Ping | Relay | None, now: float) -> str:
+        """Process a reply. After a switch, return the old endpoint, whose requests need resending, or ""."""
+        if type(answer) is Error and answer.leader == "":
+            self.set_endpoints(self.addresses.look_up(now))
+        silent = self.asked
+        return silent if self.answered(endpoint, answer, look) else ""
+
+    def no_answer(self, tried_s: float) -> str:
+        """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
+        if self.others_stand_by:
+            said = self.why_leaderless
+            text = f"no leading balancer at {self.given}, or it is not responding (tried for {tried_s:.0f} s)"
+            return f"{text}; a standby balancer reports: {said}" if said else text
+        if "," in self.given:
+            return f"no answer from {self.given} for {tried_s:.0f} s: is a balancer running there?"
+        return f"no answer from the balancer at {self.given} for {tried_s:.0f} s: is it running there?"

@@ -1,0 +1,193 @@
+"""Requests from an event loop, with balancer requests retried until the leader replies or they time out."""
+
+import asyncio
+import random
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+import zmq
+
+from dws import messages
+from dws.client.balancers import PING_S, SILENT_S
+from dws.client.operation import Directory
+from dws.errors import Unreachable
+from dws.messages import Error, Ping, Relay
+from dws.sdk.transport.asyncio_rpc import LoopCalls, Replied
+from dws.sdk.transport.leader_discovery import LeaderDiscovery
+from dws.sdk.transport.trace_hooks import Observer
+from patterns.zeromq.curve import Secure
+
+#: The second byte (the tag length) of an encoded Error. Few other replies share it, so few need decoding.
+_MAYBE_ERROR: Final = messages.encode(Error("", ""))[1]
+#: The minimum delay before a request is retried.
+_PAUSE_S: Final = 0.01
+#: The reply timeout with a single balancer, and with several, where it must cover a failover.
+BALANCER_WITHIN_S: Final = 2.0
+TAKEOVER_WITHIN_S: Final = 5.0
+
+
+class _BalancerRequest:
+    """A pending balancer request, which is also the `Replied` callback for its reply."""
+
+    __slots__ = ("_calls", "endpoint", "ends_at", "message", "replied")
+
+    def __init__(
+        self, calls: "LeaderCalls", endpoint: str, message: Any, ends_at: float, replied: Replied
+    ) -> None:
+        self._calls = calls
+        self.endpoint = endpoint
+        self.message = message
+        self.ends_at = ends_at
+        self.replied = replied
+
+    def __call__(self, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
+        calls = self._calls
+        if body is not None:
+            calls.is_heard = True
+        if (body is None or body[1] == _MAYBE_ERROR) and calls.retry_if_needed(self, body):
+            return
+        calls.waiting -= 1
+        self.replied(body, frame)
+
+
+class LeaderCalls(LoopCalls):
+    """A LoopCalls that sends each request addressed to `balancer` to the current leader.
+
+    `balancer` is one endpoint, or several separated by commas. `max_stale_s` and `place` configure
+    `directory`, the view of the cluster that the whole process shares.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        balancer: str,
+        secure: Secure | None = None,
+        max_stale_s: float = 0.0,
+        place: str = "",
+        *,
+        context: "zmq.Context[zmq.Socket[bytes]] | None" = None,
+        rng: random.Random | None = None,
+        observer: Observer | None = None,
+    ) -> None:
+        # Validate the arguments first, so that an error does not leak a ZeroMQ context.
+        self.directory = Directory(max_stale_s, place)
+        self.balancers = LeaderDiscovery(balancer, self.directory)
+        super().__init__(loop, context, secure=secure, rng=rng, observer=observer)
+        self._balancer = balancer
+        self.waiting = 0
+        """The number of balancer requests that have no reply yet."""
+        self.is_heard = False
+        """True if the balancer has replied since the last timer check."""
+        self._heard_at = 0.0
+        self._closed = False
+
+    @property
+    def balancer(self) -> str:
+        """The endpoint that balancer requests currently go to."""
+        return self.balancers.asked
+
+    @property
+    def patience_s(self) -> float:
+        """The timeout for balancer requests. With several balancers, it allows time for a failover."""
+        return TAKEOVER_WITHIN_S if self.balancers.others else BALANCER_WITHIN_S
+
+    def send(
+        self, endpoint: str, message: Any, timeout_s: float, replied: Replied, data: bytes | None = None
+    ) -> None:
+        if endpoint != self._balancer:
+            super().send(endpoint, message, timeout_s, replied, data)
+            return
+        now = time.monotonic()
+        pending = _BalancerRequest(self, self.balancers.asked, message, now + timeout_s, replied)
+        self._send_to_leader(pending, now)
+        if not self.waiting:
+            # No reply was expected until now, so measure the balancer's silence from here.
+            self.is_heard = True
+        self.waiting += 1
+
+    #: Sends to exactly the given endpoint and never retries. Operations decide themselves what to retry.
+    send_once = LoopCalls.send
+
+    def hasten(self, endpoint: str) -> None:
+        """Make pending requests time out now if their callback's `endpoint` is this balancer."""
+        self._calls.requester.hasten(lambda replied: getattr(replied, "endpoint", "") == endpoint)
+
+    def _silence_text(self, endpoint: str, waited_s: float) -> str:
+        why = self.balancers.why_leaderless if endpoint == self._balancer else ""
+        return (
+            f"no leading balancer, or it is not responding: {why}"
+            if why
+            else super()._silence_text(endpoint, waited_s)
+        )
+
+    def close(self) -> None:
+        self._closed = True
+        super().close()
+
+    def retry_if_needed(self, pending: _BalancerRequest, body: "memoryview | None") -> bool:
+        """Retry a request that got no reply or a possible error, if appropriate. Return True if retried."""
+        now = time.monotonic()
+        if body is None:
+            if now < pending.ends_at:
+                # The request expired early because the leader changed.
+                self._resend(pending)
+                return True
+            self.balancers.late()
+            return False
+        pause_s = self._update_leader(pending.endpoint, body)
+        if not pause_s or now + pause_s >= pending.ends_at:
+            return False
+        self.loop.call_later(pause_s, self._resend, pending)
+        return True
+
+    def _resend(self, pending: _BalancerRequest) -> None:
+        if self._closed:
+            return
+        pending.endpoint = self.balancers.asked
+        try:
+            self._send_to_leader(pending, time.monotonic())
+        except Unreachable:
+            pending.ends_at = 0.0
+            pending(None, None)
+
+    def _send_to_leader(self, pending: _BalancerRequest, now: float) -> None:
+        for endpoint, look in self.balancers.direct_probes(now):
+            self._send_probe(endpoint, look)
+        left_s = pending.ends_at - now
+        message = self.balancers.wrapped(pending.message, left_s)
+        super().send(pending.endpoint, message, left_s, pending)
+
+    def _expire(self) -> None:
+        now = time.monotonic()
+        if self.is_heard:
+            self.is_heard = False
+            self._heard_at = now
+        if self.waiting and now >= self._heard_at + SILENT_S:
+            for endpoint, look in self.balancers.search(self._heard_at, now):
+                self._send_probe(endpoint, look)
+        super()._expire()
+
+    def _send_probe(self, endpoint: str, look: Ping | Relay) -> None:
+        def answered(body: "memoryview | None", _: "zmq.Frame | None") -> None:
+            if body is not None:
+                self._update_leader(endpoint, body, look)
+
+        # Skip the probe if the limit on pending requests has been reached.
+        with suppress(Unreachable):
+            super().send(endpoint, look, PING_S, answered)
+
+    def _update_leader(self, endpoint: str, body: memoryview, look: Ping | Relay | None = None) -> float:
+        """Update the known leader from a reply. Return the retry delay, or 0 if a retry would not help."""
+        try:
+            answer = messages.decode_reply(body)
+        except messages.MalformedMessage:
+            return 0.0
+        if left := self.balancers.told(endpoint, answer, look, time.monotonic()):
+            self.hasten(left)
+        if type(answer) is not Error:
+            return 0.0
+        if answer.leader is None:
+            # A newly elected leader may still be waiting for the web servers to register.
+            return answer.retry_s if self.balancers.others else 0.0
+        return max(_PAUSE_S, answer.retry_s)

@@ -1,0 +1,309 @@
+"""Runs the operations of a blocking client on sockets that any number of threads can share.
+
+This is the leader/followers pattern: one waiting thread polls the sockets for all, and the others sleep until
+their calls finish or the polling thread leaves. A single caller therefore needs no thread switch. Sockets are
+used only under the lock, which is released while waiting. No per-thread state is kept between calls. There is
+no background thread, except that a client with a `RotatingKey` has one to keep its sockets' keys current.
+"""
+
+import os
+import random
+import sys
+import threading
+import time
+import warnings
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from contextlib import suppress
+from functools import partial
+from math import inf
+from queue import Empty, SimpleQueue
+from typing import Any, Final
+
+import zmq
+
+from dws.auth.keys import RotatingKey
+from dws.client.operation import Directory, Operation
+from dws.errors import NotAllowed
+from dws.messages import encode
+from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
+from dws.sdk.transport.leader_discovery import LeaderDiscovery
+from dws.sdk.transport.trace_hooks import Observer, make_calls
+from patterns.zeromq.calls import Calls
+from patterns.zeromq.curve import Secure
+from patterns.zeromq.readiness import Readiness
+from patterns.zeromq.sockets import is_readable, make_context
+
+__all__ = ["Key", "Runner", "complete"]
+
+_LONGEST_WAIT_S: Final = 0.5
+#: The number of replies read from one socket before callers get a chance to consume them.
+_REPLIES_PER_ROUND: Final = 8
+
+#: Keeps the contexts and sockets of open runners from being garbage-collected. The collector finalizes a
+#: dropped client's parts in any order, and terminating a context before its sockets are closed hangs forever.
+_held: Final[set[tuple[Any, Readiness]]] = set()
+
+
+def complete(call: Coroutine[Any, Any, Result]) -> Result:
+    """Run a coroutine that awaits only a Runner, which blocks and never suspends, and return its result."""
+    try:
+        call.send(None)
+    except StopIteration as end:
+        result: Result = end.value
+        return result
+    call.close()
+    raise RuntimeError("a call of the blocking client tried to await an event loop")
+
+
+class Runner(Dispatcher):
+    """Owns a blocking client's sockets and runs its operations. See `dws.connect` for the arguments.
+
+    If it is garbage-collected without `close`, it closes itself and emits a ResourceWarning.
+    """
+
+    closed = True  # stays True if __init__ fails early
+
+    def __init__(
+        self,
+        balancer: str,
+        context: "zmq.Context[zmq.Socket[bytes]] | None",
+        rng: random.Random,
+        observer: Observer | None = None,
+        on_silence: OnSilence = None,
+        key: Key = None,
+        max_stale_s: float = 0.0,
+        place: str = "",
+    ) -> None:
+        directory = Directory(max_stale_s, place)
+        balancers = LeaderDiscovery(balancer, directory)
+        self._owns_context = context is None
+        self._context = context or make_context()
+        self._readiness = readiness = Readiness()
+        self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        """An eventfd that wakes the polling thread."""
+        readiness.add(self._wakeup_fd)
+        secure: Secure | None = None if key is None else lambda socket: key().secure(socket)
+        if isinstance(key, RotatingKey):
+            secure = key.secure
+        # Calls must not reference this object: a cycle would keep it alive until garbage collection.
+        self._calls: Calls[PendingRequest] = make_calls(
+            self._context, rng.getrandbits(63), partial(_socket_changed, readiness), observer,
+            secure, readiness.used,
+        )  # fmt: skip
+        self._outstanding: Counter[str] = Counter()
+        """The number of outstanding replies per endpoint."""
+        self._poller: int | None = None
+        """The id of the thread that polls the sockets."""
+        self._sleeps_until = -inf
+        """The polling thread's wake-up time, or -inf if it is awake or has been signalled."""
+        self._followers: dict[SimpleQueue[None], None] = {}
+        """The queue that each other waiting thread sleeps on, in arrival order."""
+        _held.add((self._context, readiness))
+        self._closing = threading.Event()
+        super().__init__(balancers, directory, rng, on_silence, key)
+        if isinstance(key, RotatingKey):
+            arguments = (self._calls, self.lock, self._closing)
+            threading.Thread(target=_drain_monitors, args=arguments, name="dws-rekey", daemon=True).start()
+
+    def __del__(self, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
+        # At interpreter exit, everything is freed anyway and this module's globals may be gone.
+        if not self.closed and not is_ending():
+            try:
+                text = f"unclosed client of {self.balancers.given}"
+                warnings.warn(text, ResourceWarning, stacklevel=2, source=self)
+            finally:
+                self.close()
+
+    def close(self) -> None:
+        is_forked = os.getpid() != self._pid
+        if is_forked:
+            # A thread of the parent process may have held the lock at the time of the fork.
+            self.lock, self._poller = threading.RLock(), None
+        with self.lock:
+            if self.closed:
+                return
+            self.closed = True
+            if not is_forked:
+                self._closing.set()
+                self._end_calls()
+                self._wake_poller()
+            self._calls.close()
+            if self._owns_context:
+                self._context.term()
+            self._close_descriptors()
+
+    def _close_descriptors(self) -> None:
+        """Close the polling descriptors, unless a thread is polling. That thread closes them on leaving."""
+        if self._poller is None and (self._context, self._readiness) in _held:
+            _held.remove((self._context, self._readiness))
+            self._readiness.close()
+            os.close(self._wakeup_fd)
+
+    def run(self, operation: Operation) -> Any:
+        return complete(self.result(operation))
+
+    def has_concurrent_calls(self) -> bool:
+        return self._poller is not None or bool(self._followers)
+
+    async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
+        return function(*arguments)
+
+    async def during(self, operation: Operation, step: Awaitable[None]) -> None:
+        await step
+
+    async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
+        thread = threading.get_ident()
+        # True if a signal handler makes a call during another call in the same thread.
+        is_nested = self._poller == thread
+        try:
+            while True:
+                with self.lock:
+                    if is_over():
+                        return
+                    if self.closed:
+                        self.check_usable()
+                    if self._poller in (None, thread) and not is_nested:
+                        self._poller = None if self._should_yield_polling() else thread
+                if self._poller == thread:
+                    self.pump()
+                else:
+                    self._follow(works, is_over)
+        finally:
+            # Do this before waiting for the lock, because Ctrl-C can interrupt that wait.
+            if is_nested:
+                os.eventfd_write(self._wakeup_fd, 1)
+            elif self._poller == thread:
+                self._poller = None
+            with self.lock:
+                if self.closed:
+                    self._close_descriptors()
+                self._hand_over()
+
+    def _should_yield_polling(self) -> bool:
+        """Return True in the main thread if others can poll, as Ctrl-C here would lose their replies."""
+        return bool(self._followers) and threading.current_thread() is threading.main_thread()
+
+    def _hand_over(self) -> None:
+        if self._poller is None and (followers := list(self._followers)):
+            # The newest waiter will probably stay the longest.
+            followers[-1].put(None)
+
+    def _follow(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
+        """Sleep until the call finishes or no thread is polling. The sleep has a timeout, because a
+        KeyboardInterrupt may keep the polling thread from waking this one."""
+        woken: SimpleQueue[None] = SimpleQueue()
+        try:
+            with self.lock:
+                if is_over() or (self._poller is None and not self._should_yield_polling()):
+                    return
+                self._hand_over()
+                self._followers[woken] = None
+                self._waiters.add(works, is_over, partial(woken.put, None))
+            with suppress(Empty):
+                woken.get(timeout=_LONGEST_WAIT_S)
+        finally:
+            # Do not take the lock here, because Ctrl-C can interrupt the wait for it.
+            self._followers.pop(woken, None)
+            self._waiters.remove(works)
+
+    def pump(self) -> None:
+        """Poll the sockets once, and deliver replies and timeouts. Call from one thread at a time."""
+        with self.lock:
+            if self.closed:
+                return
+            now = time.monotonic()
+            if now > self._silence_check_at + _LONGEST_WAIT_S:
+                # No thread was polling, so that time does not count as silence from the cluster.
+                self._silence_check_at = now + self._silence_limit_s
+            gather_at = self.coalescer.wake_at() if self._has_coalesced else inf
+            if now >= gather_at:
+                # Return without polling, because starting the operations may finish this thread's call.
+                self._start_coalesced(now)
+                return
+            expiry = self._calls.requester.wake_at()
+            wake_at = self._sleeps_until = min(
+                now + _LONGEST_WAIT_S, self._tick_at, self._silence_check_at, gather_at,
+                inf if expiry is None else expiry,
+            )  # fmt: skip
+            found = self._readiness.ask()
+        found = self._readiness.listen(found, max(0.0, wake_at - now))
+        with self.lock:
+            self._sleeps_until = -inf
+            if not self.closed:
+                self._take(found)
+
+    def _take(self, found: list[Any]) -> None:
+        is_drained = True
+        for source in found:
+            if type(source) is int:
+                os.eventfd_read(source)
+            else:
+                is_drained &= self._receive(source)
+        now = time.monotonic()
+        # Expire requests only once all queues are drained, because a queued reply is not a timeout.
+        for _, asked in self._calls.requester.expire(now, self.hoped_until) if is_drained else ():
+            _, _, endpoint = asked
+            self._outstanding[endpoint] -= 1
+            self._unanswered(asked, now)
+        self._run_timers(now)
+
+    def _receive(self, socket: Any) -> bool:
+        """Process a limited number of replies, and return True if the socket is drained.
+
+        Each reply can trigger further requests, so without a limit callers might never get to consume data.
+        """
+        # Keep checking the socket until it is seen empty, even after stale replies or a KeyboardInterrupt.
+        self._readiness.used(socket)
+        for _ in range(_REPLIES_PER_ROUND):
+            received = self._calls.receive(socket)
+            if received is None:
+                return True
+            (_, _, endpoint), _, _ = received
+            self._outstanding[endpoint] -= 1
+            self._replied(*received)
+            # Skip the readability check if no reply is outstanding, which saves two system calls.
+            if not self._outstanding[endpoint] or not is_readable(socket):
+                self._readiness.seen_empty(socket)
+                return True
+        return False
+
+    def _wake_poller(self) -> None:
+        if self._sleeps_until > -inf:
+            self._sleeps_until = -inf
+            os.eventfd_write(self._wakeup_fd, 1)
+
+    def _reschedule(self) -> None:
+        if self._poller is not None and self._wake_at() < self._sleeps_until:
+            self._wake_poller()
+
+    def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
+        _, _, endpoint = asked
+        self._outstanding[endpoint] += 1
+        self._calls.call(endpoint, encode(message), asked, time.monotonic() + timeout_s, data)
+        # A send can consume the edge-triggered event of a reply that the polling thread is waiting for.
+        self._wake_poller()
+
+    def _expire_requests(self, endpoint: str) -> None:
+        self._calls.requester.hasten(lambda asked: asked[2] == endpoint)
+
+    def _drop(self, endpoint: str) -> None:
+        self._calls.drop(endpoint)
+
+    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
+        # Blocking under the lock is acceptable here, because no thread has had a reply for seconds.
+        self._refused(look())
+
+
+def _drain_monitors(calls: Calls[PendingRequest], lock: "threading.RLock", closing: threading.Event) -> None:
+    """Serve the monitors of an idle client, whose sockets would otherwise reconnect with an expired key."""
+    while not closing.wait(_LONGEST_WAIT_S):
+        with lock:
+            calls.drain_monitors()
+
+
+def _socket_changed(readiness: Readiness, socket: Any, added: bool) -> None:
+    if added:
+        readiness.add(socket, is_told=True)
+    else:
+        readiness.remove(socket)

@@ -1,0 +1,50 @@
+"""Detect a backup that has lost most pages, so that it does not replace the good ones.
+
+A new backup is compared with the baseline: the last backup that was accepted. A backup that has lost most
+pages is not accepted, so later runs are still compared with the good backup, not with the emptied one.
+"""
+
+import time
+from collections.abc import Iterable
+
+from dws.names import RELEASES_FOLDER, page_key
+from dws.releases import state_name
+from dws.stores.backup_archive import Archive, BackupEntry
+from dws.temporary_pages import is_temporary
+
+
+def baseline_for(archive: Archive, backup: str) -> str | None:
+    """Return the backup that `backup` is compared with, or None if there is no other.
+
+    If the directory names no baseline, or that backup was deleted, the one with the most pages is used.
+    """
+    backups = archive.backups()
+    if (named := archive.baseline()) in backups:
+        return None if named == backup else named
+    others = [each for each in backups if each != backup]
+    return max(others, key=lambda each: (archive.end(each).pages, each), default=None)
+
+
+def describe_loss(archive: Archive, baseline: str, backup: str) -> str:
+    """Return a message if `backup` lacks more than half of the pages of `baseline`, else an empty string."""
+    lost, total = count_lost(archive.entries(baseline), archive.entries(backup), time.time())
+    if 2 * lost <= total:
+        return ""
+    return f"backup {backup} lacks {lost:,} of the {total:,} pages of backup {baseline}"
+
+
+def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: float) -> tuple[int, int]:
+    """Return how many pages of `old` are missing from `new`, and how many were compared.
+
+    Pages are compared by name. Expired and temporary pages are left out. Deploys replace a site's blobs,
+    so a blob counts as lost only if its whole site is gone.
+    """
+    names = {page_key(entry.name) for entry in new}
+    lost = total = 0
+    for entry in old:
+        if 0 < entry.expires <= now or is_temporary(entry.name):
+            continue
+        site, folder, _ = entry.name.partition(RELEASES_FOLDER)
+        total += 1
+        lost += page_key(entry.name) not in names and not (folder and page_key(state_name(site)) in names)
+    return lost, total

@@ -1,0 +1,303 @@
+"""The consistency check of a page store after an unclean shutdown.
+
+It runs in a child process, because a damaged index can crash its reader (a truncated file causes SIGBUS).
+Within a time limit, it checks in this order that:
+
+  1. the index opens, has a known format, and can replay the frames written since its last checkpoint
+  2. every record is readable, and the records match the store's counters
+  3. every page file exists with the right size, and the segments are long enough
+  4. the most recently written pages match their digests (newest first, up to LAST_BYTES and LAST_PAGES)
+
+A failure in step 1 or 2 makes the whole store unusable. Steps 3 and 4 report individual damaged pages. The
+scrubber covers anything that the time limit cuts off.
+"""
+
+import errno
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+import lmdb
+import msgspec
+from msgspec import Struct
+
+import dws
+from dws.errors import DwsError, Refused
+from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
+from dws.messages import Record, decode_change, decode_record
+from dws.names import bucket_of, record_hash
+from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
+from dws.stores.page_files import PageFiles
+from dws.stores.page_reader import PageReader
+from dws.stores.page_tables import (
+    PageTables,
+    StoreState,
+    decode_identity,
+    decode_state,
+    find_tables,
+    open_tables,
+    page_key_of,
+    record_key,
+)
+from dws.stores.recovery import resume, write_checkpoint
+from dws.stores.segments import SegmentReader, Segments, sizes_in, unpack_extent
+from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
+from patterns.zeromq.lifeline import tie
+
+#: How much recent data is verified: more than a disk could have had pending when the server died.
+LAST_BYTES: Final = 64 * MIB
+LAST_PAGES: Final = 10_000
+#: The maximum number of damaged pages to report. The scrubber finds the rest.
+DAMAGED_MAX: Final = 1000
+_MASK_64: Final = (1 << 64) - 1
+#: Signals that mean a process crashed, rather than being killed by another process.
+FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT)
+#: A child that overruns its time limit by this much is assumed to hang on the disk.
+_HANGS_S: Final = 60.0
+
+
+class CheckResult(Struct):
+    """The result of a consistency check. `fault` is set if the store is unusable, and `refused` if its format
+    needs another release. `damaged` lists individual pages as (name, version)."""
+
+    fault: str = ""
+    damaged: list[tuple[str, int]] = []
+    text: str = ""
+    refused: str = ""
+
+
+class CheckFailed(DwsError):
+    """The consistency check was killed or timed out, so the state of the store is unknown."""
+
+
+def walk(path: Path, within_s: float) -> CheckResult:
+    """Check the store at `path` in a child process. The caller must hold the directory's lock. Raises
+    CheckFailed, or Refused if the store's format is unknown."""
+    read, lifeline = os.pipe()
+    try:
+        child = subprocess.Popen(
+            [sys.executable, "-P", "-m", "dws.stores.consistency_check", str(path), str(within_s), str(read)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            pass_fds=[read],
+            start_new_session=True,
+            env=os.environ | {"PYTHONPATH": str(Path(dws.__file__).resolve().parent.parent)},
+        )
+        try:
+            output, _ = child.communicate(timeout=within_s + _HANGS_S)
+        except subprocess.TimeoutExpired:
+            child.kill()
+            child.communicate()
+            raise CheckFailed(f"{path}: consistency check timed out in {within_s + _HANGS_S:g} s") from None
+    finally:
+        os.close(read)
+        os.close(lifeline)
+    code = child.returncode
+    if -code in FAULT_SIGNALS:
+        return CheckResult(f"the consistency check crashed with {signal.Signals(-code).name}")
+    if code:
+        raise CheckFailed(f"{path}: consistency check exited with status {code}; the store was not modified")
+    result = msgspec.json.decode(output, type=CheckResult)
+    if result.refused:
+        raise Refused(result.refused)
+    return result
+
+
+def look(path: Path, within_s: float) -> CheckResult:
+    """Check the store in this process, which may crash it. Raises Refused if the format is unknown."""
+    try:
+        if _was_never_used(path):
+            return CheckResult(text="the store was never used")
+        _replay(path)
+        return _Checker(path, time.monotonic() + within_s).walk()
+    except (lmdb.Error, msgspec.DecodeError, ValueError) as error:
+        return CheckResult(f"{type(error).__name__}: {error}")
+    except OSError as error:
+        # Only EIO indicates a damaged store. Other errors, such as ENOMEM, are unrelated to it.
+        if error.errno != errno.EIO:
+            raise
+        return CheckResult(f"disk read error: {error}")
+
+
+def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
+    # LMDB's lock is not needed, because the caller's directory lock excludes other writers.
+    return lmdb.open(
+        str(path / STORE_NAME), map_size=1 << 40, subdir=False, readonly=readonly, create=False, lock=False,
+        readahead=True, max_dbs=8,
+    )  # fmt: skip
+
+
+def _replay(path: Path) -> None:
+    """Replay the segments into the index, so that the index is consistent with the page files."""
+    environment = _open(path, readonly=False)
+    try:
+        tables, segments = open_tables(environment), Segments(path / SEGMENTS_NAME)
+        try:
+            known = resume(environment, tables, segments)
+            write_checkpoint(environment, tables, known, segments.end)
+        finally:
+            segments.close()
+    finally:
+        environment.close()
+
+
+def _was_never_used(path: Path) -> bool:
+    """Return True if the store is empty because a process was killed while creating it."""
+    if any((path / SEGMENTS_NAME).glob("*")):
+        return False
+    if not (path / STORE_NAME).stat().st_size:
+        return True
+    environment = _open(path, readonly=True)
+    try:
+        return not environment.stat()["entries"]
+    finally:
+        environment.close()
+
+
+class _Checker:
+    def __init__(self, path: Path, until: float) -> None:
+        self._until = until
+        self._environment = _open(path, readonly=True)
+        self._tables: PageTables = find_tables(self._environment)
+        self._files = PageFiles(path / "pages", make=False)
+        segments = SegmentReader(path / SEGMENTS_NAME)
+        self._reader = PageReader(self._environment, self._tables, self._files, segments)
+        self._segments = sizes_in(segments.directory)
+        self._size_bytes = (path / STORE_NAME).stat().st_size
+        self._damaged: dict[tuple[str, int], None] = {}
+        self._seen = 0
+        self._files_seen = 0
+        self._checked = 0
+
+    def walk(self) -> CheckResult:
+        state = self._state()
+        fault, whole = self._walk_records(state)
+        if not fault:
+            self._touch_all()
+            self._check_extents()
+            self._check_last()
+        text = f"{self._seen:,} of {state.pages:,} records read, {self._files_seen:,} files found, "
+        text += f"{self._checked:,} of the latest pages verified"
+        if not whole:
+            text += "; stopped at the time limit"
+        if self._damaged:
+            text += f"; {len(self._damaged):,} pages are damaged"
+        return CheckResult(fault, list(self._damaged), text)
+
+    def _state(self) -> StoreState:
+        with self._environment.begin(db=self._tables.meta) as txn:
+            identity, state = txn.get(b"identity"), txn.get(b"state")
+        if identity is not None:
+            decode_identity(identity)
+        elif state is not None:
+            raise ValueError("the store's server identity is missing")
+        return StoreState() if state is None else decode_state(state)
+
+    def _walk_records(self, state: StoreState) -> tuple[str, bool]:
+        """Scan the records. Return an error message (empty if none) and whether the scan completed."""
+        sums = [0] * MANIFEST_BUCKETS
+        size_bytes = large = 0
+        with self._environment.begin() as txn:
+            for key, raw in txn.cursor(db=self._tables.records):
+                record = decode_record(raw)
+                if record_key(record.name, record.version) != key:
+                    return f"the record of {record.name!r} is stored under the wrong key", False
+                sums[bucket_of(record.version)] += record_hash(page_key_of(key), record.version)
+                size_bytes += record.size
+                self._seen += 1
+                if record.size > INLINE_MAX_BYTES:
+                    large += 1
+                    self._check_file(key, record)
+                if not self._seen % 1000 and self._is_late():
+                    return "", False
+            small = txn.stat(self._tables.inline)["entries"] + txn.stat(self._tables.places)["entries"]
+            lists = txn.stat(self._tables.lists)["entries"]
+        counters = (self._seen, size_bytes, [each & _MASK_64 for each in sums])
+        if counters != (state.pages, state.bytes, list(state.sums)):
+            return "the store's records do not match its counters", True
+        if (small, lists) != (self._seen - large, large):
+            return "the index has records without content, or content without a record", True
+        return "", True
+
+    def _check_file(self, key: bytes, record: Record) -> None:
+        try:
+            size = self._files.size(key)
+        except OSError:
+            size = -1
+        self._files_seen += size == record.size
+        if size != record.size:
+            self._note(record)
+
+    def _touch_all(self) -> None:
+        """If the LMDB file looks truncated, touch every inline page, so that any SIGBUS happens here."""
+        info, page_bytes = self._environment.info(), self._environment.stat()["psize"]
+        if self._size_bytes >= (info["last_pgno"] + 1) * page_bytes:
+            return
+        with self._environment.begin(buffers=True) as txn:
+            for number, value in enumerate(txn.cursor(db=self._tables.inline).iternext(keys=False)):
+                _ = bytes(value[:1]) + bytes(value[-1:])
+                if not number % 1000 and self._is_late():
+                    return
+
+    def _check_extents(self) -> None:
+        """Mark small pages as damaged if their segment is missing or too short."""
+        with self._environment.begin() as txn:
+            for number, (key, extent) in enumerate(txn.cursor(db=self._tables.places)):
+                segment, offset, size = unpack_extent(extent)
+                if offset + size > self._segments.get(segment, -1):
+                    raw = txn.get(
+                        bucket_of(int.from_bytes(key[:8])).to_bytes() + key, db=self._tables.records
+                    )
+                    if raw is not None:
+                        self._note(decode_record(raw))
+                if not number % 1000 and self._is_late():
+                    return
+
+    def _check_last(self) -> None:
+        left_bytes = LAST_BYTES
+        until = max(self._until, time.monotonic() + 1.0)
+        for record in islice(self._latest(), LAST_PAGES):
+            if record.size > left_bytes or time.monotonic() > until:
+                return
+            left_bytes -= record.size
+            last = max(1, -(-record.size // CHUNK_BYTES))
+            verdict = self._reader.check([Part(record.name, record.version, 0, last)])[0]
+            if verdict in (WRONG, UNREADABLE):
+                self._note(record)
+            self._checked += verdict == GOOD
+
+    def _latest(self) -> Iterator[Record]:
+        """Yield the records of recently stored pages, newest first."""
+        with self._environment.begin() as txn:
+            for raw in txn.cursor(db=self._tables.changes).iterprev(keys=False):
+                yield from decode_change(raw).added
+
+    def _note(self, record: Record) -> None:
+        if len(self._damaged) < DAMAGED_MAX:
+            self._damaged[record.name, record.version] = None
+
+    def _is_late(self) -> bool:
+        return time.monotonic() > self._until
+
+
+def main(arguments: list[str]) -> int:
+    path, within_s, lifeline = arguments
+    tie(int(lifeline))
+    try:
+        result = look(Path(path), float(within_s))
+    except Refused as refused:
+        result = CheckResult(refused=str(refused))
+    output: Any = msgspec.to_builtins(result)
+    print(json.dumps(output))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,226 @@
+"""Unclean shutdown detection for a web server's store: serve it, check it first, or move it aside.
+
+    life.json         exists while a server runs, and remains if the server is killed
+    faults.log        the traceback that Python wrote when the process crashed
+    aside/<number>/   stores that were moved aside, with the reason; never deleted automatically
+
+A server that was killed, however often, runs a consistency check and continues. A crash (SIGSEGV, SIGBUS,
+SIGILL, SIGFPE or SIGABRT) is most likely caused by reading a damaged store. The store is therefore moved
+aside if the consistency check crashes, or if the server crashes twice in a row, the second time within a
+minute of starting. The running server measures that minute itself and then forgets the earlier crash, so
+wall-clock jumps have no effect.
+
+After a store is moved aside, the server starts empty and its pages are copied back from the other servers. No
+page is deleted anywhere as a result.
+"""
+
+import faulthandler
+import json
+import logging
+import os
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import IO, Any, Final
+
+from dws.errors import Refused
+from dws.stores.atomic_files import write_atomic
+from dws.stores.consistency_check import CheckResult
+from dws.stores.store_directory import (
+    CATALOG_NAME,
+    SEGMENTS_NAME,
+    STORE_NAME,
+    DirectoryLock,
+    make_directory,
+    refuse_foreign,
+    sync_directory,
+)
+
+_log = logging.getLogger("dws.store")
+
+#: A second consecutive crash within this time after startup is blamed on the store.
+FAULTS_WITHIN_S: Final = 60.0
+#: With this many stores moved aside in one directory, the server refuses to start until an operator acts.
+ASIDE_MAX: Final = 16
+_MARKER: Final = "life.json"
+_FAULTS: Final = "faults.log"
+_ASIDE: Final = "aside"
+_REASON: Final = "reason.json"
+_UNFINISHED: Final = ".part"
+#: A store's files, in the order in which they are moved. The index goes last, because the next open would
+#: delete page files that have no index.
+_STORE: Final = ("staging", "pages", "quarantine", SEGMENTS_NAME, f"{STORE_NAME}-lock", STORE_NAME)
+#: The maximum number of characters of a crash traceback to log.
+_TRACEBACK_MAX_CHARS: Final = 2000
+
+#: A function that checks a store's consistency after an unclean shutdown.
+Walk = Callable[[Path], CheckResult]
+
+
+class StoreLife:
+    """One run of a server on its data directory, from before the store is opened until after it is closed.
+
+    1. The constructor locks the directory, checks how the last run ended, and may move the store aside.
+    2. Call `enable_fault_log()` and open the store with `lock`. `lost` lists the pages found damaged.
+    3. Call `tick(now)` periodically, with the monotonic time.
+    4. Call `end()` after a clean shutdown, otherwise `let_go()`.
+    """
+
+    def __init__(self, path: Path, walk: Walk) -> None:
+        """Start a run. Raises Refused (in use, unknown format, ASIDE_MAX reached), OSError or SyncFailed."""
+        self.path = path
+        self.set_aside = ""
+        """The reason why the store was moved aside at this start, or an empty string."""
+        self.lost: list[tuple[str, int]] = []
+        self._faults_file: IO[bytes] | None = None
+        self._fault_before: float | None = None
+        self._began = 0.0
+        make_directory(path)
+        self.lock = DirectoryLock(path)
+        try:
+            refuse_foreign(path, CATALOG_NAME, "balancer")
+            self._begin(walk)
+        except BaseException:
+            self.lock.close()
+            raise
+
+    def _begin(self, walk: Walk) -> None:
+        self._finish_setting_aside()
+        last = self._previous_run()
+        died_at = self._previous_crash() if last is not None else None
+        before = _fault_before(last or {})
+        if not (self.path / STORE_NAME).exists():
+            if any((self.path / "pages").glob("*/*")) or any((self.path / SEGMENTS_NAME).glob("*")):
+                self._set_aside("page files exist, but their index is missing")
+        elif last is not None:
+            # A run killed just after recording a crash leaves that crash's log behind. Count it only once.
+            again = died_at is not None and before is not None and died_at != before
+            how = "was killed or failed" if died_at is None else "crashed with a fatal signal"
+            self._check_after_unclean_stop(how, again, walk)
+        self._fault_before = None if self.set_aside else died_at
+        self._began = time.monotonic()
+        write_atomic(self.path / _MARKER, self._marker())
+        (self.path / _FAULTS).unlink(missing_ok=True)
+
+    def _marker(self) -> str:
+        content = {"pid": os.getpid(), "began": time.time(), "fault_before": self._fault_before}
+        return json.dumps(content) + "\n"
+
+    def tick(self, now: float) -> None:
+        """Forget the previous run's crash once this run has lasted FAULTS_WITHIN_S."""
+        if self._fault_before is None or now - self._began < FAULTS_WITHIN_S:
+            return
+        self._fault_before = None
+        # No fsync, because this runs in the serving loop. A truncated marker also means no earlier crash.
+        partial = self.path / f"{_MARKER}.new"
+        try:
+            partial.write_text(self._marker(), "utf-8")
+            os.replace(partial, self.path / _MARKER)
+        except OSError as error:
+            # The disk may be full. Serving continues, but the next run may count the old crash as recent.
+            _log.warning("cannot clear the record of an earlier crash in %s: %s", self.path / _MARKER, error)
+
+    def enable_fault_log(self) -> None:
+        """Write a traceback to faults.log if this process crashes with a fatal signal during this run."""
+        # The file stays open, because a crashing process cannot open files.
+        self._faults_file = open(self.path / _FAULTS, "wb")  # noqa: SIM115
+        faulthandler.enable(self._faults_file)
+
+    def _check_after_unclean_stop(self, how: str, again: bool, walk: Walk) -> None:
+        """After an unclean shutdown, check the store and move it aside if it is unusable."""
+        if again:
+            within = f"the second time within {FAULTS_WITHIN_S:.0f} s of its start"
+            self._set_aside(f"the server crashed twice with a fatal signal, {within}")
+            return
+        began = time.monotonic()
+        result = walk(self.path)
+        took_s = time.monotonic() - began
+        if result.fault:
+            self._set_aside(f"after the server {how}: {result.fault}")
+            return
+        self.lost = result.damaged
+        _log.warning("the previous run %s; consistency check: %s, in %.2f s", how, result.text, took_s)
+
+    def end(self) -> None:
+        """Record a clean shutdown and unlock the directory. The store must be closed already."""
+        (self.path / _MARKER).unlink()
+        sync_directory(self.path)
+        self.let_go()
+
+    def let_go(self) -> None:
+        """Unlock the directory. Unless `end` was called, the next run checks the store first."""
+        if self._faults_file is not None:
+            faulthandler.disable()
+            self._faults_file.close()
+            self._faults_file = None
+        self.lock.close()
+
+    def _previous_run(self) -> dict[str, Any] | None:
+        """Return the previous run's marker, or None if it shut down cleanly or there was no previous run."""
+        try:
+            content = json.loads((self.path / _MARKER).read_bytes())
+        except FileNotFoundError:
+            return None
+        except ValueError:
+            return {}  # truncated by a power loss
+        return content if isinstance(content, dict) else {}
+
+    def _previous_crash(self) -> float | None:
+        """Log the previous run's crash and return the crash log's mtime, or None if it did not crash. The
+        mtime is used only to distinguish one crash from another."""
+        try:
+            log = (self.path / _FAULTS).stat()
+        except FileNotFoundError:
+            return None
+        if not log.st_size:
+            return None
+        text = (self.path / _FAULTS).read_text("utf-8", "replace")[:_TRACEBACK_MAX_CHARS]
+        _log.error("the previous run crashed with a fatal signal:\n%s", text.rstrip())
+        return log.st_mtime
+
+    def _set_aside(self, reason: str) -> None:
+        directory = self.path / _ASIDE
+        make_directory(directory)
+        names = [each.name.removesuffix(_UNFINISHED) for each in directory.iterdir()]
+        numbers = [int(each) for each in names if each.isdecimal()]
+        if len(numbers) >= ASIDE_MAX:
+            raise Refused(
+                f"{self.path}: {reason}; cannot move the store aside: {directory} already holds {ASIDE_MAX} "
+                "damaged stores. Find the cause (memory, disk or a bug), then move them away and restart"
+            )
+        target = directory / f"{max(numbers, default=0) + 1}{_UNFINISHED}"
+        make_directory(target)
+        content = {"reason": reason, "set_aside": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}
+        write_atomic(target / _REASON, json.dumps(content, indent=2) + "\n")
+        self._move_into(target)
+        self.set_aside = reason
+        _log.error(
+            "%s: the damaged store was set aside in %s; starting empty: %s. Its pages are copied back from "
+            "the other servers; delete the old store once `dws status` shows nothing missing",
+            self.path, target.with_suffix(""), reason,
+        )  # fmt: skip
+
+    def _finish_setting_aside(self) -> None:
+        """Finish moving a store aside if an earlier run was killed while doing so."""
+        for target in (self.path / _ASIDE).glob(f"*{_UNFINISHED}"):
+            if (target / _REASON).exists():
+                self._move_into(target)
+            else:
+                # Nothing was moved yet, so this run makes the decision again.
+                shutil.rmtree(target)
+
+    def _move_into(self, target: Path) -> None:
+        for name in _STORE:
+            if (self.path / name).exists():
+                os.replace(self.path / name, target / name)
+        sync_directory(target)
+        sync_directory(self.path)
+        os.replace(target, target.with_suffix(""))
+        sync_directory(target.parent)
+
+
+def _fault_before(last: dict[str, Any]) -> float | None:
+    """Return the crash timestamp in a run's marker, or None if that run followed no recent crash."""
+    mark = last.get("fault_before")
+    return float(mark) if isinstance(mark, int | float) else None

@@ -1,0 +1,1 @@
+"""The supervisor behind `run_cluster.py`, which runs a whole cluster on one host."""

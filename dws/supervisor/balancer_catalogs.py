@@ -1,0 +1,68 @@
+"""Selection of the catalog to keep when a local cluster switches between one balancer and several.
+
+This runs before any balancer starts. The newest catalog contains every acknowledged write, so a single
+balancer continues with that catalog. Several balancers continue from their log in etcd, unless the first
+balancer has run alone in the meantime. In that case its catalog is the newest, and the others copy it.
+"""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from dws.limits import MIB
+from dws.stores.shared_catalog_store import COPY_NAME, REPLACED_NAME, SharedLmdbCatalogStore, install_copy
+from dws.stores.store_directory import CATALOG_NAME
+from dws.supervisor.options import balancer_name
+
+FIRST: Final = balancer_name(1)
+
+
+def adopt_newest(data: Path) -> str:
+    """Copy the newest catalog under `data` to the first balancer. Return the source balancer's name, or "" if
+    no copy was needed."""
+    here = _catalogs(data)
+    newest = max(here, key=_progress, default=data / FIRST)
+    if newest.name == FIRST or (data / FIRST in here and _progress(newest) == _progress(data / FIRST)):
+        return ""
+    copy = newest / COPY_NAME
+    try:
+        with closing(SharedLmdbCatalogStore(newest)) as store:
+            copy.unlink(missing_ok=True)
+            store.copy_to(copy)
+        install_copy(data / FIRST, _chunks(copy))
+    finally:
+        copy.unlink(missing_ok=True)
+    return newest.name
+
+
+def last_ran_alone(data: Path) -> bool:
+    """Return True if the first balancer last ran alone, so that etcd and the other catalogs are outdated."""
+    if not SharedLmdbCatalogStore.exists(data / FIRST):
+        return False
+    with closing(SharedLmdbCatalogStore(data / FIRST)) as store:
+        return not store.position.log
+
+
+def retire_other_catalogs(data: Path) -> None:
+    for directory in _catalogs(data):
+        if directory.name != FIRST:
+            (directory / CATALOG_NAME).replace(directory / REPLACED_NAME)
+            (directory / f"{CATALOG_NAME}-lock").unlink(missing_ok=True)
+
+
+def _catalogs(data: Path) -> list[Path]:
+    found = [data / FIRST, *sorted(data.glob(f"{FIRST}-[0-9]*"))]
+    return [directory for directory in found if SharedLmdbCatalogStore.exists(directory)]
+
+
+def _progress(directory: Path) -> tuple[int, int]:
+    """Return a catalog's (epoch, decision number), which is higher for a newer catalog."""
+    with closing(SharedLmdbCatalogStore(directory)) as store:
+        return store.head.epoch, store.head.decision
+
+
+def _chunks(file: Path) -> Iterator[bytes]:
+    with file.open("rb") as source:
+        while chunk := source.read(MIB):
+            yield chunk

@@ -1,0 +1,217 @@
+"""The options of a single-host cluster, and the checks that run before any of its processes starts."""
+
+import re
+import socket
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from dws.addresses import host_error
+from dws.config import REDIRECT, Config
+from dws.errors import ConfigError, DwsError
+from dws.runtime.optional_dependencies import how_to_install, is_installed
+from dws.runtime.processes import AccessLogSettings
+from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for
+
+#: The balancer uses consecutive ports for clients, web servers and heartbeats.
+BALANCER_PORTS: Final = 3
+#: The distance between the first ports of two balancers.
+BALANCERS_APART: Final = 10
+#: Each balancer brings an etcd member, and more members make etcd slower. Three survive the loss of one.
+BALANCERS_MOST: Final = 7
+
+
+class ClusterOptions(Struct, frozen=True, kw_only=True):
+    """The options of a cluster that a `Supervisor` runs.
+
+    Attributes:
+        balancers: Several balancers share a log in etcd, which is started with an odd number of members.
+        places: Failure domains, assigned to the web servers in turn. The gateway gets the first one.
+        host: The address that the nodes bind, and announce unless `advertise` is set.
+        port: The first balancer's first port. Each further balancer adds BALANCERS_APART.
+        http_port: The gateway's port; 0 picks a free one. None turns off all HTTP.
+        s3_port: The S3 gateway's port, or None for no S3. It shares the gateway's certificate, log and place.
+        site: A directory to upload on the first start.
+        rebuild: Rebuild the catalog from the web servers, on this start only.
+        record: A directory in which the balancer and the web servers record their events.
+        keys: The cluster's key file, created if it is missing. With None, the one in `data` is used, if any.
+        node_settings: Values of declared settings by field name, passed to each node that has the setting.
+            They override the shorthand fields, such as `http_mode`, `listings` and `log_level`.
+    """
+
+    data: Path
+    webservers: int = 4
+    balancers: int = 1
+    places: tuple[str, ...] = ()
+    host: str = "127.0.0.1"
+    advertise: str = ""
+    port: int = 5600
+    http_port: int | None = None
+    s3_port: int | None = None
+    http_mode: str = REDIRECT
+    listings: bool = False
+    public_urls: tuple[str, ...] = ()
+    sites: dict[str, str] = {}
+    max_stale_s: float = 0.0
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    access_log: AccessLogSettings = AccessLogSettings()
+    config: Config = Config()
+    site: Path | None = None
+    rebuild: bool = False
+    record: Path | None = None
+    keys: Path | None = None
+    restart: bool = True
+    restart_first_s: float = 3.0
+    restart_most_s: float = 60.0
+    s3_hosts: tuple[str, ...] = ()
+    start_timeout_s: float = 120.0
+    log_level: str = "info"
+    node_settings: dict[str, object] = {}
+
+
+#: The key file in the data directory. Once it exists, the cluster always starts with keys.
+KEYS_FILE: Final = "keys"
+
+
+def check(options: ClusterOptions) -> None:
+    """Raise ConfigError if a cluster cannot run with these options."""
+    if not 1 <= options.webservers <= 1000:
+        raise ConfigError(f"the number of web servers must be 1 to 1000, got {options.webservers}")
+    if options.config.copies > options.webservers:
+        raise ConfigError(
+            f"{options.config.copies} copies of each page need as many web servers, but the cluster has"
+            f" {options.webservers}: raise --webservers or lower --copies"
+        )
+    if not 1 <= options.balancers <= BALANCERS_MOST:
+        raise ConfigError(f"the number of balancers must be 1 to {BALANCERS_MOST}, got {options.balancers}")
+    if options.balancers > 1 and options.rebuild:
+        raise ConfigError("--rebuild requires a single balancer; add the others after the rebuild")
+    last_port = 65_536 - BALANCER_PORTS - BALANCERS_APART * (options.balancers - 1)
+    if not 0 <= options.port <= last_port:
+        raise ConfigError(f"invalid port {options.port}: use 1 to {last_port}, or 0 to pick free ports")
+    if options.http_port is not None:
+        _check_http(options.http_port)
+    for host in (options.host, options.advertise):
+        if fault := host_error(host):
+            raise ConfigError(fault)
+    announced = options.advertise or options.host
+    check_announced(announced)
+    # Binding port 0 tests only whether the address belongs to this host.
+    if fault := fault_of_port(options.host, 0):
+        raise ConfigError(f"host {options.host}: {fault}; --host must be an address of this host")
+    # The supervisor itself connects to the announced name, so it must resolve.
+    address(announced)
+    if options.site is not None and not options.site.is_dir():
+        raise ConfigError(f"--site: {options.site} is not a directory")
+    if options.record is not None and options.record.exists() and not options.record.is_dir():
+        raise ConfigError(f"--record: {options.record} is not a directory")
+
+
+def check_announced(host: str) -> None:
+    """Raise ConfigError for a wildcard address, to which other hosts cannot connect."""
+    if host in ("0.0.0.0", "*", "::"):
+        raise ConfigError(f"cannot announce {host}: set --advertise to an address that other hosts can reach")
+
+
+def check_private(config: Config, keys: Path | None) -> None:
+    """Raise ConfigError if private prefixes are set without keys, since nobody could read them."""
+    if config.private and keys is None:
+        raise ConfigError(
+            f"private prefixes such as {config.private[0]} require a cluster with keys, because tokens are"
+            " signed with them. Add --keys; see `dws keys --help`"
+        )
+
+
+def _check_http(port: int) -> None:
+    if not 0 <= port <= 65_535:
+        raise ConfigError(f"invalid HTTP port {port}: use 1 to 65535, or 0 to pick a free one")
+    if not is_installed():
+        raise ConfigError(f"{how_to_install()}; or use --no-http to run without a gateway")
+
+
+def check_http_port(host: str, port: int) -> None:
+    """Raise DwsError if the gateway's port is in use."""
+    fault = fault_of_port(host, port)
+    if fault:
+        raise DwsError(
+            f"port {port} on {host}: {fault}. The gateway needs it: stop the program that uses it, or choose"
+            " another --http-port (0 picks a free one; --no-http starts no gateway)"
+        )
+
+
+def check_s3_port(host: str, port: int) -> None:
+    """Raise DwsError if the S3 gateway's port is in use."""
+    if fault := fault_of_port(host, port):
+        raise DwsError(f"port {port} on {host}: {fault}. Free the port, or choose another --s3-port")
+
+
+def check_ports(host: str, port: int) -> None:
+    """Raise DwsError if one of the balancer's three ports is in use."""
+    for number in range(port, port + BALANCER_PORTS):
+        fault = fault_of_port(host, number)
+        if fault:
+            raise DwsError(
+                f"port {number} on {host}: {fault}. The balancer needs"
+                f" {port} to {port + BALANCER_PORTS - 1}: free these ports, or choose another --port"
+                " (0 picks free ones)"
+            )
+
+
+def fault_of_port(host: str, port: int) -> str:
+    """Return the reason why the port cannot be bound, or "" if it can. Port 0 means any free port."""
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((address(host), port))
+        except OSError as error:
+            return (error.strerror or str(error)).lower()
+    return ""
+
+
+def address(host: str) -> str:
+    """Resolve `host` to an IPv4 address. ZeroMQ resolves names when it connects, but not when it binds."""
+    try:
+        return socket.gethostbyname(host)
+    except OSError as error:
+        raise ConfigError(f"host {host}: {error.strerror or error}") from None
+
+
+def balancer_name(number: int) -> str:
+    """Return the name of the `number`-th balancer: `balancer`, then `balancer-2`, and so on."""
+    return "balancer" if number == 1 else f"balancer-{number}"
+
+
+def webservers_in(data: Path) -> list[str]:
+    """Return the names of the web servers that have a directory in `data`, in numeric order."""
+    if not data.is_dir():
+        return []
+    names = (path.name for path in data.iterdir() if path.is_dir())
+    return sorted(filter(number_of, names), key=number_of)
+
+
+def number_of(name: str) -> int:
+    """Return the number in a web server's name, such as 3 for `web-3`, or 0 for any other name."""
+    match = re.fullmatch(r"web-([1-9]\d*)", name)
+    return int(match[1]) if match else 0
+
+
+def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]:
+    """Return the flags that pass the cluster's shared settings to the `number`-th node of a role."""
+    values = {setting.field: getattr(options, setting.field, None) for setting in declared_for(CLUSTER)}
+    log, places = options.access_log, options.places
+    values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}
+    values |= options.node_settings
+    values["place"] = places[(number - 1) % len(places)] if places else None
+    return flags_for(role, values) + config_flags(options.config)
+
+
+def config_flags(config: Config) -> list[str]:
+    """Return `--set` flags for the fields that differ from their defaults."""
+    flags = []
+    for field in msgspec.structs.fields(Config):
+        if (value := getattr(config, field.name)) != field.default:
+            flags += ["--set", f"{field.name}={as_text(value)}"]
+    return flags

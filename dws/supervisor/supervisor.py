@@ -1,0 +1,560 @@
+"""A supervisor that runs a whole cluster on one host, with each node in its own process.
+
+    with Supervisor(ClusterOptions(data=Path("dws-data"), port=0)) as cluster:
+        with cluster.client() as client: ...
+        cluster.kill("web-2")
+
+The data directory holds one folder per node (balancer/, gateway/, web-1/, etcd-1/ and so on), logs/, a lock
+file that excludes a second supervisor, and cluster.json while the cluster runs.
+
+A node that dies is restarted at once, then after 3 s, doubling up to 60 s. During startup only killed nodes
+are restarted, and a node that exits by itself aborts the startup.
+
+Shutdown order is the S3 gateway, the HTTP gateway, the balancers, and then all web servers together. Once the
+balancers have stopped, no new write is acknowledged, and all acknowledged writes are on disk. The etcd
+members stop last, one at a time, so that each etcd leader can hand over to a running member.
+"""
+
+import fcntl
+import json
+import signal
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import IO, TYPE_CHECKING, Any, Final, Self
+
+import msgspec
+from msgspec import Struct
+
+from dws.auth.keys import ClusterKeys, admin_key
+from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
+from dws.messages import ALIVE, DRAINING, ServerStatus
+from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, restart_text
+from dws.sdk.file_scan import PlannedFile, scan_tree
+from dws.stores.atomic_files import write_atomic
+from dws.stores.etcd import NO_PEERS
+from dws.supervisor import etcd_members
+from dws.supervisor.options import (
+    BALANCERS_APART,
+    KEYS_FILE,
+    ClusterOptions,
+    address,
+    balancer_name,
+    check,
+    check_http_port,
+    check_ports,
+    check_private,
+    check_s3_port,
+    node_flags,
+    number_of,
+    webservers_in,
+)
+from patterns.zeromq import interrupts
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+BALANCER: Final = "balancer"
+GATEWAY: Final = "gateway"
+S3: Final = "s3"
+WEBSERVER: Final = "webserver"
+ETCD: Final = "etcd"
+
+#: The healthy states: a web server that is in sync and serving, or a balancer that is leader or standby.
+_UP: Final = (ALIVE, DRAINING, "leading", "following")
+
+#: The shutdown order. All nodes of one role are stopped together.
+_STOP_ORDER: Final = (S3, GATEWAY, BALANCER, WEBSERVER)
+
+_POLL_S: Final = 0.05
+#: The timeout of one request that checks whether a balancer has become the leader.
+_LEADER_CHECK_S: Final = 2.0
+_STILL_WAITING_S: Final = 5.0
+_STOP_WITHIN_S: Final = 10.0
+_SITES_FILE: Final = "sites.json"
+_REBUILD: Final = "--rebuild"
+
+
+class NodeInfo(Struct, frozen=True):
+    """A node's entry in cluster.json. While the node is down, `pid` is 0 and `endpoint` is empty."""
+
+    name: str
+    role: str
+    pid: int
+    endpoint: str
+
+
+class Supervisor:
+    """A supervisor of one local cluster. `say` receives a readable message per event, from any thread."""
+
+    def __init__(self, options: ClusterOptions, say: Callable[[str], None] | None = None) -> None:
+        self.options = options
+        self.review_site: Callable[[Sequence[PlannedFile]], object] = lambda files: None
+        """A hook that is called with the files of the initial site before they are uploaded."""
+        self.endpoint = ""
+        """The balancers' endpoints, separated by commas."""
+        self.url = ""
+        """The HTTP gateway's base URL, or "" if there is no gateway."""
+        self.s3_url = ""
+        """The S3 gateway's base URL, or "" if there is no S3 gateway."""
+        self.keys: Path | None = None
+        """The path of the cluster key file, if the cluster has keys."""
+        self._say = say or (lambda line: None)
+        self._lock_file: IO[str] | None = None
+        self._nodes: list[NodeProcess] = []
+        # Protects the node processes: the watcher thread starts and reaps them while callers kill and stop.
+        self._nodes_lock = threading.RLock()
+        self._watcher: threading.Thread | None = None
+        self._stop_watching = threading.Event()
+
+    def start(self) -> Self:
+        """Start all nodes, and return when every web server is in sync. On any exception, all nodes are
+        stopped first. If the program uses patterns.zeromq.interrupts, a signal raises KeyboardInterrupt."""
+        check(self.options)
+        if self.options.balancers > 1:
+            etcd_members.check_installed()
+        if not self.options.data.exists():
+            # The ports are checked again below. Checking now avoids creating the directory for nothing.
+            self._check_ports()
+        try:
+            self._lock()
+            self._refuse_fewer()
+            self._load_keys()
+            if self.options.record is not None:
+                self.options.record.mkdir(parents=True, exist_ok=True)
+            self._start_balancers()
+            self._start_fronts()
+            self._start_webservers()
+            self.wait_until_alive(self.options.start_timeout_s, starting=True)
+            for node in self._balancers:
+                node.arguments = [each for each in node.arguments if each != _REBUILD]
+            # Write the file again, because a node may have been killed and restarted in the meantime.
+            self._write_cluster_file()
+            self._watcher = threading.Thread(target=self._watch, name="supervisor")
+            self._watcher.start()
+            if self.options.site is not None:
+                self._upload_site(self.options.site)
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def _check_ports(self) -> None:
+        options = self.options
+        for number in range(options.balancers if options.port else 0):
+            check_ports(options.host, options.port + BALANCERS_APART * number)
+        if options.http_port:
+            check_http_port(options.host, options.http_port)
+        if options.s3_port:
+            check_s3_port(options.host, options.s3_port)
+
+    def _lock(self) -> None:
+        self.options.data.mkdir(parents=True, exist_ok=True)
+        file = (self.options.data / "supervisor.lock").open("a")
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            file.close()
+            raise Refused(
+                f"a cluster is already running in {self.options.data}; stop it, or choose another directory"
+            ) from None
+        self._lock_file = file
+        interrupts.leftovers.append(self._unlink_cluster_file)
+
+    def _load_keys(self) -> None:
+        own = self.options.data / KEYS_FILE
+        self.keys = self.options.keys or (own if own.exists() else None)
+        if self.keys is not None:
+            self.keys = self.keys.absolute()
+            # Validate the keys here, so that an error is reported once and not by every node.
+            ClusterKeys.load_or_make(self.keys)
+        check_private(self.options.config, self.keys)
+
+    def client(self, **options: Any) -> "Client":
+        """Return a client for this cluster, with admin rights."""
+        from dws.sdk.client import connect
+
+        return connect(self.endpoint, key=admin_key(self.keys) if self.keys else None, **options)
+
+    def _refuse_fewer(self) -> None:
+        """Refuse to start fewer web servers than before, because the omitted ones may hold all replicas."""
+        before = webservers_in(self.options.data)
+        left_out = [name for name in before if number_of(name) > self.options.webservers]
+        if left_out:
+            most = max(map(number_of, before))
+            raise Refused(
+                f"{self.options.data} has the pages of {most} web servers, but only {self.options.webservers}"
+                f" would be started. Some pages may exist only on {', '.join(left_out)}. Start"
+                f" {most} web servers, or choose another directory"
+            )
+
+    @property
+    def _balancers(self) -> list[NodeProcess]:
+        return [node for node in self._nodes if node.role == BALANCER]
+
+    def _start_balancers(self) -> None:
+        options = self.options
+        self._check_ports()
+        alone = options.balancers == 1
+        has_catalog = not alone and self._last_ran_alone()
+        peers = self._leave_etcd() if alone else self._start_etcd(reset=has_catalog)
+        for number in range(options.balancers):
+            port = options.port and options.port + BALANCERS_APART * number
+            arguments = [BALANCER, "--bind", address(options.host), "--port", str(port)]
+            arguments += [_REBUILD] if options.rebuild else []
+            arguments += ["--peers", peers] if peers else []
+            name = balancer_name(number + 1)
+            if not alone:
+                arguments += ["--name", name, "--advertise", options.advertise or options.host]
+            node = self._node(name, BALANCER, arguments)
+            node.start()
+            if has_catalog and number == 0:
+                self._await_lead(node)
+        for node in self._balancers:
+            self._await_announced(node)
+            # Pin the port, so that clients and web servers still find the balancer after a restart.
+            node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
+        self.endpoint = ",".join(map(self._address, self._balancers))
+
+    def _last_ran_alone(self) -> bool:
+        """Return True if the first balancer has a catalog that etcd does not know about."""
+        from dws.supervisor import balancer_catalogs
+
+        return balancer_catalogs.last_ran_alone(self.options.data)
+
+    def _await_lead(self, node: NodeProcess) -> None:
+        """Wait until this balancer is the leader. Another one would start the log from an empty catalog."""
+        self._await_announced(node)
+        self.endpoint = self._address(node)
+        deadline = time.monotonic() + self.options.start_timeout_s
+        while True:
+            self._check_starting()
+            try:
+                with self.client(timeout_s=_LEADER_CHECK_S) as client:
+                    client.stat(["/index.html"])  # any page will do, because only the leader replies
+                return
+            except (TimedOut, TryAgain, Unreachable):
+                if time.monotonic() > deadline:
+                    raise
+
+    def _start_etcd(self, *, reset: bool) -> str:
+        """Start the etcd members and return the balancers' --peers value. With `reset`, start empty."""
+        data = self.options.data
+        if reset:
+            from dws.supervisor import balancer_catalogs
+
+            balancer_catalogs.retire_other_catalogs(data)
+            etcd_members.forget(data)
+        members = etcd_members.members_in(data, self.options.balancers)
+        for member in members:
+            self._node(member.name, ETCD, etcd_members.flags_of(member, members)).start()
+        return etcd_members.peers_of(members)
+
+    def _leave_etcd(self) -> str:
+        """Prepare a single balancer to run without etcd, and return its --peers value."""
+        if not etcd_members.exist_in(self.options.data):
+            return ""
+        from dws.supervisor import balancer_catalogs
+
+        if taken := balancer_catalogs.adopt_newest(self.options.data):
+            self._say(f"{BALANCER} continues with the catalog of {taken}, which is newer than its own")
+        return NO_PEERS
+
+    def _start_fronts(self) -> None:
+        options = self.options
+        if options.http_port is not None:
+            self.url = self._start_front(GATEWAY, options.http_port)
+        if options.s3_port is not None:
+            self.s3_url = self._start_front(S3, options.s3_port)
+
+    def _start_front(self, role: str, port: int) -> str:
+        """Start the HTTP gateway or the S3 gateway, and return its URL."""
+        arguments = [
+            *(role, "--name", role, "--balancer", self.endpoint, "--port", str(port)),
+            *("--bind", address(self.options.host)),
+            *("--advertise", self.options.advertise or self.options.host),
+        ]
+        node = self._node(role, role, arguments)
+        node.start()
+        self._await_announced(node)
+        # Pin the port, so that the URL stays valid after a restart.
+        node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
+        return node.endpoint
+
+    def _start_webservers(self) -> None:
+        http = ["--http-port", "0"] if self.url else []
+        for number in range(1, self.options.webservers + 1):
+            name = f"web-{number}"
+            arguments = [
+                *(WEBSERVER, "--name", name, "--balancer", self.endpoint, "--port", "0"),
+                *("--bind", address(self.options.host)),
+                *("--advertise", self.options.advertise or self.options.host),
+                *http,
+            ]
+            self._node(name, WEBSERVER, arguments).start()
+        for node in self._nodes:
+            self._await_announced(node)
+        self._write_cluster_file()
+
+    def _node(self, name: str, role: str, arguments: Sequence[str]) -> NodeProcess:
+        options = self.options
+        data = options.data / name
+        log = options.data / "logs" / f"{name}.log"
+        common = ["--data", str(data)]
+        if role != ETCD:
+            common += node_flags(options, role, number_of(name) or 1)
+            common += ["--keys", str(self.keys)] if self.keys is not None else []
+        if options.record is not None and role in (BALANCER, WEBSERVER):
+            common += ["--record", str(options.record)]
+        backoff = Backoff(options.restart_first_s, options.restart_most_s)
+        node = NodeProcess(name, role, [*arguments, *common], data, log, backoff)
+        log_path = options.node_settings.get("access_log", options.access_log.path)
+        node.shares_stdout = role in (GATEWAY, S3, WEBSERVER) and log_path == STANDARD_OUTPUT
+        node.rotate_log()
+        self._nodes.append(node)
+        return node
+
+    def _await_announced(self, node: NodeProcess) -> None:
+        deadline = time.monotonic() + self.options.start_timeout_s
+        while not node.announced():
+            self._check_starting()
+            if time.monotonic() > deadline:
+                raise TimedOut(_failure(node, f"did not start in {self.options.start_timeout_s:g} s"))
+            time.sleep(_POLL_S)
+
+    def _check_starting(self) -> None:
+        """Check the nodes during startup, and restart any that were killed by a signal. Raise DwsError if a
+        node exited by itself, which usually means that its settings are wrong."""
+        interrupts.check()
+        for node in self._nodes:
+            code = node.exit_code()
+            if code is not None:
+                if code >= 0 or not self.options.restart:
+                    raise DwsError(_failure(node, f"did not start: {_exit_text(code)}"))
+                self._node_ended(node)
+            if self._is_due(node):
+                node.start()
+
+    def wait_until_alive(self, timeout_s: float, *, starting: bool = False) -> None:
+        """Wait until all web servers are in sync with the balancer. Raise TimedOut naming the rest."""
+        began = reported_at = time.monotonic()
+        with self.client(timeout_s=min(2.0, timeout_s)) as client:
+            while True:
+                if starting:
+                    self._check_starting()
+                missing = self._not_alive(client)
+                if not missing:
+                    return
+                now = time.monotonic()
+                if now - began > timeout_s:
+                    raise TimedOut(f"not in sync after {timeout_s:g} s: {missing}{self._last_error()}")
+                if now - reported_at > _STILL_WAITING_S:
+                    reported_at = now
+                    self._say(f"waiting for {missing}{self._last_error()}")
+                time.sleep(_POLL_S)
+
+    def _last_error(self) -> str:
+        """Return the last error logged by a node, preferring the balancer. It often explains a slow start."""
+        with self._nodes_lock:
+            found = [(node.log, node.last_error()) for node in self._nodes]
+        return next((f"\n  {log}: {line}" for log, line in found if line), "")
+
+    def _not_alive(self, client: "Client") -> str:
+        """Return the nodes that are not yet up and in sync, with their states, or "" if all are ready."""
+        with self._nodes_lock:
+            down = [node.name for node in self._nodes if not (node.is_running() and node.announced())]
+            # The balancer that replies also reports the states of the other balancers.
+            roles = (WEBSERVER, BALANCER) if self.options.balancers > 1 else (WEBSERVER,)
+            wanted = {node.name: self._address(node) for node in self._nodes if node.role in roles}
+        if down:
+            return ", ".join(f"{name} (down)" for name in down)
+        try:
+            # Match by endpoint, to ignore the state of a previous process with the same name.
+            status = client.status()
+            states = {(server.name, server.endpoint): self._state(server) for server in status.servers}
+            states |= {(each.name, each.endpoint): each.state for each in status.balancers}
+        except (Unreachable, TimedOut):
+            return "balancer (not responding)"
+        found = {name: states.get((name, endpoint), "not registered") for name, endpoint in wanted.items()}
+        return ", ".join(f"{name} ({state})" for name, state in found.items() if state not in _UP)
+
+    def _state(self, server: ServerStatus) -> str:
+        if server.state in _UP and self.url and not server.http_endpoint:
+            return "no HTTP endpoint yet"
+        return server.state
+
+    def _upload_site(self, site: Path) -> None:
+        """Upload the initial site, only once, so that later changes in the cluster are not overwritten."""
+        done_file = self.options.data / _SITES_FILE
+        done = _sites_in(done_file)
+        if done is None:
+            # The file exists only after an upload, and repeating that upload would undo later changes.
+            self._say(
+                f"{site} was not uploaded: {done_file}, the record of earlier uploads, is damaged."
+                f" Run `dws put {site}` to upload changes, or delete that file to upload at the next start"
+            )
+            return
+        if str(site.resolve()) in done:
+            self._say(f"{site} was uploaded at an earlier start; run `dws put {site}` to upload changes")
+            return
+        files = scan_tree(site)
+        self.review_site(files)
+        with self.client() as client:
+            result = client.upload_files(files, on_progress=lambda _: interrupts.check())
+        write_atomic(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
+        self._say(
+            f"uploaded {site}: {result.pages:,} pages, {result.bytes:,} bytes, copies {result.copies}, "
+            f"{result.skipped:,} unchanged"
+        )
+
+    @property
+    def nodes(self) -> list[NodeInfo]:
+        with self._nodes_lock:
+            return [
+                NodeInfo(node.name, node.role, node.pid or 0, self._address(node)) for node in self._nodes
+            ]
+
+    def node(self, name: str) -> NodeInfo:
+        for node in self.nodes:
+            if node.name == name:
+                return node
+        raise ConfigError(f"unknown node {name}; the nodes are {', '.join(n.name for n in self.nodes)}")
+
+    def log(self, name: str) -> Path:
+        self.node(name)
+        return self.options.data / "logs" / f"{name}.log"
+
+    def kill(self, name: str, number: int = signal.SIGKILL) -> int:
+        """Send a signal to a node and return its pid. After SIGKILL, also wait for the process to exit."""
+        self.node(name)
+        with self._nodes_lock:
+            node = next(node for node in self._nodes if node.name == name)
+            pid = node.pid
+            if pid is None or not node.is_running():
+                raise DwsError(f"{name} is not running")
+            node.signal(number)
+            if number == signal.SIGKILL:
+                node.reap()
+            return pid
+
+    def _address(self, node: NodeProcess) -> str:
+        """Return a node's advertised endpoint. A balancer itself may only know its bind address."""
+        if node.role != BALANCER or not node.endpoint:
+            return node.endpoint
+        return f"tcp://{self.options.advertise or self.options.host}:{node.endpoint.rpartition(':')[2]}"
+
+    def _watch(self) -> None:
+        """Run the watcher thread, which restarts dead nodes, updates cluster.json and rotates large logs."""
+        down: set[str] = set()
+        while not self._stop_watching.wait(_POLL_S):
+            with self._nodes_lock:
+                changed = False
+                for node in self._nodes:
+                    if node.exit_code() is not None:
+                        self._node_ended(node)
+                        down.add(node.name)
+                        changed = True
+                    elif self._is_due(node):
+                        node.start()
+                        changed = True
+                    elif node.name in down and node.announced():
+                        down.discard(node.name)
+                        self._say(f"{node.name} is back, pid {node.pid}, {self._address(node)}")
+                        changed = True
+                    node.cut_log()
+                if changed:
+                    self._renew_cluster_file()
+
+    def _is_due(self, node: NodeProcess) -> bool:
+        if not self.options.restart or node.restart_at is None or interrupts.is_ending():
+            return False
+        return time.monotonic() >= node.restart_at
+
+    def _node_ended(self, node: NodeProcess) -> None:
+        pid, code, was_up = node.pid, node.exit_code(), bool(node.endpoint)
+        delay = node.ended()
+        again = restart_text(delay) if self.options.restart else "not restarting it"
+        self._say(f"{node.name} (pid {pid}) {_exit_text(code)}; {again}")
+        if not was_up or (code or 0) > 0:
+            self._say("\n".join(f"  {line}" for line in node.tail()) or f"  {node.log} is empty")
+
+    def wait(self) -> None:
+        """Block until a termination signal arrives. The caller must still call stop()."""
+        while not interrupts.wait(_STILL_WAITING_S):
+            pass
+
+    def stop(self) -> bool:
+        """Stop all nodes in order, and return False if any had to be killed. A second call does nothing."""
+        self._stop_watching.set()
+        if self._watcher is not None:
+            self._watcher.join()
+            self._watcher = None
+        killed: list[str] = []
+        with self._nodes_lock:
+            together = [[node for node in self._nodes if node.role == role] for role in _STOP_ORDER]
+            for nodes in [*together, *([node] for node in self._nodes if node.role == ETCD)]:
+                for node in nodes:
+                    node.terminate()
+                until = time.monotonic() + _STOP_WITHIN_S
+                killed += [node.name for node in nodes if not node.wait(until)]
+            self._nodes = []
+        if self._lock_file is not None:
+            interrupts.leftovers.remove(self._unlink_cluster_file)
+            lock, self._lock_file = self._lock_file, None
+            with lock:
+                self._unlink_cluster_file()
+        if killed:
+            self._say(f"killed nodes that did not stop within {_STOP_WITHIN_S:g} s: {', '.join(killed)}")
+        return not killed
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.stop()
+
+    def _unlink_cluster_file(self) -> None:
+        (self.options.data / "cluster.json").unlink(missing_ok=True)
+
+    def _renew_cluster_file(self) -> None:
+        """Rewrite cluster.json, and only report a failure. A full disk must not prevent node restarts."""
+        try:
+            self._write_cluster_file()
+        except (OSError, DwsError) as error:
+            self._say(f"cannot update cluster.json, so it is out of date until the next change: {error}")
+
+    def _write_cluster_file(self) -> None:
+        info = {
+            "schema": 1,
+            "balancers": self.endpoint.split(","),
+            "gateways": [self.url] if self.url else [],
+            "s3": self.s3_url or None,
+            "keys": str(self.keys) if self.keys else None,
+            "nodes": [msgspec.structs.asdict(node) for node in self.nodes],
+        }
+        write_atomic(self.options.data / "cluster.json", json.dumps(info, indent=2) + "\n")
+
+
+def _exit_text(code: int | None) -> str:
+    if code is not None and code < 0:
+        return f"was killed by {signal.Signals(-code).name}"
+    return f"exited with status {code}"
+
+
+def _failure(node: NodeProcess, what: str) -> str:
+    lines = "\n  ".join(node.tail() or ["(nothing)"])
+    return f"{node.name} {what}. The last lines of {node.log}:\n  {lines}"
+
+
+def _sites_in(file: Path) -> list[str] | None:
+    """Return the sites that were uploaded at earlier starts, or None if the file is damaged."""
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=list[str])
+    except FileNotFoundError:
+        return []
+    except msgspec.DecodeError:
+        return None

@@ -1,0 +1,74 @@
+"""Decisions on their way to the disk: numbers, order, and what the catalog will name."""
+
+import pytest
+
+from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.effects import Persist
+from dws.stores.interface import CatalogHead, Decision
+from tests.balancer.desk import record
+
+
+def decision(*puts: str, removes: tuple[str, ...] = (), version: int = 1) -> Decision:
+    return Decision(0, b"b" * 16, version, [record(name, version) for name in puts], list(removes), 0.0)
+
+
+@pytest.fixture
+def decisions() -> Decisions:
+    return Decisions(CatalogHead(b"c" * 16, 1, 1, 41, [], False))
+
+
+def test_decisions_are_numbered_on_from_the_catalogs_last_and_take_effect_in_order(
+    decisions: Decisions,
+) -> None:
+    done: list[int] = []
+    for name in ("/a", "/b"):
+        number, (effect,) = decisions.submit(decision(name), lambda number, now: done.append(number) or [])  # type: ignore[func-returns-value]
+        assert isinstance(effect, Persist) and effect.decision.number == number
+    assert decisions.durable == 41 and not done
+    decisions.persisted(42, 1.0)
+    assert (decisions.durable, done) == (42, [42])
+    decisions.persisted(43, 1.0)
+    assert (decisions.durable, done) == (43, [42, 43])
+
+
+def test_what_is_handed_over_is_seen_until_it_is_durable_and_the_last_one_wins(decisions: Decisions) -> None:
+    decisions.submit(decision("/a", version=5), lambda number, now: [])
+    decisions.submit(decision(removes=("/a",)), lambda number, now: [])
+    assert decisions.unwritten("/a") == (43, 0)
+    decisions.persisted(42, 1.0)
+    decisions.check()
+    assert decisions.unwritten("/a") == (43, 0)
+    decisions.persisted(43, 1.0)
+    assert decisions.unwritten("/a") is None
+    decisions.check()
+
+
+def test_whether_a_page_was_decided_since_is_known_until_nobody_asks_any_more(decisions: Decisions) -> None:
+    for each in (decision("/a"), decision("/b", removes=("/c",))):
+        decisions.submit(each, lambda number, now: [])
+    assert decisions.decided_since(["/x", "/a"], 41) and not decisions.decided_since(["/a"], 42)
+    assert decisions.decided_since(["/c"], 42) and not decisions.decided_since(["/b", "/c"], 43)
+    decisions.persisted(42, 1.0)
+    assert decisions.decided_since(["/a"], 41)
+    decisions.forget(43)
+    decisions.check()
+    assert decisions.decided_since(["/x"], 41), "it may have been: that is forgotten"
+    assert not decisions.decided_since(["/x", "/a"], 42) and decisions.decided_since(["/b"], 42)
+
+
+def test_of_many_the_oldest_are_forgotten(decisions: Decisions, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dws.balancer.core.commit_queue.NAMES_MAX", 3)
+    for number, names in enumerate((("/a", "/b"), ("/b", "/c"), ("/d",)), 42):
+        decisions.submit(decision(*names), lambda number, now: [])
+        decisions.persisted(number, 1.0)
+        decisions.forget(0)
+        decisions.check()
+    assert decisions.decided_since(["/x"], 41) and not decisions.decided_since(["/x"], 42)
+    assert decisions.decided_since(["/b"], 42)
+
+
+def test_an_answer_of_the_writer_out_of_order_is_our_own_bug(decisions: Decisions) -> None:
+    decisions.submit(decision("/a"), lambda number, now: [])
+    decisions.submit(decision("/b"), lambda number, now: [])
+    with pytest.raises(AssertionError, match="43"):
+        decisions.persisted(43, 1.0)

@@ -1,0 +1,463 @@
+"""Who leads of several balancers, and what becomes of their log: machines on a store in memory, by the clock
+of the test."""
+
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.ha.election import (
+    ANSWERS_S,
+    LEASE_S,
+    LOST_S,
+    SILENT_S,
+    STUCK_S,
+    LeaderElection,
+    LeaderPoll,
+    Pace,
+)
+from dws.balancer.ha.followers import AWAY_S
+from dws.balancer.ha.log import ALIVE, CLUSTER, LEADER, LOG, FollowerStatus, decode_entry
+from dws.balancer.ha.log_writer import AHEAD_MAX
+from dws.effects import Effects, Log
+from dws.messages import Error
+from dws.sim.shared_store import Items
+from dws.stores.interface import Decision, LogStep, Position
+from dws.stores.shared_log import Delete, Put, ReadRange, Transacted, Transaction
+
+STEP_S = 0.05
+CLUSTER_ID = b"c" * 16
+
+
+def decision(number: int) -> Decision:
+    return Decision(number, bytes(16), 0, [], [f"/{number}"], 0.0)
+
+
+class Peer:
+    """A balancer: its succession, and its catalog, which is where it is in the log and what was decided."""
+
+    def __init__(self, lab: "Lab", name: str, pace: Pace) -> None:
+        self.lab = lab
+        self.name = name
+        self.position = Position()
+        self.cluster, self.epoch = b"", 0
+        self.decided: list[int] = []
+        self.pace = pace
+        self.is_up = True
+        self.disk_hangs = False
+        self.begin()
+
+    def begin(self) -> None:
+        self.left: EndRun | None = None
+        self.led = False
+        self.unread: list[LogStep] = []
+        endpoint = f"tcp://{self.name}:5600"
+        me = FollowerStatus(self.lab.rng.randbytes(16), self.name, endpoint, self.position.number)
+        self.machine = LeaderElection(
+            me, self.position, self.cluster, self.epoch, not self.epoch, self.lab.rng, self.lab.now, self.pace
+        )
+        self.machine.hears = 1
+
+    @property
+    def leads(self) -> bool:
+        """Whether it would answer a client."""
+        return self.is_up and self.machine.refusal(self.lab.now) is None
+
+    def decide(self, *numbers: int) -> None:
+        appended = [self.machine.append(decision(number), self.lab.now) for number in numbers]
+        self.perform([effect for effects in appended for effect in effects])
+
+    def tick(self) -> None:
+        if self.is_up and self.machine.wake_at() <= self.lab.now:
+            self.perform(self.machine.poll(self.lab.now))
+            self.machine.check()
+
+    def perform(self, effects: Effects) -> None:
+        for effect in effects:
+            match effect:
+                case Transact():
+                    self.lab.transact(self, effect)
+                case ApplyEntries():
+                    self.unread += effect.steps
+                    if not self.disk_hangs:
+                        self.take_in()
+                case Lead():
+                    self.led = True
+                case EndRun():
+                    self.left = effect
+                case Compact() | Log():
+                    pass
+
+    def take_in(self) -> None:
+        steps, self.unread = self.unread, []
+        for step in steps:
+            assert step.position.number == self.position.number + 1 or not self.position.log
+            self.position, self.cluster, self.epoch = step.position, step.entry.cluster, step.entry.epoch
+            self.decided += [each.number for each in step.entry.decisions]
+        self.perform(self.machine.entries_applied(steps, self.lab.now))
+
+
+class Lab:
+    """loses: of which transactions of whom the answer is lost, though they take effect."""
+
+    def __init__(self, *names: str, pace: Pace | None = None) -> None:
+        self.rng = Random(7)
+        self.now = 100.0
+        self.store = Items()
+        self.asked: list[tuple[str, Transaction]] = []
+        self.loses: Callable[[Peer, Transaction], bool] = lambda peer, transaction: False
+        self.cut: set[str] = set()
+        """Who cannot reach the store."""
+        self.peers = {name: Peer(self, name, pace or Pace(found_after_s=0.1)) for name in names}
+
+    def __getitem__(self, name: str) -> Peer:
+        return self.peers[name]
+
+    def transact(self, peer: Peer, effect: Transact) -> None:
+        self.asked.append((peer.name, effect.transaction))
+        answer: Transacted | None = None
+        if peer.name not in self.cut:
+            answer = self.store.transact(effect.transaction)
+            if answer is None:
+                peer.perform(peer.machine.unanswered(effect.tag, "it is full", True, self.now))
+                return
+        if answer is None or self.loses(peer, effect.transaction):
+            peer.perform(peer.machine.unanswered(effect.tag, "nobody answers", False, self.now))
+        else:
+            peer.perform(peer.machine.answered(effect.tag, answer, self.now))
+
+    def run(self, seconds: float, until: Callable[[], bool] = lambda: False) -> float:
+        """Let time pass; how much did."""
+        began = self.now
+        while self.now < began + seconds and not until():
+            for peer in self.peers.values():
+                peer.tick()
+            assert sum(peer.leads for peer in self.peers.values()) <= 1
+            self.now += STEP_S
+        return self.now - began
+
+    def led_by(self, name: str) -> "Lab":
+        """That one founds the cluster."""
+        for each, peer in self.peers.items():
+            peer.is_up = each == name
+        self.run(2.0, lambda: self[name].leads)
+        assert self[name].leads
+        for peer in self.peers.values():
+            peer.is_up = True
+        self.run(0.5)
+        return self
+
+
+def entries(lab: Lab) -> list[list[int]]:
+    answer = lab.store.transact(Transaction(then=(ReadRange(*LOG),)))
+    assert answer is not None
+    return [[each.number for each in decode_entry(item.value).decisions] for item in answer.found[0]]
+
+
+def test_an_empty_catalog_begins_a_cluster_when_no_other_one_does() -> None:
+    lab = Lab("a", "b", pace=Pace(found_after_s=1.0))
+    assert lab.run(5.0, lambda: any(peer.leads for peer in lab.peers.values())) >= 1.0
+    lab.run(0.5)
+    assert lab["a"].cluster == lab["b"].cluster != b""
+    assert [lab[name].epoch for name in "ab"] == [1, 1]
+
+
+def test_a_catalog_with_pages_begins_the_log_at_once_and_is_copied_by_others() -> None:
+    lab = Lab("a", "b", pace=Pace(found_after_s=9.0))
+    lab["b"].cluster, lab["b"].epoch = CLUSTER_ID, 5
+    lab["b"].begin()
+    assert lab.run(5.0, lambda: lab["b"].leads) < 1.0
+    assert lab["b"].epoch == 6
+    lab.run(0.5)
+    assert lab["a"].left is not None and lab["a"].left.copy
+
+
+def test_what_is_decided_comes_to_all() -> None:
+    lab = Lab("a", "b", "c").led_by("a")
+    lab["a"].decide(1, 2, 3)
+    lab.run(0.3)
+    lab["a"].decide(4)
+    lab.run(0.3)
+    assert [lab[name].decided for name in "abc"] == [[1, 2, 3, 4]] * 3
+    assert entries(lab) == [
+        [],
+        [1],
+        [2, 3],
+        [4],
+    ]  # what waits while another entry is on its way goes together
+    refusal = lab["b"].machine.refusal(lab.now)
+    assert refusal is not None and refusal.leader == "tcp://a:5600"
+
+
+def test_another_one_leads_when_the_leader_was_silent_for_its_lease() -> None:
+    lab = Lab("a", "b", "c").led_by("a")
+    lab["a"].is_up = False
+    assert LEASE_S - 0.3 <= lab.run(9.0, lambda: lab["b"].leads or lab["c"].leads) <= LEASE_S + 0.4
+    lab.run(0.5)
+    assert lab["b"].epoch == lab["c"].epoch == 2
+    # It comes back, and does not know yet that it was away.
+    lab["a"].is_up = True
+    assert not lab["a"].leads
+    lab.run(0.5)
+    assert lab["a"].left is not None and not lab["a"].left.error
+
+
+def test_no_client_is_sent_to_a_leader_that_may_be_gone() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab["a"].is_up = False
+    lab.run(SILENT_S + 0.2)
+    refusal = lab["b"].machine.refusal(lab.now)
+    assert refusal is not None and refusal.leader == ""
+
+
+def test_a_leader_that_cannot_say_so_answers_no_longer_than_others_wait() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab.cut = {"a", "b"}
+    assert lab.run(9.0, lambda: not lab["a"].leads) <= ANSWERS_S + STEP_S
+    assert "nobody answers" in lab["a"].machine.trouble(lab.now)
+    lab.cut = set()
+    lab.run(0.5)
+    assert lab["a"].leads and lab["a"].epoch == 1  # nobody had taken over
+
+
+def test_one_that_ends_on_purpose_is_not_waited_for() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab["a"].perform(lab["a"].machine.resign(lab.now))
+    lab["a"].is_up = False
+    assert lab.run(9.0, lambda: lab["b"].leads) < 0.5
+
+
+def test_a_lease_is_over_before_another_one_leads_though_its_leader_resigned() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lease_s = lab["a"].machine.grant(60.0, lab.now)
+    lab["a"].perform(lab["a"].machine.resign(lab.now))
+    lab["a"].is_up = False
+    assert 1.0 < lease_s < lab.run(9.0, lambda: lab["b"].leads) < 2.0
+
+
+def test_a_decision_whose_answer_is_lost_is_made_once() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lost: list[Transaction] = []
+
+    def loses(peer: Peer, transaction: Transaction) -> bool:
+        appends = any(getattr(step, "key", "").startswith(LOG[0]) for step in transaction.then)
+        if appends and transaction.conditions and len(lost) < 3:
+            lost.append(transaction)
+            return True
+        return False
+
+    lab.loses = loses
+    lab["a"].decide(1, 2)
+    lab.run(1.0)
+    assert len(lost) == 3
+    assert entries(lab) == [[], [1], [2]]
+    assert lab["a"].decided == lab["b"].decided == [1, 2]
+
+
+def test_a_decision_that_took_effect_last_before_another_leads_is_one() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab.loses = lambda peer, transaction: peer.name == "a"
+    lab["a"].decide(1)
+    lab["a"].is_up = False
+    lab.run(3.0, lambda: lab["b"].leads)
+    assert lab["b"].decided == [1]
+
+
+def test_one_that_took_over_without_hearing_so_leads() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab.loses = lambda peer, transaction: any(
+        isinstance(step, Put) and step.key == LEADER for step in transaction.then
+    )
+    lab["a"].is_up = False
+    assert lab.run(9.0, lambda: lab["b"].leads) <= LEASE_S + 0.5
+
+
+def test_a_deposed_leader_decides_nothing() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab["a"].is_up = False
+    lab.run(3.0, lambda: lab["b"].leads)
+    lab["a"].is_up = True
+    lab["a"].decide(1)
+    assert lab["a"].left is not None
+    assert entries(lab) == [[], []]
+
+
+def test_an_entry_that_was_long_on_its_way_is_not_put_where_the_log_was_trimmed() -> None:
+    lab = Lab("a", pace=Pace(kept_least=0, trim_every_s=0.2, found_after_s=0.0)).led_by("a")
+    lab["a"].decide(1)
+    late = next(each for _, each in reversed(lab.asked) if len(each.then) == 2 and each.otherwise)
+    lab["a"].decide(2)
+    lab.run(1.0)
+    assert entries(lab) == [[2]]
+    answer = lab.store.transact(late)
+    assert answer is not None and not answer.done
+
+
+@pytest.mark.parametrize(("others_away", "kept"), [(False, 3), (True, 7)])
+def test_the_log_is_trimmed_behind_those_who_are_there_within_a_bound(others_away: bool, kept: int) -> None:
+    lab = Lab(
+        "a", "b", pace=Pace(kept_least=2, kept_bytes=1_000, trim_every_s=0.5, found_after_s=0.0)
+    ).led_by("a")
+    lab["b"].is_up = not others_away
+    for number in range(1, 21):
+        lab["a"].decide(number)
+        lab.run(0.1)
+    lab.run(2.0)
+    assert len(entries(lab)) == kept
+    lab["b"].is_up = True
+    lab.run(1.0)
+    assert (lab["b"].left is not None and lab["b"].left.copy) == others_away
+
+
+def test_a_leader_whose_own_disk_hangs_lets_another_one_lead() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab["a"].disk_hangs = True
+    lab["a"].decide(*range(1, 2 * AHEAD_MAX))
+    assert lab.run(30.0, lambda: lab["b"].leads) <= STUCK_S + LEASE_S + 1.0
+    assert lab["a"].left is not None
+
+
+def test_a_leader_that_hears_no_web_server_makes_way_for_one_that_does() -> None:
+    lab = Lab("a", "b", "c").led_by("a")
+    lab["a"].machine.hears = lab["b"].machine.hears = 0
+    lab.run(9.0, lambda: lab["a"].left is not None)
+    assert lab.run(9.0, lambda: lab["c"].leads) < 0.5
+    # Where nobody hears any, that is no reason.
+    lab["c"].machine.hears = 0
+    lab.run(9.0)
+    assert lab["c"].leads
+
+
+def test_a_leader_whose_answers_are_lost_does_not_keep_others_from_leading() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab.loses = lambda peer, transaction: peer.name == "a"
+    assert lab.run(30.0, lambda: lab["b"].leads) <= ANSWERS_S + LOST_S + LEASE_S + 1.0
+    assert lab["a"].left is not None
+
+
+def test_a_full_store_is_told_and_asked_again() -> None:
+    lab = Lab("a").led_by("a")
+    lab.store.is_full = True
+    lab["a"].decide(1)
+    lab.run(3.0)
+    assert lab["a"].decided == [] and "full" in lab["a"].machine.trouble(lab.now)
+    lab.store.is_full = False
+    lab.run(2.0)
+    assert lab["a"].decided == [1] and lab["a"].leads
+
+
+# What etcd has lost, or never had ------------------------------------------------------------------
+
+
+def restart(lab: Lab, name: str) -> EndRun:
+    lab[name].begin()
+    lab.run(2.0, lambda: lab[name].left is not None)
+    left = lab[name].left
+    assert left is not None
+    return left
+
+
+def test_a_catalog_does_not_begin_anew_where_the_log_is_gone() -> None:
+    lab = Lab("a").led_by("a")
+    lab["a"].decide(1)
+    lab.store = Items()
+    assert "no log any more" in restart(lab, "a").text
+
+
+def test_an_answer_from_before_there_was_a_log_is_too_old() -> None:
+    lab = Lab("a", "b").led_by("a")
+    machine = lab["b"].machine
+    nothing = Transacted(True, 0, ((), (), (), (), ()))
+    assert machine.answered(LeaderPoll(True, lab.now - 1.0), nothing, lab.now) == []
+    [left] = machine.answered(LeaderPoll(True, lab.now), nothing, lab.now)
+    assert isinstance(left, EndRun) and "no log any more" in left.text
+
+
+def test_a_log_from_a_backup_is_refused() -> None:
+    lab = Lab("a").led_by("a")
+    lab["a"].decide(1, 2)
+    last = max(
+        key for _, each in lab.asked for step in each.then if (key := getattr(step, "key", "")) < LOG[1]
+    )
+    lab.store.transact(Transaction(then=(Delete(last),)))
+    left = restart(lab, "a")
+    assert left.error and "restored from a backup" in left.text
+
+
+def test_a_log_that_went_on_from_a_backup_is_refused() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab["a"].decide(1)
+    lab.run(0.5)
+    lab["b"].position = Position(lab["b"].position.log, lab["b"].position.number, b"another entry   ")
+    left = restart(lab, "b")
+    assert left.error and "differs from the entry in this catalog" in left.text
+
+
+def test_the_log_of_another_cluster_is_refused() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab["b"].position, lab["b"].cluster, lab["b"].epoch = Position(), CLUSTER_ID, 3
+    left = restart(lab, "b")
+    assert left.error and CLUSTER_ID.hex() in left.text
+
+
+def test_a_log_that_was_begun_anew_is_followed_by_a_copy() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab["a"].decide(1)
+    lab.run(0.5)
+    lab.store = Items()
+    lab["a"].position = Position()
+    lab["b"].is_up = False
+    lab["a"].begin()
+    lab.run(2.0, lambda: lab["a"].leads)
+    lab["b"].is_up = True
+    assert restart(lab, "b").copy
+
+
+def test_what_is_in_the_store_is_under_known_keys() -> None:
+    lab = Lab("a", "b").led_by("a")
+    answer = lab.store.transact(Transaction(then=(ReadRange("", "~"),)))
+    assert answer is not None
+    keys = {item.key for item in answer.found[0]}
+    assert {CLUSTER, LEADER, ALIVE, "end", "balancer/tcp://b:5600"} <= keys
+
+
+def test_one_that_was_once_cut_off_from_the_store_can_take_over_later() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab.cut.add("b")
+    lab.run(2 * LOST_S)
+    lab.cut.clear()
+    lab.run(LOST_S)
+    lab["a"].is_up = False
+    lab.run(2 * LEASE_S)
+    assert lab["b"].leads
+
+
+def known_to(peer: Peer) -> list[str]:
+    return [each.name for each in peer.machine.status(peer.lab.now)]
+
+
+def forget(peer: Peer, name: str) -> str | None:
+    answer = peer.machine.forget(name, peer.lab.now)
+    return answer and (answer.code if isinstance(answer, Error) else answer.state)
+
+
+@pytest.mark.parametrize("name", ["c", "c:5600", "tcp://c:5600"])
+def test_a_balancer_that_is_away_is_forgotten_by_later_leaders_too_until_it_is_back(name: str) -> None:
+    lab = Lab("a", "b", "c").led_by("a")
+    assert [forget(lab["a"], each) for each in ("a", name, "d")] == ["refused", "refused", None]
+    lab["c"].is_up = False
+    lab.run(AWAY_S + 1)
+    # The first deletion does not reach the store.
+    for cut in ({"a"}, set()):
+        assert forget(lab["a"], name) == "try-again"
+        lab.cut = cut
+        lab.run(0.5)
+    assert forget(lab["a"], name) == forget(lab["a"], name) == "forgotten"
+    assert known_to(lab["a"]) == ["a", "b"]
+    lab["a"].is_up = False
+    lab.run(2 * LEASE_S)
+    assert lab["b"].leads and "c" not in known_to(lab["b"])
+    lab["c"].is_up = True
+    lab.run(2.0)
+    assert "c" in known_to(lab["b"])

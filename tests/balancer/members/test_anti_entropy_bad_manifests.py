@@ -1,0 +1,81 @@
+"""A server's manifest that is nonsense: what the balancer's picture makes of it."""
+
+from typing import Any
+
+import pytest
+
+from dws.balancer.core.effects import Ask
+from dws.balancer.members.anti_entropy import Sync
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.config import Config
+from dws.limits import MANIFEST_BUCKETS
+from dws.messages import Manifest, ManifestPage, Sums, SumsAre
+from tests.balancer.desk import record
+
+PAGES = ("/a", "/b", "/large")
+
+
+class TestManifests:
+    def begin(self) -> tuple[Catalog, Sync, Ask]:
+        catalog = Catalog([record(name, 1) for name in PAGES])
+        sync = Sync(catalog, Config())
+        catalog.add_server(1)
+        sync.add_server(1)
+        for name in PAGES:
+            catalog.hold(1, record(name, 1), 0.0)
+        (ask,) = sync.begin(Server(1, bytes(16), "web-1", incarnation=5))
+        return catalog, sync, ask
+
+    def sums(self, sync: Sync, ask: Ask, *sums: int) -> list[Any]:
+        """What is asked next: the first pages of the first buckets that differ."""
+        answer = SumsAre(3, [*sums, *[1] * (MANIFEST_BUCKETS - len(sums))])
+        following = sync.sums(1, ask.tag.comparison, answer)
+        assert all(isinstance(each, Ask) for each in following)
+        return list(following)
+
+    def held(self, catalog: Catalog) -> set[str]:
+        return {name for name in PAGES if catalog.holds(1, name, 1)}
+
+    def test_answers_to_other_questions_are_passed_over(self) -> None:
+        catalog, sync, ask = self.begin()
+        assert sync.page(1, ask.tag.comparison, ManifestPage(0, [], b""), 0.0) == ([], "")
+        assert sync.sums(1, ask.tag.comparison - 1, SumsAre(3, [0] * MANIFEST_BUCKETS)) == []
+        ask, *_ = self.sums(sync, ask)
+        for bucket in (1, 255):
+            assert sync.page(1, ask.tag.comparison, ManifestPage(bucket, [], b""), 0.0) == ([], "")
+        assert sync.page(1, ask.tag.comparison + 1, ManifestPage(0, [], b""), 0.0) == ([], "")
+        assert (self.held(catalog), sync.is_live(1)) == (set(PAGES), False)
+        sync.check()
+        catalog.check()
+
+    def test_records_of_another_bucket_are_passed_over(self) -> None:
+        catalog, sync, ask = self.begin()
+        ask, *ahead = self.sums(sync, ask)
+        strange = [record(name, 7) for name in ("/a", "no name", "/b")]
+        (following,), misplaced = sync.page(1, ask.tag.comparison, ManifestPage(0, strange, b""), 0.0)
+        assert misplaced == "/b in bucket 0"
+        assert following.message.bucket == 1 + len(ahead)
+        assert not any(catalog.holds(1, each.name, 7) for each in strange)
+        catalog.check()
+
+    @pytest.mark.parametrize("after", [b"\1", b"\0", b"\1" * 24])
+    def test_a_cursor_that_does_not_rise_is_not_followed(self, after: bytes) -> None:
+        catalog, sync, ask = self.begin()
+        ask, *_ = self.sums(sync, ask)
+        (ask,), _ = sync.page(1, ask.tag.comparison, ManifestPage(0, [], b"\1" * 24), 0.0)
+        assert sync.page(1, ask.tag.comparison, ManifestPage(0, [], after), 0.0) == ([], "")
+        assert self.held(catalog) == set(PAGES)
+        # After a pause it begins anew.
+        (again,) = sync.retry(Server(1, bytes(16), "web-1", incarnation=5), 1.0)
+        assert again.message == Sums(5)
+
+    def test_an_empty_manifest_takes_a_servers_copies_out_of_the_picture_and_drops_nothing(self) -> None:
+        catalog, sync, ask = self.begin()
+        asks = self.sums(sync, ask)
+        while not sync.is_live(1):
+            ask = asks.pop(0)
+            assert isinstance(ask.message, Manifest)
+            asks += sync.page(1, ask.tag.comparison, ManifestPage(ask.message.bucket, [], b""), 0.0)[0]
+        assert (self.held(catalog), len(catalog.pages)) == (set(), len(PAGES))
+        catalog.check()

@@ -1,0 +1,328 @@
+"""Processes of apps as a balancer knows them: what they say, silence and orders in; who gets requests out."""
+
+from typing import Any
+
+import pytest
+
+from dws.balancer.members.apps import DEAD_S, SETTLED_S, SHOWN_S, SUSPECT_S, TOLD_S, AppRegistry
+from dws.limits import APPS_MAX
+from dws.messages import AppBeat, AppHello, Apps, AppStatus, AppWelcome, Drain, Error, Maintained, Resume
+
+TABLE = 7 << 32
+V1 = {"app": "shop:v1", "name": "old"}
+V2 = {"app": "shop:v2", "name": "new"}
+
+
+class Town:
+    """A registry and the processes around it, which say hello and beat every half second.
+
+    Processes are called by a letter and a number, `a1`: their peer, and their host.
+    """
+
+    def __init__(self, *, settled: bool = True, leads: bool = True) -> None:
+        self.now = 100.0
+        self.registry = AppRegistry(self.now, TABLE)
+        self.registry.leads = leads
+        self.hellos: dict[str, AppHello] = {}
+        self.beats: dict[str, AppBeat] = {}
+        self.answers: dict[str, AppWelcome | Error] = {}
+        self._sequence = 0
+        if settled:
+            self.wait(SETTLED_S)
+
+    def start(self, process: str, **fields: Any) -> AppWelcome | Error:
+        whole: dict[str, Any] = {
+            "peer": process.encode().ljust(16), "app": "shop:app", "name": "shop", "prefix": "/shop/",
+            "endpoint": f"tcp://{process}:6000", "room": 8, "since": self.now,
+        }  # fmt: skip
+        self.hellos[process] = AppHello(**whole | fields)
+        self.beats[process] = AppBeat(0, 0, 0, 0, 0.0, [], 0.0)
+        self._say(process)
+        return self.answers[process]
+
+    def stop(self, process: str) -> None:
+        del self.hellos[process], self.beats[process]
+
+    def wait(self, seconds: float) -> None:
+        until = self.now + seconds
+        while self.now < until:
+            self.now = min(until, self.now + 0.5)
+            for process in self.hellos:
+                self._say(process)
+            self.registry.poll(self.now)
+
+    def _say(self, process: str) -> None:
+        hello = self.hellos[process]
+        copy = AppHello(*(getattr(hello, field) for field in hello.__struct_fields__))
+        answer = self.answers[process] = self.registry.hello(copy, self.now)
+        if self.registry.leads and isinstance(answer, AppWelcome):
+            hello.draining = answer.draining
+        self._sequence += 1
+        self.registry.beat(hello.peer, 1, self._sequence, self.beats[process], self.now)
+
+    def getting(self) -> str:
+        """Who gets requests; in brackets, who may have some left."""
+        told = self.registry.routing_table(Apps(), self.now).apps
+        assert told is not None
+        names = [(each.endpoint[6:].split(":")[0], each.draining) for each in told]
+        return " ".join(f"({name})" if draining else name for name, draining in sorted(names))
+
+    def states(self) -> str:
+        return " ".join(each.state for each in self.registry.status(self.now))
+
+    def status(self, process: str) -> AppStatus:
+        return next(each for each in self.registry.status(self.now) if process in each.endpoint)
+
+    def drain(self, name: str) -> Maintained | Error:
+        return self.registry.maintain(Drain(name), self.now)
+
+    def resume(self, name: str) -> Maintained | Error:
+        return self.registry.maintain(Resume(name), self.now)
+
+
+def test_a_process_gets_requests_from_its_hello_on() -> None:
+    town = Town()
+    assert town.getting() == ""
+    assert town.start("a1") == AppWelcome(False, "")
+    town.start("a2")
+    assert town.getting() == "a1 a2"
+
+
+@pytest.mark.parametrize(
+    ("silence_s", "state", "getting"),
+    [
+        (SUSPECT_S - 0.5, "alive", "a1"),
+        (SUSPECT_S, "suspect", "a1"),
+        (DEAD_S, "dead", ""),
+        (SHOWN_S, "", ""),
+    ],
+)
+def test_silence(silence_s: float, state: str, getting: str) -> None:
+    town = Town()
+    town.start("a1")
+    town.stop("a1")
+    town.wait(silence_s)
+    assert (town.states(), town.getting()) == (state, getting)
+
+
+def test_a_hello_and_a_beat_are_both_a_sign_of_life() -> None:
+    town = Town()
+    town.start("a1")
+    hello = town.hellos.pop("a1")
+    town.wait(DEAD_S)
+    assert town.states() == "dead"
+    town.registry.beat(hello.peer, 1, 1_000, town.beats["a1"], town.now)
+    assert (town.states(), town.getting()) == ("alive", "a1")
+    town.wait(DEAD_S)
+    town.registry.hello(hello, town.now)
+    assert (town.states(), town.getting()) == ("alive", "a1")
+
+
+def test_whoever_knows_the_table_hears_of_changes_alone() -> None:
+    town = Town()
+    town.start("a1")
+    table = town.registry.routing_table(Apps(), town.now).table
+    assert table > TABLE
+    town.wait(10.0)
+    assert town.registry.routing_table(Apps(table), town.now).apps is None
+    town.start("a2")
+    assert town.registry.routing_table(Apps(table), town.now).apps
+
+
+def test_a_balancer_that_has_just_started_says_that_it_may_not_know_all() -> None:
+    town = Town(settled=False)
+    town.start("a1")
+    assert not town.registry.routing_table(Apps(), town.now).settled
+    refusal = town.drain("shop")
+    assert isinstance(refusal, Error) and (refusal.code, refusal.retry_s) == ("try-again", SETTLED_S)
+    town.wait(SETTLED_S)
+    assert town.registry.routing_table(Apps(), town.now).settled
+    assert isinstance(town.drain("shop"), Maintained)
+
+
+# -- two apps at one prefix ------------------------------------------------------------------------
+
+
+def test_who_was_there_first_keeps_a_prefix_and_the_other_is_told_why() -> None:
+    town = Town()
+    town.start("b1", since=20.0, **V2)
+    assert town.getting() == "b1"
+    # This balancer hears of the older one later.
+    town.start("a1", since=10.0, **V1)
+    town.wait(1.0)
+    assert town.getting() == "a1 (b1)", "b1 may have requests to end"
+    told = town.answers["b1"]
+    assert isinstance(told, AppWelcome) and (
+        "/shop/ is already served by shop:v1 (old): drain that app" in told.text
+    )
+    assert town.status("b1").text == told.text
+
+
+@pytest.mark.parametrize("end", ["drain", "death"])
+def test_the_other_takes_over_when_the_first_goes(end: str) -> None:
+    town = Town()
+    town.start("a1", **V1)
+    town.start("b1", since=200.0, **V2)
+    if end == "drain":
+        town.drain("old")
+        assert town.getting() == "(a1) b1"
+    else:
+        town.stop("a1")
+        town.wait(DEAD_S)
+        assert town.getting() == "b1"
+    town.wait(1.0)
+    assert town.answers["b1"] == AppWelcome(False, "")
+
+
+def test_a_resumed_one_has_its_prefix_back() -> None:
+    town = Town()
+    town.start("a1", **V1)
+    town.start("b1", since=200.0, **V2)
+    town.drain("old")
+    town.wait(1.0)
+    town.resume("old")
+    town.wait(1.0)
+    assert town.getting() == "a1 (b1)"
+
+
+def test_one_app_on_several_hosts_and_apps_at_several_prefixes_get_along() -> None:
+    town = Town()
+    town.start("a1", name="shop-a")
+    town.start("b1", name="shop-b")
+    town.start("c1", app="blog:app", prefix="/")
+    assert town.getting() == "a1 b1 c1"
+
+
+# -- drains -----------------------------------------------------------------------------------------
+
+
+def test_drained_by_name_and_resumed() -> None:
+    town = Town()
+    for process in ("a1", "a2"):
+        town.start(process)
+        town.beats[process] = AppBeat(3, 9, 0, 0, 0.0, [], 0.0)
+    town.start("b1", name="shop-b")
+    town.wait(1.0)
+    assert town.drain("shop") == Maintained(0, "shop", "draining", True, 6, 0)
+    assert town.getting() == "(a1) (a2) b1"
+    town.wait(1.0)
+    assert town.answers["a1"] == AppWelcome(True, "")
+    assert town.resume("shop") == Maintained(0, "shop", "alive", False, 0, 0)
+    town.wait(1.0)
+    assert town.getting() == "a1 a2 b1" and town.answers["a1"] == AppWelcome(False, "")
+
+
+def test_a_process_is_drained_once_nobody_can_send_it_more() -> None:
+    """One that has nothing to do at the moment of the drain may get a request a moment later."""
+    town = Town()
+    town.start("a1")
+    town.drain("shop")
+    town.wait(TOLD_S - 0.5)
+    assert town.states() == "draining"
+    town.beats["a1"] = AppBeat(1, 0, 0, 0, 0.0, [], 0.0)
+    town.wait(TOLD_S)
+    assert town.states() == "draining"
+    town.beats["a1"] = AppBeat(0, 1, 0, 0, 0.0, [], 0.0)
+    town.wait(0.5)
+    assert town.states() == "drained"
+
+
+def test_a_drain_holds_for_a_process_that_is_started_again() -> None:
+    town = Town()
+    town.start("a1")
+    town.drain("shop")
+    town.stop("a1")
+    town.wait(2 * DEAD_S)
+    assert town.start("a2") == AppWelcome(True, "")
+
+
+def test_a_drain_ends_with_the_processes_that_were_stopped() -> None:
+    town = Town()
+    town.start("a1")
+    town.drain("shop")
+    town.hellos["a1"].ending = True
+    town.wait(0.5)
+    assert town.getting() == "(a1)"
+    assert town.start("a2") == AppWelcome(False, "")
+    assert town.getting() == "(a1) a2"
+    town.stop("a1")
+    town.wait(DEAD_S)
+    assert town.states() == "alive", "one that has ended is not shown as dead"
+
+
+def test_nobody_of_that_name() -> None:
+    town = Town()
+    assert not town.registry.knows("shop")
+    assert isinstance(town.drain("shop"), Error)
+    town.start("a1")
+    assert town.registry.knows("shop")
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_a_balancer_that_starts_or_stands_by_learns_of_drains(leads: bool) -> None:
+    town = Town(settled=False, leads=leads)
+    town.start("a1", draining=True)
+    # Started again since: the other one says what holds.
+    town.start("a2")
+    town.wait(SETTLED_S + 1.0)
+    assert town.getting() == "(a1) (a2)"
+
+
+def test_one_that_stands_by_hears_of_the_end_of_a_drain() -> None:
+    town = Town(leads=False)
+    town.start("a1", draining=True)
+    assert town.getting() == "(a1)"
+    town.hellos["a1"].draining = False
+    town.wait(1.0)
+    town.registry.leads = True
+    town.wait(1.0)
+    assert town.getting() == "a1"
+
+
+# -- what is wrong ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("fields", "says"),
+    [
+        ({"prefix": "/shop"}, "must end with '/'"),
+        ({"prefix": "shop/"}, "must start with '/'"),
+        ({"prefix": "/a/../b/"}, "has a '..' segment"),
+        ({"prefix": "/_dws/"}, "is reserved"),
+        ({"endpoint": "tcp://*:5"}, "is not an endpoint"),
+        ({"endpoint": "ipc:///tmp/x"}, "is not an endpoint"),
+    ],
+)
+def test_what_cannot_be_served_is_refused(fields: dict[str, Any], says: str) -> None:
+    town = Town()
+    refusal = town.start("a1", **fields)
+    assert isinstance(refusal, Error) and refusal.code == "bad-request" and says in refusal.text
+    assert town.getting() == town.states() == ""
+
+
+def test_there_are_no_more_than_can_be_told() -> None:
+    registry = AppRegistry(0.0, TABLE)
+    for number in range(APPS_MAX + 1):
+        peer = number.to_bytes(16, "big")
+        hello = AppHello(peer, "shop:app", "shop", "/shop/", "tcp://a:6000", 8, 1.0)
+        answer = registry.hello(hello, 1.0)
+    assert isinstance(answer, AppWelcome) and f"{APPS_MAX:,}" in answer.text
+    assert len(registry.status(1.0)) == APPS_MAX
+
+
+def test_a_beat_of_a_stranger_changes_nothing() -> None:
+    town = Town()
+    town.registry.beat(b"x" * 16, 1, 1, AppBeat(9, 9, 9, 9, 9.0, [], 9.0), town.now)
+    assert town.states() == ""
+
+
+def test_status_tells_the_last_beat() -> None:
+    town = Town()
+    town.start("a1")
+    town.beats["a1"] = AppBeat(2, 30, 4, 5000, 6.0, [30], 0.5)
+    town.wait(0.5)
+    town.stop("a1")
+    town.wait(1.5)
+    assert town.status("a1") == AppStatus(
+        "shop", "shop:app", "/shop/", "tcp://a1:6000", "alive", False, 8, 2, 30, 4, 5000, 6.0, [30], 0.5, 1.5
+    )

@@ -1,0 +1,85 @@
+"""How much is to go from where to where: plans on sums alone."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dws.balancer.members.failure_domains import FailureDomains
+from dws.balancer.metadata.placement_groups import Group, GroupKey
+from dws.balancer.replication.utilization import (
+    PAGE_BYTES,
+    Transfer,
+    Utilization,
+    after_drops,
+    fair_shares,
+    plan,
+    share_of_fullest,
+    stored,
+    unevenness,
+    weight,
+)
+from dws.limits import MIB
+
+ROOM = dict.fromkeys(range(10), 1 << 50)
+FLAT = FailureDomains(dict.fromkeys(range(10), "host"))
+
+
+def planned(full: Utilization, room: dict[int, int], told: dict[GroupKey, Group]) -> list[Transfer]:
+    """Where any page may go anywhere."""
+    return plan(full, fair_shares(full, told, {}, FLAT), room, told, lambda key, giver, taker: True)
+
+
+def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, Group]:
+    """(holders, MiB) of pages of 64 KiB."""
+    return {
+        GroupKey(0, holders): Group(number, 0, holders, size * 16, size * MIB)
+        for number, (holders, size) in enumerate(kinds)
+    }
+
+
+def test_two_servers_share_with_two_that_were_added() -> None:
+    told = groups(((1, 2), 100))
+    full = stored(told, {1, 2, 3, 4})
+    whole = weight(1_600, 100 * MIB)
+    assert full == {1: whole, 2: whole, 3: 0, 4: 0}
+    assert unevenness(full, fair_shares(full, told, {}, FLAT)) == 1.0
+    transfers = planned(full, ROOM, told)
+    assert {transfer.to: transfer.size_bytes for transfer in transfers} == {3: whole / 2, 4: whole / 2}
+
+
+def test_who_has_little_room_gets_little() -> None:
+    told = groups(((1, 2), 100))
+    transfers = planned(stored(told, {1, 2, 3}), {**ROOM, 3: MIB}, told)
+    assert [(transfer.to, transfer.size_bytes) for transfer in transfers] == [(3, MIB)]
+
+
+def test_pages_that_have_a_copy_too_many_already_are_counted_as_they_will_be() -> None:
+    told = groups(((1, 2, 3), 100), ((1, 2), 100))
+    left = after_drops(stored(told, {1, 2, 3}), told, {GroupKey(0, (1, 2, 3)): 1}, FLAT)
+    whole = weight(1_600, 100 * MIB)
+    assert left == {1: 1.5 * whole, 2: 1.5 * whole, 3: whole}
+
+
+def test_the_fullest_gives_what_it_has_more_and_half_of_the_rest() -> None:
+    assert share_of_fullest([10 * MIB, 4 * MIB, MIB], 2 * MIB) == 2 * MIB
+    assert share_of_fullest([10 * MIB, 4 * MIB, MIB], 8 * MIB) == 7 * MIB
+    assert share_of_fullest([10 * MIB, 10 * MIB], 8 * MIB) == 4 * MIB
+    assert share_of_fullest([10 * MIB, 10 * MIB], PAGE_BYTES) == PAGE_BYTES, "too little to be shared"
+
+
+@given(
+    st.dictionaries(
+        st.sets(st.integers(0, 5), min_size=2, max_size=2).map(lambda two: tuple(sorted(two))),
+        st.integers(0, 100),
+        min_size=1,
+        max_size=8,
+    )
+)
+def test_no_plan_goes_beyond_the_mean(sizes: dict[tuple[int, ...], int]) -> None:
+    told = groups(*sizes.items())
+    full = stored(told, set(range(6)))
+    mean = sum(full.values()) / 6
+    for transfer in planned(full, ROOM, told):
+        assert transfer.to not in transfer.key[1]
+        assert any(full[number] > mean for number in transfer.key[1])
+        full[transfer.to] += transfer.size_bytes
+        assert full[transfer.to] <= mean + 1

@@ -1,0 +1,176 @@
+"""Both ends of a lease: the balancer, and the holder's machine, whose messages the test carries."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from dws.balancer.requests.leases import BARRED_S
+from dws.client.lease import IDLE_S, NAMES_MAX, Lease
+from dws.errors import BadRequest, Unreachable
+from dws.limits import HOLDERS_MAX
+from dws.messages import Abort, Error, Held, Hold, Locate, Located, Mark
+from tests.balancer.desk import HASTY, Desk, batch_id, page
+
+ID = b"h" * 16
+NAMES = ["/a", "/absent"]
+
+
+class Gateway:
+    """Holds a lease, remembers NAMES, and has a Hold that waits at the balancer."""
+
+    def __init__(self) -> None:
+        self.desk = Desk("web-1", "web-2")
+        self.version = self.desk.put(1, "/a", on=("web-1", "web-2"))
+        self.lease = Lease(ID)
+        assert self.sees() is None
+        self.ask()
+        self.hear()
+        self.ask()
+        self.learn(self.desk.get(Locate(NAMES)))
+        assert self.sees() == [self.version, 0]
+
+    def ask(self) -> None:
+        self.token = self.desk.ask(self.lease.poll(self.desk.now))
+
+    def hear(self) -> None:
+        self.lease.answered(self.desk.answers[self.token], self.desk.now)
+
+    def learn(self, located: Located) -> None:
+        self.lease.learn(NAMES, located, self.desk.now)
+
+    def sees(self) -> list[int] | None:
+        pages = self.lease.find(NAMES, self.desk.now)
+        return None if pages is None else [each[0] if each else 0 for each in pages]
+
+    def is_waited_for(self, batch: int) -> bool:
+        """By a removal that is durable now."""
+        token = self.desk.remove(batch, "/a")
+        self.desk.fsync()
+        return token not in self.desk.answers
+
+
+@pytest.fixture
+def gateway() -> Gateway:
+    return Gateway()
+
+
+def test_a_decision_is_told_then_confirmed_then_shown(gateway: Gateway) -> None:
+    desk = gateway.desk
+    assert gateway.is_waited_for(2)
+    abort = desk.ask(Abort(batch_id(2)))
+    assert desk.outcome(2).state == "open" and abort not in desk.answers
+    assert desk.version("/a") == gateway.version
+    gateway.hear()
+    assert gateway.sees() is None and gateway.lease.find(["/absent"], desk.now) == [None]
+    gateway.ask()
+    assert desk.answers[abort].state == "visible" and not desk.version("/a")
+
+
+def test_an_expiry_waits_like_any_decision(gateway: Gateway) -> None:
+    desk = gateway.desk
+    desk.wait(0.1)
+    desk.reserve(2, page("/a", b"bytes"), keep_s=5.0)
+    desk.await_(2)
+    desk.fsync()
+    gateway.hear()
+    gateway.ask()
+    desk.wall_offset_s += 10
+    desk.wait(0.1)
+    desk.fsync()
+    assert desk.answers[gateway.token].names == ["/a"] and desk.version("/a")
+    gateway.hear()
+    gateway.ask()
+    assert not desk.version("/a")
+
+
+def test_lookups_from_before_a_change_is_shown_are_not_remembered(gateway: Gateway) -> None:
+    overtaken = gateway.desk.get(Locate(NAMES))
+    assert gateway.is_waited_for(2)
+    gateway.hear()
+    between = gateway.desk.get(Locate(NAMES))
+    gateway.ask()
+    for located in overtaken, between:
+        gateway.learn(located)
+        assert gateway.sees() is None
+    gateway.learn(gateway.desk.get(Locate(NAMES)))
+    assert gateway.sees() == [0, 0]
+
+
+def test_a_holder_that_hangs_costs_a_second_once(gateway: Gateway) -> None:
+    desk = gateway.desk
+    assert gateway.is_waited_for(2)
+    desk.wait(0.95)
+    assert gateway.sees() is None and desk.version("/a")
+    desk.wait(0.1)
+    assert not desk.version("/a")
+    gateway.hear()
+    assert gateway.lease.until <= desk.now
+    gateway.ask()
+    assert desk.answers[gateway.token].code == "refused" and not gateway.is_waited_for(3)
+    gateway.hear()
+    desk.wait(BARRED_S)
+    assert desk.get(Hold(ID, 9, None, 1.0)).lease_s == 1.0
+
+
+def test_a_lease_that_is_given_back_is_not_waited_for(gateway: Gateway) -> None:
+    gateway.desk.ask(gateway.lease.release())
+    gateway.hear()
+    assert gateway.sees() is None and not gateway.is_waited_for(2)
+
+
+def test_a_release_that_was_overtaken_ends_no_lease(gateway: Gateway) -> None:
+    assert gateway.desk.get(Hold(ID, 1, None, 0.0)).code == "refused"
+    assert gateway.is_waited_for(2)
+
+
+def test_a_lease_is_renewed_without_a_gap_until_nobody_reads(gateway: Gateway) -> None:
+    desk, lease = gateway.desk, gateway.lease
+    idle_at = desk.now + IDLE_S
+    while desk.now < idle_at:
+        assert gateway.token not in desk.answers
+        desk.wait(0.2)
+        assert lease.until > desk.now
+        gateway.hear()
+        gateway.ask()
+    gateway.hear()
+    assert lease.poll(desk.now) is None and not gateway.is_waited_for(2)
+
+
+def test_a_new_state_of_a_server_has_all_looked_up_again(gateway: Gateway) -> None:
+    before = gateway.desk.get(Locate(NAMES))
+    gateway.desk.rejoin(gateway.desk.figures["web-1"])
+    gateway.hear()
+    gateway.learn(before)
+    assert gateway.lease.until > gateway.desk.now and gateway.sees() is None
+
+
+def test_holders_are_bounded_and_a_setting_allows_none() -> None:
+    desk = Desk()
+    answers = [desk.get(Hold(batch_id(each), 1, None, 9.0)) for each in range(HOLDERS_MAX + 1)]
+    assert answers[-2].lease_s == 1.0 and answers[-1].code == "refused"
+    assert Desk(config=replace(HASTY, lease_s=0.0)).get(Hold(ID, 1, None, 1.0)).code == "bad-request"
+
+
+@pytest.mark.parametrize(
+    ("answer", "again_s"),
+    [(None, 0.5), (Unreachable(""), 0.5), (Error("bad-request", ""), 60.0), (BadRequest(""), 60.0)],
+)
+def test_when_a_holder_asks_again(answer: Any, again_s: float) -> None:
+    lease = Lease(ID)
+    lease.find(NAMES, 0.0)
+    assert lease.poll(0.0) and not lease.poll(0.0)
+    lease.answered(answer, 0.0)
+    assert lease.find(NAMES, again_s - 0.1) is None
+    assert not lease.poll(again_s - 0.1) and lease.poll(again_s)
+
+
+def test_a_change_that_fell_out_of_the_holders_memory_still_counts() -> None:
+    lease = Lease(ID)
+    lease.find(NAMES, 0.0)
+    for decision, names in enumerate([None, ["/a"], [f"/{each}" for each in range(NAMES_MAX)]]):
+        lease.poll(0.0)
+        lease.answered(Held(Mark(1, decision, 0), names, 1.0), 0.0)
+    for decision, found in (0, None), (1, [None]):
+        lease.learn(["/a"], Located(1, 0, None, [None], shown=Mark(1, decision, 0)), 0.0)
+        assert lease.find(["/a"], 0.0) == found

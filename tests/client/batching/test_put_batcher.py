@@ -1,0 +1,87 @@
+"""Which uploads share a batch."""
+
+import pytest
+
+from dws.client.batching.put_batcher import JOINED_MAX_BYTES, REJOIN_WAIT_S, STALLED_WAIT_S, PutBatcher
+from dws.limits import BATCH_MAX_PAGES
+
+
+def offer(joining: PutBatcher[str], *pages: str, now: float = 0.0) -> None:
+    for page in pages:
+        joining.offer([page[:2]], 1, page, now)
+
+
+def test_who_comes_while_two_batches_are_under_way_goes_with_the_next() -> None:
+    joining: PutBatcher[str] = PutBatcher()
+    offer(joining, "/a", "/b")
+    assert joining.take(0.0) == ["/a"]
+    assert joining.take(0.0) == ["/b"]
+    offer(joining, "/c", "/d", now=0.01)
+    assert joining.take(0.02) == []
+    assert len(joining) == 2
+    joining.ended(1, 0.03)
+    assert joining.take(0.03) == ["/c", "/d"]
+    assert len(joining) == 0
+    assert joining.take(9.0) == []
+
+
+def test_each_of_two_batches_has_half_of_the_uploads() -> None:
+    joining: PutBatcher[str] = PutBatcher()
+    offer(joining, "/a", "/b", "/c", "/d", "/e")
+    assert joining.take(0.0) == ["/a", "/b", "/c"]
+    assert joining.take(0.0) == ["/d", "/e"]
+
+
+def test_those_who_were_answered_are_waited_for_a_moment() -> None:
+    joining: PutBatcher[str] = PutBatcher()
+    offer(joining, "/a", "/b", "/c", "/d")
+    joining.take(0.0)
+    joining.take(0.0)
+    joining.ended(2, 1.0)
+    offer(joining, "/e", now=1.0)
+    assert joining.take(1.0) == []
+    assert joining.wake_at() == 1.0 + REJOIN_WAIT_S
+    offer(joining, "/f", now=1.001)
+    assert joining.take(1.001) == ["/e", "/f"]
+    joining.ended(2, 2.0)
+    offer(joining, "/g", now=2.0)
+    assert joining.take(2.001) == []
+    assert joining.take(2.0 + REJOIN_WAIT_S) == ["/g"]
+
+
+def test_who_uploads_alone_never_waits() -> None:
+    joining: PutBatcher[str] = PutBatcher()
+    for number in range(3):
+        offer(joining, "/a", now=number)
+        assert joining.take(number) == ["/a"]
+        joining.ended(1, number + 0.5)
+
+
+def test_batches_that_do_not_end_hold_nobody_up() -> None:
+    joining: PutBatcher[str] = PutBatcher()
+    offer(joining, "/a", "/b")
+    joining.take(0.0)
+    joining.take(0.0)
+    offer(joining, "/c", now=5.0)
+    assert joining.wake_at() == 5.0 + STALLED_WAIT_S
+    assert joining.take(5.0) == []
+    assert joining.take(5.0 + STALLED_WAIT_S) == ["/c"]
+
+
+def test_a_page_is_in_a_batch_once_and_its_later_put_comes_later() -> None:
+    joining: PutBatcher[str] = PutBatcher()
+    offer(joining, "/a first", "/a second", "/b", "/c")
+    assert joining.take(0.0) == ["/a first"]
+    assert joining.take(0.0) == ["/a second", "/b"]
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "pages"),
+    [(JOINED_MAX_BYTES, 1), (JOINED_MAX_BYTES // 2, 2), (JOINED_MAX_BYTES // 2 + 1, 1), (0, BATCH_MAX_PAGES)],
+)
+def test_a_batch_is_bounded(size_bytes: int, pages: int) -> None:
+    joining: PutBatcher[int] = PutBatcher()
+    for number in range(3 * BATCH_MAX_PAGES):
+        joining.offer([f"/{number}"], size_bytes, number, 0.0)
+    assert joining.take(0.0) == list(range(pages))
+    assert len(joining) == 3 * BATCH_MAX_PAGES - pages

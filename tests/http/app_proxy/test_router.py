@@ -1,0 +1,347 @@
+"""An HTTP process's requests to apps, with processes that this test plays."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from time import monotonic
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from dws.errors import BadRequest, Unreachable
+from dws.http.app_proxy.router import AppRouter
+from dws.httpd.exchange import Stream
+from dws.limits import MIB
+from dws.messages import (
+    AppBody,
+    AppGo,
+    AppHead,
+    AppHeld,
+    AppLeave,
+    AppRef,
+    AppRefused,
+    AppRequest,
+    Apps,
+    AppsAre,
+    AppTalk,
+    AppTold,
+    encode,
+)
+from patterns.pool import LOST
+
+ONE, TWO = "tcp://192.0.2.1:7000", "tcp://192.0.2.2:7000"
+
+
+def head(call: int, data: bytes = b"", more: bool = False) -> AppHead:
+    return AppHead(call, 200, [("Content-Type", "text/plain")], data, more)
+
+
+class Calls:
+    """Instead of sockets: the test plays the processes. What is said to one waits in `items`, with whom it
+    was said to. One that is `hung` says nothing; another one says at least that it is there."""
+
+    patience_s = 2.0
+
+    def __init__(self) -> None:
+        self.items: list[tuple[str, Any]] = []
+        self.hung: set[str] = set()
+        self.table = AppsAre(1, [])
+        self._talks: dict[str, list[Any]] = {ONE: [], TWO: []}
+
+    def call(self, endpoint: str, message: Any, timeout_s: float, answered: Callable[[Any], None]) -> None:
+        assert isinstance(message, Apps)
+        answered(self.table)
+
+    def send(self, endpoint: str, talk: Any, timeout_s: float, replied: Any, data: Any = None) -> None:
+        assert isinstance(talk, AppTalk)
+        self._talks[endpoint].append(replied)
+        self.items += [(endpoint, item) for item in talk.items]
+
+    def drop(self, endpoint: str) -> None: ...
+
+    async def say(self, endpoint: str, *items: Any) -> None:
+        while not self._talks[endpoint]:
+            await asyncio.sleep(0.001)
+        self._say(endpoint, *items)
+
+    def _say(self, endpoint: str, *items: Any) -> None:
+        self._talks[endpoint].pop(0)(memoryview(encode(AppTold(list(items), 0))), None)
+
+    async def until(self, count: int = 1) -> list[tuple[str, Any]]:
+        """So many items, once they were said; those who are not hung say meanwhile that they are there."""
+        while len(self.items) < count:
+            for endpoint, talks in self._talks.items():
+                if talks and endpoint not in self.hung:
+                    self._say(endpoint)
+            await asyncio.sleep(0.001)
+        items, self.items = self.items, []
+        return items
+
+
+class Visitor:
+    """The server's side of a request."""
+
+    def __init__(self, body: bytes = b"") -> None:
+        self.answers: list[tuple[int, bytes | str]] = []
+        self.is_received = True
+        self._parts = [body] if body else []
+
+    def response_bytes(self, status: int, headers: Any, body: bytes) -> None:
+        self.answers.append((status, body))
+
+    response_str = response_bytes
+
+    def response_stream(self, status: int, headers: Any) -> Any:
+        self.answers.append((status, "a stream"))
+        return Mock(Stream)
+
+    def response_empty(self, status: int, headers: Any) -> None:
+        self.answers.append((status, b""))
+
+    def __aiter__(self) -> "Visitor":
+        return self
+
+    async def __anext__(self) -> bytes:
+        if not self._parts:
+            raise StopAsyncIteration
+        return self._parts.pop(0)
+
+
+def scope(method: str = "GET", body: bytes = b"") -> Any:
+    fields = [("host", "example.org"), ("content-length", str(len(body)))]
+    return SimpleNamespace(
+        headers=SimpleNamespace(items=lambda: fields), method=method, scheme="http",
+        client="192.0.2.7:5001", query_string="", path="/shop/", raw_path="/shop/",
+    )  # fmt: skip
+
+
+def play(test: Callable[[AppRouter, Calls], Awaitable[None]], *endpoints: str, room: int = 8) -> None:
+    async def main() -> None:
+        calls: Any = Calls()
+        front = AppRouter(
+            asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None
+        )
+        refs = [AppRef("/shop/", "shop:app", "shop", endpoint, room, False) for endpoint in endpoints]
+        calls.table = AppsAre(1, refs)
+        front.tick(0.0)
+        async with asyncio.timeout(60.0):
+            await test(front, calls)
+        front.close()
+
+    asyncio.run(main())
+
+
+def ask(front: AppRouter, method: str = "GET", body: bytes = b"") -> Visitor:
+    visitor = Visitor(body)
+    route = front.route("", "/shop/cart")
+    assert route is not None
+    front.serve(scope(method, body), visitor, route)
+    return visitor
+
+
+def test_the_longest_prefix_wins() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        refs = [
+            AppRef(prefix, "a:a", "a", ONE, 8, False) for prefix in ("/", "/shop/", "/shop/new/", "/www/x/")
+        ]
+        calls.table = AppsAre(2, refs)
+        front.tick(0.0)
+
+        def found(site: str, path: str) -> tuple[str, str, str] | None:
+            route = front.route(site, path)
+            return route and (route[0].prefix, *route[1:])
+
+        assert found("", "/shop") == ("/shop/", "/shop", "")
+        assert found("", "/shop/a/b") == ("/shop/", "/shop", "/a/b")
+        assert found("", "/shop/new/") == ("/shop/new/", "/shop/new", "/")
+        assert found("", "/shopping") is None
+        assert found("/www", "/x/1") == ("/www/x/", "/x", "/1")
+        assert found("/docs", "/shop/") is None
+        rest = front.root_route("", "/anything")
+        assert rest is not None and (rest[0].prefix, *rest[1:]) == ("/", "", "/anything")
+        assert front.root_route("/www", "/anything") is None
+
+    play(test)
+
+
+def test_a_route_by_address_is_not_reused_for_a_host_name() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        assert front.route("", "/shop/b.html") is not None
+        assert front.route("/shop", "/b.html") is None, "at the root of a site, pages come before the app"
+
+    play(test, ONE)
+
+
+def test_a_reserved_prefix_stays_the_apps_until_it_is_released() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        calls.table = AppsAre(2, [], reserved=["/shop/"])
+        front.tick(monotonic())
+        front.tick(monotonic() + 86_400)
+        visitor = ask(front)
+        assert front.root_route("/shop", "/missing") is None, "a site at that prefix gets its own 404 again"
+        calls.table = AppsAre(2, None, reserved=[])
+        front.tick(monotonic())
+        front.tick(monotonic())
+        assert front.route("", "/shop/cart") is None
+        assert [status for status, _ in visitor.answers] == [503]
+
+    play(test)
+
+
+@pytest.mark.parametrize(
+    ("reserved", "requested"), [([], [{"/shop/"}]), (["/shop/"], [set()]), (None, [])], ids=str
+)
+def test_running_apps_get_their_prefixes_reserved(reserved: Any, requested: list[set[str]]) -> None:
+    calls: Any = Calls()
+    refs = [AppRef(at, "a:a", "a", ONE, 8, at == "/drained/") for at in ("/", "/shop/", "/drained/")]
+    calls.table, seen = AppsAre(1, refs, reserved=reserved), []
+    AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None, seen.append).tick(0.0)
+    assert seen == requested
+
+
+@pytest.mark.parametrize(("answer", "are_known"), [(Unreachable("silent"), False), (BadRequest("old"), True)])
+def test_a_silent_balancer_leaves_the_apps_unknown(answer: Any, are_known: bool) -> None:
+    calls: Any = Calls()
+    calls.table = answer
+    front = AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None)
+    front.tick(0.0)
+    assert front.are_known == are_known
+
+
+def test_requests_are_spread_and_told_together() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        visitors = [ask(front) for _ in range(4)]
+        said = await calls.until(4)
+        assert sorted(endpoint for endpoint, _ in said) == [ONE, ONE, TWO, TWO]
+        for _, request in said:
+            assert (request.root, request.path, request.hold) == ("/shop", "/cart", False)
+        for endpoint in (TWO, ONE):
+            own = [request.call for to, request in said if to == endpoint]
+            await calls.say(endpoint, *(head(call, b"%d" % call) for call in own))
+        calls_made = sorted(request.call for _, request in said)
+        answers = sorted(visitor.answers for visitor in visitors)
+        assert answers == [[(200, b"%d" % call)] for call in calls_made]
+
+    play(test, ONE, TWO)
+
+
+def test_a_request_that_was_refused_goes_elsewhere() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        visitor = ask(front, "POST", b"a=1")
+        [(first, request)] = await calls.until()
+        assert request.hold and request.data == b"a=1"
+        await calls.say(first, AppRefused(request.call))
+        [(second, request)] = await calls.until()
+        assert {first, second} == {ONE, TWO}
+        await calls.say(second, AppHeld(request.call))
+        [(_, go)] = await calls.until()
+        assert isinstance(go, AppGo)
+        await calls.say(second, head(go.call, b"done"))
+        assert visitor.answers == [(200, b"done")]
+
+    play(test, ONE, TWO)
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_what_a_hung_process_has_not_begun_goes_elsewhere(method: str) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        visitor = ask(front, method)
+        [(hung, request)] = await calls.until()
+        assert isinstance(request, AppRequest) and request.hold == (method == "POST")
+        old = request.call
+        calls.hung.add(hung)
+        [(other, request)] = await calls.until()
+        assert {hung, other} == {ONE, TWO}
+        if method == "POST":
+            await calls.say(other, AppHeld(request.call))
+            await calls.until()
+        await calls.say(other, head(request.call, b"of the other"))
+        # It wakes, and answers: too late.
+        await calls.say(hung, head(old, b"late", more=True))
+        assert visitor.answers == [(200, b"of the other")]
+        assert await calls.until() == [(hung, AppLeave(old))]
+
+    play(test, ONE, TWO)
+
+
+def test_what_may_have_taken_effect_is_never_sent_twice() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        visitor = ask(front, "POST", b"a=1")
+        [(process, request)] = await calls.until()
+        await calls.say(process, AppHeld(request.call))
+        await calls.until()
+        calls.hung.add(process)
+        while not visitor.answers:
+            await asyncio.sleep(0.001)
+        assert visitor.answers[0][0] == 502
+        assert not calls.items
+
+    play(test, ONE, TWO)
+
+
+def test_requests_wait_for_room() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        visitors = [ask(front) for _ in range(3)]
+        for _ in visitors:
+            [(process, request)] = await calls.until()
+            await calls.say(process, head(request.call, b"x"))
+        assert all(visitor.answers == [(200, b"x")] for visitor in visitors)
+
+    play(test, ONE, room=1)
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_what_waits_again_is_not_begun_by_one_that_wakes(method: str) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        visitor = ask(front, method)
+        [(process, request)] = await calls.until()
+        old = request.call
+        calls.hung.add(process)
+        app = front._apps["/shop/"]
+        while app.pool.state(app.processes[process]) != LOST:
+            await asyncio.sleep(0.001)
+        # There is no other: the request waits, and is sent anew as soon as this one is heard.
+        calls.hung.clear()
+        await calls.say(process, AppHeld(old) if method == "POST" else head(old, b"a", more=True))
+        said: list[Any] = []
+        while not any(isinstance(item, AppRequest) for item in said):
+            said += [item for _, item in await calls.until()]
+        assert AppGo(old) not in said
+        assert not visitor.answers
+
+    play(test, ONE)
+
+
+def test_an_answer_ends_the_upload() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        body = bytes(3 * MIB)
+        visitor = ask(front, "POST", body)
+        visitor._parts = [body[:MIB]] * 3
+        [(process, request)] = await calls.until()
+        await calls.say(process, AppHeld(request.call))
+        assert [type(item) for _, item in await calls.until(2)] == [AppGo, AppBody]
+        # The answer was on its way when the body came.
+        await calls.say(process, head(request.call, b"too large"))
+        assert visitor.answers == [(200, b"too large")]
+        for _ in range(100):
+            await asyncio.sleep(0.001)
+        assert not front._tasks
+
+    play(test, ONE)
+
+
+def test_an_app_whose_only_process_left_a_message_unanswered_is_remembered() -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
+        ask(front)
+        [(process, request)] = await calls.until()
+        app = front._apps["/shop/"]
+        old = request.call
+        calls._talks[process].pop()(None, None)
+        assert app.pool.waiting == 1
+        front.tick(monotonic())
+        assert front._apps["/shop/"] is app
+        [(_, again)] = await calls.until()
+        assert isinstance(again, AppRequest) and again.call != old
+
+    play(test, ONE)

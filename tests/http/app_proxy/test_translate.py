@@ -1,0 +1,106 @@
+"""What an app is told of a request, and a visitor gets of an answer: RFC 9110 for intermediaries."""
+
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import unquote
+
+import pytest
+
+from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
+from dws.httpd.headers import HeaderFields
+from dws.httpd.trusted_proxies import TrustedProxies
+
+
+def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") -> Any:
+    headers = SimpleNamespace(items=lambda: list(fields))
+    return SimpleNamespace(
+        headers=headers, method=method, scheme="http", client="192.0.2.7:5001", query_string="a=1&a=2",
+        raw_path=raw_path, path=unquote(raw_path),
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("raw_path", "is_told"),
+    [("/a%2Fb", True), ("/a//..b", True), ("/a/../b", False), ("/a%2f%2E.", False)],
+)
+def test_the_raw_path_is_told_unless_it_leads_elsewhere(raw_path: str, is_told: bool) -> None:
+    request = app_request(scope(raw_path=raw_path), "", "/", frozenset())
+    assert request.raw_path == (raw_path if is_told else "")
+
+
+def test_a_request_keeps_what_is_the_visitors() -> None:
+    fields = [("host", "www.example.org"), ("cookie", "a=1"), ("cookie", "b=2"), ("accept", "*/*")]
+    request = app_request(scope(*fields), "/shop", "/cart", frozenset())
+    assert (request.method, request.root, request.path) == ("GET", "/shop", "/cart")
+    assert (request.query, request.scheme, request.client) == ("a=1&a=2", "http", "192.0.2.7:5001")
+    assert request.headers == [
+        *fields,
+        ("via", "1.1 dws"),
+        ("forwarded", 'for="192.0.2.7:5001";host="www.example.org";proto=http'),
+    ]
+
+
+def test_fields_of_a_connection_end_here() -> None:
+    fields = [
+        ("connection", "Keep-Alive, X-Hop"), ("keep-alive", "timeout=5"), ("x-hop", "1"), ("te", "trailers"),
+        ("upgrade", "websocket"), ("proxy-authorization", "Basic eA=="), ("x-kept", "1"),
+    ]  # fmt: skip
+    request = app_request(scope(*fields), "", "/", frozenset())
+    assert [name for name, _ in request.headers] == ["x-kept", "via", "forwarded"]
+
+
+@pytest.mark.parametrize(
+    ("method", "field", "size", "simple"),
+    [
+        ("GET", ("content-length", "0"), 0, True),
+        ("GET", ("content-length", "5"), 5, False),
+        ("POST", ("content-length", "0"), 0, False),
+        ("POST", ("transfer-encoding", "chunked"), -1, False),
+        ("OPTIONS", ("accept", "*/*"), 0, True),
+        ("DELETE", ("accept", "*/*"), 0, False),
+    ],
+)
+def test_only_a_safe_request_without_a_body_is_simple(
+    method: str, field: tuple[str, str], size: int, simple: bool
+) -> None:
+    request = app_request(scope(field, method=method), "", "/", frozenset())
+    assert (request.size, is_retryable(request)) == (size, simple)
+
+
+def test_a_proxy_in_front_may_have_taken_https_off() -> None:
+    own = frozenset({"www.example.org", "https://www.example.org"})
+    there = app_request(scope(("host", "www.example.org")), "", "/", own)
+    elsewhere = app_request(scope(("host", "10.0.0.1")), "", "/", own)
+    assert (there.scheme, elsewhere.scheme) == ("https", "http")
+
+
+def test_a_host_that_would_end_the_quotes_is_not_told_on() -> None:
+    request = app_request(scope(("host", 'a";for=evil')), "", "/", frozenset())
+    assert request.headers[-1] == ("forwarded", 'for="192.0.2.7:5001";proto=http')
+
+
+def test_an_answer_keeps_what_is_the_apps() -> None:
+    fields = [
+        ("Content-Type", "text/html"), ("Set-Cookie", "a=1"), ("Set-Cookie", "b=2"), ("Connection", "X-Hop"),
+        ("X-Hop", "1"), ("Transfer-Encoding", "chunked"), ("Content-Length", "5"),
+    ]  # fmt: skip
+    kept = [("content-type", "text/html"), ("set-cookie", "a=1"), ("set-cookie", "b=2")]
+    assert filter_response_headers(fields, keeps_length=False) == kept
+    assert filter_response_headers(fields, keeps_length=True) == [*kept, ("content-length", "5")]
+
+
+@pytest.mark.parametrize(
+    ("proxy", "forwarded", "client"),
+    [
+        ("192.0.2.7", "203.0.113.9", "203.0.113.9:0"),
+        ("192.0.2.7", "10.6.6.6, 2001:db8::1", "[2001:db8::1]:0"),
+        ("192.0.2.7", "unknown", "192.0.2.7:5001"),
+        ("192.0.2.8", "203.0.113.9", "192.0.2.7:5001"),
+    ],
+)
+def test_only_a_trusted_proxy_names_the_visitor(proxy: str, forwarded: str, client: str) -> None:
+    asked = scope()
+    asked.headers = HeaderFields({"x-forwarded-for": forwarded})
+    request = app_request(asked, "", "/", frozenset(), TrustedProxies([proxy]))
+    assert request.client == client
+    assert request.headers[-1] == ("forwarded", f'for="{client}";proto=http')

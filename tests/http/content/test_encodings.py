@@ -1,0 +1,101 @@
+"""Which encodings a client takes, by RFC 9110; what is compressed, and that it comes back."""
+
+import gzip
+import random
+
+import brotli
+import pytest
+import zstandard
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dws.http.content.encodings import ENCODINGS, accepted_encodings, compress, is_compressible
+
+DECODERS = {"br": brotli.decompress, "zstd": zstandard.decompress, "gzip": gzip.decompress}
+
+
+@pytest.mark.parametrize(
+    ("field", "expected"),
+    [
+        (None, ""),
+        ("", ""),
+        ("identity", ""),
+        ("gzip, deflate", "gzip"),
+        ("gzip, deflate, br, zstd", "br zstd gzip"),
+        ("GZIP,  Br", "br gzip"),
+        ("x-gzip", "gzip"),
+        ("gzip;q=1.0, br;q=0.5", "gzip br"),
+        ("br;q=0, gzip", "gzip"),
+        ("*", "br zstd gzip"),
+        ("br;q=0, *", "zstd gzip"),
+        ("gzip, *;q=0.1", "gzip br zstd"),
+        ("gzip, *;q=0", "gzip"),
+        ("*;q=0", ""),
+        ("identity;q=0", ""),
+        ("identity;q=0, gzip", "gzip"),
+        ("identity;q=1, *;q=0", ""),  # browsers, for audio and video
+        ("gzip;q=0.5, identity", ""),  # takes it, but likes the page as it is more
+        ("gzip;q=0.5, identity;q=0.4", "gzip"),
+        ("gzip;q=0.000", ""),
+        ("gzip;q=lots", ""),
+        (",, gzip,", "gzip"),
+        ("compress, deflate", ""),
+        ("gzipped, brotli", ""),
+        ("gzip, " * 10_000, ""),
+    ],
+)
+def test_wanted(field: str | None, expected: str) -> None:
+    assert accepted_encodings(field) == tuple(expected.split())
+
+
+QUALITIES = st.dictionaries(st.sampled_from([*ENCODINGS, "identity", "*", "deflate"]), st.integers(0, 1000))
+
+
+@given(QUALITIES)
+def test_wanted_is_what_the_rules_say(said: dict[str, int]) -> None:
+    found = accepted_encodings(
+        ", ".join(f"{coding};q={quality / 1000:.3f}" for coding, quality in said.items())
+    )
+
+    def quality(encoding: str) -> int:
+        return said[encoding] if encoding in said else said.get("*", 0)
+
+    least = max(1, said.get("identity", 0))
+    assert set(found) == {each for each in ENCODINGS if quality(each) >= least}
+    assert [quality(each) for each in found] == sorted(map(quality, found), reverse=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "size", "expected"),
+    [
+        ("text/html; charset=utf-8", 5_000, True),
+        ("Text/CSS", 5_000, True),
+        ("text/html", 100, False),
+        ("text/html", 0, False),
+        ("application/json", 5_000, True),
+        ("image/svg+xml", 5_000, True),
+        ("application/wasm", 5_000, True),
+        ("font/ttf", 5_000, True),
+        ("font/woff2", 5_000, False),
+        ("image/png", 5_000, False),
+        ("application/gzip", 5_000, False),
+        ("application/pdf", 5_000, False),
+        ("application/octet-stream", 5_000, False),
+    ],
+)
+def test_is_compressible(kind: str, size: int, expected: bool) -> None:
+    assert is_compressible(kind, size) is expected
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_what_is_compressed_comes_back(encoding: str, seed: int) -> None:
+    words = ["page", "server", "Größe", "<p>", "\n"]
+    text = " ".join(random.Random(seed).choices(words, k=20_000)).encode()
+    for body in (b"", b"a", text):
+        assert DECODERS[encoding](compress(body, encoding)) == body
+    assert len(compress(text, encoding)) < len(text) / 3
+
+
+def test_no_other_encoding() -> None:
+    with pytest.raises(ValueError, match="deflate"):
+        compress(b"", "deflate")

@@ -1,0 +1,61 @@
+"""Which release a request gets."""
+
+import pytest
+
+from dws.http.content.release_affinity import cookie_for, releases_for, set_cookie, visitor_of
+from dws.releases import Release, SiteState
+
+PAGE, PART = {"accept": "text/html,*/*"}, {"referer": "http://h/"}
+
+
+def state_after(deploys: int) -> SiteState:
+    """1 is the ordinary pages, and 4 a preview. Release n is shown at 10 n."""
+    state = SiteState(grace_s=100)
+    for number in range(1, 5):
+        state = state.adding(Release(0, b"m" * (number - 1), f"secret{number}", 0))
+        if number <= deploys:
+            state = state.showing(number, 10 * number)
+    return state
+
+
+def with_cookie(header: str) -> dict[str, str]:
+    return {"cookie": f"other=1; {header.partition(';')[0]}"}
+
+
+STATE = state_after(3)
+OF_2 = with_cookie(cookie_for(visitor_of(PAGE), "/", "/s", "", STATE.releases[1]))
+
+
+@pytest.mark.parametrize(
+    ("fields", "path", "now", "expected"),
+    [
+        (PAGE | OF_2, "/a.pdf", 31, [3]),
+        (OF_2, "/about", 31, [3]),
+        (OF_2 | {"sec-fetch-dest": "serviceworker"}, "/sw.js", 31, [3]),
+        (OF_2, "/a.js", 31, [2, 3, 1]),
+        (PART | OF_2, "/data", 125, [2, 3]),
+        (PART | OF_2, "/a.js", 130, [3]),
+        (PAGE | OF_2 | {"sec-fetch-dest": "iframe"}, "/a.html", 31, [2, 3]),
+        (PART, "/a.js", 31, [3, 2, 1]),
+        (PART, "/a.html", 31, [3]),
+        (PAGE | with_cookie(set_cookie("/s", "", "secret4")), "/", 31, [4]),
+        (PAGE | with_cookie(set_cookie("/s", "", "secret2")), "/", 31, [3]),
+        (PAGE | with_cookie(set_cookie("/other", "", "secret4")), "/", 31, [3]),
+        (PART | with_cookie(set_cookie("/s", "", "4")), "/a.js", 200, [3]),
+    ],
+)
+def test_the_order_of_releases(fields: dict[str, str], path: str, now: float, expected: list[int]) -> None:
+    releases = releases_for(visitor_of(fields), path, "/s", STATE, now)
+    assert list(dict.fromkeys(each.number for each in releases)) == expected
+
+
+@pytest.mark.parametrize(("fields", "now", "expected"), [(PART, 21, 1), (PART, 26, 2), ({}, 21, 2)])
+def test_a_page_that_is_loading_at_the_first_deploy(
+    fields: dict[str, str], now: float, expected: int
+) -> None:
+    assert releases_for(visitor_of(fields), "/a.js", "/s", state_after(2), now)[0].number == expected
+
+
+@pytest.mark.parametrize(("site", "root", "path"), [("/s", "", "/s"), ("/s", "/s", "/"), ("/ü;x", "", "/")])
+def test_the_cookie_is_for_the_sites_urls(site: str, root: str, path: str) -> None:
+    assert f"; Path={path}; " in set_cookie(site, root, "x")

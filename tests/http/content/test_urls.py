@@ -1,0 +1,74 @@
+"""Paths of URLs: what they are without dot segments, and which page they name."""
+
+import pytest
+
+from dws.http.content.urls import (
+    PlainPath,
+    is_reserved,
+    name_error_status,
+    normalize_path,
+    page_name_error,
+    parse_plain_path,
+)
+from dws.httpd.headers import url_path
+from dws.limits import NAME_MAX_BYTES
+
+
+@pytest.mark.parametrize(
+    ("path", "wanted"),
+    [
+        ("/", "/"),
+        ("", "/"),
+        ("/a", "/a"),
+        ("/a/", "/a/"),
+        ("/a/./b", "/a/b"),
+        ("/./Packages", "/Packages"),
+        ("/a/b/../c", "/a/c"),
+        ("/a/b/..", "/a/"),
+        ("/a/.", "/a/"),
+        ("/..", "/"),
+        ("/../../etc/passwd", "/etc/passwd"),
+        ("//evil.example/a", "/evil.example/a"),
+        ("/a//b///c", "/a/b/c"),
+        ("/a/..b/.c/d..", "/a/..b/.c/d.."),
+        ("/a b/ü", "/a b/ü"),
+    ],
+)
+def test_dot_segments_are_resolved_as_browsers_do(path: str, wanted: str) -> None:
+    assert normalize_path(path) == wanted
+    assert normalize_path(wanted) == wanted
+
+
+@pytest.mark.parametrize(
+    ("path", "wanted"),
+    [
+        ("/", PlainPath("/index.html", "/")),
+        ("/a b", PlainPath("/a b", "/a%20b")),
+        ("/docs/", PlainPath("/docs/index.html", "/docs/")),
+        ("/a/../b", None),
+        ("/health", None),
+        ("/_dws", None),
+        ("/_dws/status", None),
+        ("/a\ufffd", None),
+        ("/a\x00b", None),
+    ],
+)
+def test_a_path_that_names_a_page_as_it_stands(path: str, wanted: PlainPath | None) -> None:
+    assert parse_plain_path(path) == wanted
+
+
+def test_ours_are_few() -> None:
+    assert all(map(is_reserved, ("/health", "/_dws", "/_dws/", "/_dws/x")))
+    assert not any(map(is_reserved, ("/", "/healthy", "/_dwsx", "/a/_dws/x")))
+
+
+def test_a_name_that_can_be_none_has_a_reason_and_a_status() -> None:
+    assert page_name_error("/fine") is None
+    assert page_name_error("/a\ufffd") == "is not valid UTF-8" and name_error_status("/a\ufffd") == 400
+    long = "/" + "ü" * (NAME_MAX_BYTES // 2)
+    assert page_name_error(long) and name_error_status(long) == 414
+
+
+def test_a_path_in_a_url() -> None:
+    assert url_path("/a b/ü?#%41\r\n") == "/a%20b/%C3%BC%3F%23%2541%0D%0A"
+    assert url_path("/-._~!$&'()*+,;=:@") == "/-._~!$&'()*+,;=:@"

@@ -1,0 +1,79 @@
+"""The alert rules that are shipped, as Prometheus' own promtool evaluates them."""
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3]
+RULES = ROOT / "deploy" / "prometheus" / "dws-alerts.yml"
+DAY_S = 86_400
+
+ALIVE = 'dws_server_state{server="web-1",state="alive"}'
+AWAY = 'dws_balancer_state{balancer="b",state="away"}'
+FREE = 'dws_server_free_bytes{server="web-1"}'
+NO_COPY = 'dws_pages_by_copies{copies="0"}'
+ONE_COPY = 'dws_pages_by_copies{copies="1"}'
+END = 'dws_certificate_end_timestamp_seconds{node="web-1"}'
+CLOCK = 'dws_clock_offset_seconds{node="web-1"}'
+HEALTHY = {
+    "up{}": 1, "dws_balancer_up{}": 1, "dws_shared_log_trouble{}": 0, "dws_copies_wanted{}": 2,
+    'dws_server_stored_bytes{server="web-1"}': 89, FREE: 11, ALIVE: 1, AWAY: 0, NO_COPY: 0, ONE_COPY: 0,
+    END: 22 * DAY_S, CLOCK: -1,
+}  # fmt: skip
+#: What two gateways tell otherwise than of a healthy cluster → all alerts, and how many of each.
+CASES: list[tuple[dict[str, int], dict[str, int]]] = [
+    ({}, {}),
+    ({"up{}": 0}, {"DwsGatewayDown": 2}),
+    ({"dws_balancer_up{}": 0}, {"DwsNoLeader": 2}),
+    ({"dws_shared_log_trouble{}": 1}, {"DwsSharedLogTrouble": 1}),
+    ({AWAY: 1}, {"DwsBalancerAway": 1}),
+    ({ALIVE: 0, FREE: 0}, {"DwsServerNotAlive": 1}),
+    ({ALIVE: 0, ALIVE.replace("alive", "draining"): 1}, {}),
+    ({NO_COPY: 3}, {"DwsPagesWithoutCopy": 1}),
+    ({ONE_COPY: 3}, {"DwsPagesWithOneCopy": 1}),
+    ({ONE_COPY: 3, "dws_copies_wanted{}": 1}, {}),
+    ({FREE: 9}, {"DwsDiskLow": 1}),
+    ({END: 20 * DAY_S}, {"DwsCertificateEndsSoon": 1}),
+    ({END: 0}, {"DwsCertificateExpired": 1}),
+    ({CLOCK: -6}, {"DwsClockOff": 2}),
+    ({'dws_pair_silence_seconds{server="web-1",other="web-2"}': 30}, {"DwsPairCut": 1}),
+]
+
+
+def for_promtool(changed: dict[str, int], alerts: dict[str, int]) -> dict[str, Any]:
+    series = [
+        {"series": name.replace("{", f'{{job="dws",instance="{gateway}",'), "values": f"{value}+0x20"}
+        for name, value in (HEALTHY | changed).items()
+        for gateway in ("one", "two")
+    ]
+    firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
+    samples = [{"labels": f'{{alertname="{name}"}}', "value": count} for name, count in alerts.items()]
+    checks = [
+        {"expr": firing, "eval_time": "30s", "exp_samples": []},
+        {"expr": firing, "eval_time": "20m", "exp_samples": samples},
+    ]
+    return {"name": str(changed), "interval": "1m", "input_series": series, "promql_expr_test": checks}
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool (Debian: prometheus)")
+def test_each_trouble_that_lasts_has_its_alert_and_no_other(tmp_path: Path) -> None:
+    file = tmp_path / "cases.yml"
+    tests = [for_promtool(*case) for case in CASES]
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
+    command = ["promtool", "test", "rules", str(file)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_each_rule_is_tested_documented_and_of_metrics_that_there_are() -> None:
+    rules = RULES.read_text("utf-8")
+    names = set(re.findall(r"alert: (\w+)", rules))
+    assert names == {name for _, alerts in CASES for name in alerts}
+    assert names == set(re.findall(r"\| (Dws\w+)", (ROOT / "docs" / "operations.md").read_text("utf-8")))
+    exported = re.findall(r'"(dws_\w+)"', (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8"))
+    assert set(re.findall(r"\bdws_\w+", rules)) <= set(exported)

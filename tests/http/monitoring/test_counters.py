@@ -1,0 +1,48 @@
+"""What an HTTP process served, on its way into the books of the server whose pages they were."""
+
+from dws.http.monitoring.counters import VisitCounter
+from dws.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
+from dws.webserver.load_stats import LoadBook
+
+
+def test_a_tally_is_told_once_and_in_parts() -> None:
+    tally, book = VisitCounter(b"e" * 16), LoadBook(30.0, 0.0)
+    names = [f"/{number}" for number in range(2 * VISITS_MAX_PAGES + 1)]
+    for name in names:
+        tally.visit(name, 2, 20, demand=1)
+    tally.failed += 3
+    tally.took(0.000_2)
+    reports = 0
+    more = True
+    while more:
+        report = tally.report()
+        assert len(report.pages) <= VISITS_MAX_PAGES
+        book.report(report)
+        book.report(report)  # its answer was lost
+        assert tally.report() is report
+        more = tally.counted(report)
+        assert not tally.counted(report) or more  # an answer that comes twice takes nothing off
+        reports += 1
+    assert reports == 3
+    assert (book.served, book.visits, book.failed) == (2 * len(names), 2 * len(names), 3)
+    assert book.bytes_sent == 20 * len(names)
+    assert book.pages == {name: [2, 20, 1] for name in names}
+    assert book.response == [0, 1, *[0] * (len(RESPONSE_BOUNDS_S) - 1)]
+    assert tally.report().served == 0
+
+
+def test_what_comes_while_a_report_waits_is_in_the_next() -> None:
+    tally, book = VisitCounter(b"e" * 16), LoadBook(30.0, 0.0)
+    tally.visit("/a", 1, 10)
+    first = tally.report()
+    tally.visit("/a", 1, 10)
+    assert tally.report() is first
+    book.report(first)
+    tally.counted(first)
+    book.report(tally.report())
+    assert book.pages == {"/a": [2, 20, 0]}
+    # another life of the endpoint begins to count anew
+    again = VisitCounter(b"f" * 16)
+    again.visit("/a", 1, 10)
+    book.report(again.report())
+    assert book.served == 3

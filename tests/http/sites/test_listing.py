@@ -1,0 +1,93 @@
+"""What a folder listing shows, and in how few questions it is made."""
+
+import asyncio
+import re
+from typing import Any
+
+import pytest
+
+from dws.balancer.core.events import Tick
+from dws.http.content.urls import parse_version_path
+from dws.http.sites.listing import Folder, list_folder, render_listing
+from dws.messages import List, Listing, Record
+from tests.balancer.desk import Desk
+
+
+def record(name: str) -> Record:
+    return Record(name, 1, bytes(16), 5, bytes(32), b"", "text/plain", 1_700_000_000.0, 1)
+
+
+class Balancer:
+    """Of an earlier release: it heeds no delimiter."""
+
+    def __init__(self, *names: str) -> None:
+        self.names = sorted(names)
+        self.asked: list[List] = []
+
+    async def ask(self, message: Any) -> Any:
+        self.asked.append(message)
+        found = [name for name in self.names if name.startswith(message.prefix) and name > message.after]
+        return Listing([record(name) for name in found[: message.limit]], len(found) > message.limit)
+
+
+def listed(balancer: Balancer, prefix: str) -> Folder:
+    return asyncio.run(list_folder(balancer.ask, prefix))
+
+
+@pytest.mark.parametrize(
+    ("prefix", "folders", "files"),
+    [
+        ("/", ["a-b", "a"], ["/z.txt"]),
+        ("/a/", ["deep"], ["/a/1", "/a/2"]),
+        ("/a/deep/", [], ["/a/deep/x"]),
+        ("/nothing/", [], []),
+    ],
+)
+def test_a_folder_is_what_lies_directly_below(prefix: str, folders: list[str], files: list[str]) -> None:
+    folder = listed(Balancer("/a/1", "/a/2", "/a/deep/x", "/a-b/y", "/z.txt"), prefix)
+    assert (folder.folders, [file.name for file in folder.files]) == (folders, files)
+    assert not folder.is_truncated
+
+
+def test_a_large_folder_below_costs_one_question_more_not_a_thousand() -> None:
+    below = [f"/a/{number:05}" for number in range(20_000)]
+    balancer = Balancer(*below, "/b", "/a0")
+    folder = listed(balancer, "/")
+    assert (folder.folders, [file.name for file in folder.files]) == (["a"], ["/a0", "/b"])
+    assert len(balancer.asked) == 2
+
+
+def test_a_balancer_tells_a_thousand_folders_a_question() -> None:
+    desk, asked = Desk(), []
+    folders = [f"{number:04}" for number in range(1_100)]
+    for name in ("/0500", "/_dws/s3/a", "/z", *(f"/{folder}/{file}" for folder in folders for file in "ab")):
+        desk.balancer.catalog.show(record(name), [], desk.now)
+
+    async def ask(message: List) -> Any:
+        asked.append(desk.ask(message))
+        while asked[-1] not in desk.answers:
+            desk.happen(Tick())
+        return desk.answers[asked[-1]]
+
+    found = asyncio.run(list_folder(ask, "/"))
+    assert (found.folders, [file.name for file in found.files], len(asked)) == (folders, ["/0500", "/z"], 2)
+
+
+def test_a_listing_has_a_bound_and_says_so() -> None:
+    folder = listed(Balancer(*(f"/{number:05}" for number in range(12_000))), "/")
+    assert folder.is_truncated and 10_000 <= len(folder.files) < 12_000
+    assert "listing is truncated" in render_listing("/", folder)
+
+
+def test_names_stay_text_and_links_lead_there() -> None:
+    text = render_listing("/a/", Folder(["b c"], [record("/a/<script>&:.txt"), record("/a/c:d")]))
+    assert "<script>" not in text and "&lt;script&gt;&amp;:.txt" in text
+    assert re.findall('href="([^"]*)"', text) == ["./../", "./b%20c/", "./%3Cscript%3E&amp;:.txt", "./c:d"]
+
+
+def test_visitors_are_told_of_no_hidden_page_and_led_to_none() -> None:
+    parts = [f"/_dws/s3/parts/{number}" for number in range(1_500)]
+    assert listed(Balancer(*parts, "/a/b"), "/").folders == ["a"]
+    assert parse_version_path("/_dws/version/c/1.1/a/b") and not parse_version_path(
+        f"/_dws/version/c/1.1{parts[0]}"
+    )

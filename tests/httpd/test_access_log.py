@@ -1,0 +1,101 @@
+"""The access log: its lines, whose address they have, and its file."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from dws.errors import ConfigError
+from dws.httpd.access_log import AccessLog, time_field
+from dws.httpd.headers import HeaderFields
+from dws.httpd.log_file import WAITING_MAX, LogFile
+from dws.settings.parsers import parse_proxies
+
+
+def line_of(fields: dict[str, str], proxies: str = "", client: str = "10.0.0.1", **request: str) -> str:
+    usual = {"method": "GET", "path": "/", "query_string": "", "http_version": "1.1"}
+    lines: Any = []
+    scope = SimpleNamespace(**usual | request, headers=HeaderFields(fields))
+    AccessLog(lines, parse_proxies(proxies)).record(scope, client, 200, 3)
+    return str(lines[0])
+
+
+def test_the_time_is_as_apache_writes_it() -> None:
+    assert time_field(86_400 * 31 + 61) == "01/Feb/1970:00:01:01 +0000"
+
+
+@pytest.mark.parametrize(
+    ("asked", "told"),
+    [
+        ({}, '"GET / HTTP/1.1" 200 3'),
+        ({"path": '/ä "\n?'}, "/%C3%A4%20%22%0A%3F HTTP"),
+        ({"query_string": "a=1&Access_T%6Fken=x&api_key=y"}, "?a=1&Access_T%6Fken=REDACTED&api_key=REDACTED"),
+        ({"query_string": "t=eyJhbG.eyJpc3.c2ln&author=ann"}, "?t=REDACTED&author=ann "),
+    ],
+)
+def test_the_request(asked: dict[str, Any], told: str) -> None:
+    assert told in line_of({}, **asked)
+
+
+def test_header_fields_stay_text_and_lose_credentials() -> None:
+    line = line_of({"referer": "https://ann:x@a.test/?token=y", "user-agent": '\xc3\xa4"\x1b\\'})
+    assert line.endswith(' "https://REDACTED@a.test/?token=REDACTED" "\\xC3\\xA4\\x22\\x1B\\x5C"\n')
+
+
+def test_the_longest_line_fits_a_pipe() -> None:
+    long = "abc" + '"' * 9_000
+    line = line_of({"referer": long, "user-agent": long}, path=long, method="M" * 9_000)
+    assert len(line) < 4096
+    assert (line.count('"'), line.count('\\"')) == (6, 0)
+
+
+@pytest.mark.parametrize(
+    ("proxies", "client", "forwarded", "visitor"),
+    [
+        ("", "10.0.0.1", "192.0.2.7", "10.0.0.1"),
+        ("10.0.0.2", "10.0.0.1", "192.0.2.7", "10.0.0.1"),
+        ("10.0.0.1", "10.0.0.1", "", "10.0.0.1"),
+        ("10.0.0.1", "10.0.0.1", "192.0.2.7, unknown", "10.0.0.1"),
+        ("10.0.0.1/8", "[::ffff:10.0.0.1]", "192.0.2.66, 192.0.2.7:80,10.1.1.1", "192.0.2.7"),
+        ("10.0.0.1, [::1]", "[::1]", '2001:DB8::1%" x', "2001:db8::1"),
+    ],
+)
+def test_the_visitor(proxies: str, client: str, forwarded: str, visitor: str) -> None:
+    line = line_of({"x-forwarded-for": forwarded}, proxies=proxies, client=client)
+    assert line.startswith(f"{visitor} - - [")
+
+
+def test_bad_settings_name_their_cause(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="'nginx' is not an address or network"):
+        parse_proxies("nginx")
+    with pytest.raises(ConfigError, match=r"cannot write the access log .*: Is a directory"):
+        LogFile(str(tmp_path))
+
+
+def test_a_file_that_is_moved_away_is_begun_anew_and_has_all_at_the_end(tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    file = LogFile(str(path))
+    file.append("one\n")
+    file.flush()
+    old = path.rename(tmp_path / "log.1")
+    with file:
+        file.append("two\n")
+    assert (old.read_text(), path.read_text()) == ("one\n", "two\n")
+
+
+def test_a_full_disk_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+    file = LogFile("/dev/full")
+    for _ in range(2):
+        file.append("one\n")
+        file.flush()
+    assert caplog.messages == ["dropping lines of the access log /dev/full: No space left on device"]
+
+
+def test_what_waits_is_bounded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = LogFile(str(tmp_path / "log"))
+    for _ in range(WAITING_MAX + 1):
+        file.append("\n")
+    file.flush()
+    assert (tmp_path / "log").stat().st_size == WAITING_MAX
+    assert "dropping lines" in caplog.text

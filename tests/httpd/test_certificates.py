@@ -1,0 +1,175 @@
+"""Which certificates are taken for HTTPS, and that a new one is used without a request that fails."""
+
+import logging
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from http.client import HTTPSConnection
+from pathlib import Path
+
+import pytest
+
+from dws.errors import ConfigError
+from dws.httpd.certificates import Certificate, ExpiryReminder, certificate_of
+from tests.http.certificates import made
+from tests.waiting import until
+
+APP = """
+import sys
+from pathlib import Path
+from dws.httpd.certificates import Certificate
+from dws.httpd.server import listen, run_http
+
+class App:
+    async def __rsgi__(self, scope, proto):
+        proto.response_str(200, [("content-type", "text/plain")], scope.path)
+
+certificate = Certificate(Path(sys.argv[1]), Path(sys.argv[2]))
+run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True), certificate=certificate)
+"""
+
+
+@pytest.fixture(scope="module")
+def all_of_them(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return made(tmp_path_factory.mktemp("certificates"))
+
+
+def test_a_good_one_says_until_when(all_of_them: Path) -> None:
+    until = Certificate(all_of_them / "one.pem", all_of_them / "one.key").check()
+    assert until > datetime.now(UTC) + timedelta(days=3600)
+
+
+def test_one_that_has_expired_stops_no_start(all_of_them: Path) -> None:
+    assert Certificate(all_of_them / "expired.pem", all_of_them / "one.key").check() < datetime.now(UTC)
+
+
+def test_the_end_is_told_once_while_far_and_daily_when_near() -> None:
+    reminder, ends = ExpiryReminder(), datetime(2030, 1, 31, tzinfo=UTC)
+    for days_left, level in [
+        (90, logging.INFO), (22, None), (20.9, logging.WARNING), (20.1, None), (19.9, logging.WARNING),
+        (0.1, logging.WARNING), (-0.1, logging.ERROR), (-0.9, None), (-1.1, logging.ERROR),
+    ]:  # fmt: skip
+        due = reminder.due(ends, ends - timedelta(days=days_left))
+        assert (due and due[0]) == level, days_left
+    due = reminder.due(ends.replace(year=2031), ends)
+    assert due == (logging.INFO, "is valid until 2031-01-31 00:00 UTC")
+
+
+@pytest.mark.parametrize(
+    ("cert", "key", "why"),
+    [
+        ("early.pem", "one.key", "certificate is not yet valid"),
+        ("one.pem", "two.key", r"two\.key does not match the certificate in .*one\.pem"),
+        ("one.key", "one.pem", r"one\.key contains no PEM certificate"),
+        ("one.pem", "one.pem", r"one\.pem contains no PEM private key"),
+        ("one.pem", "locked.key", "is encrypted"),
+        ("rare.pem", "rare.key", "unsupported key type P-521"),
+        ("one.pem", "missing.key", r"cannot read .*missing\.key, which HTTPS needs: No such file"),
+        ("one.pem", ".", "cannot read .*: Is a directory"),
+    ],
+)
+def test_a_bad_one_is_refused_with_its_reason(all_of_them: Path, cert: str, key: str, why: str) -> None:
+    with pytest.raises(ConfigError, match=why):
+        Certificate(all_of_them / cert, all_of_them / key).check()
+
+
+def test_one_that_this_user_may_not_read_is_refused(
+    all_of_them: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object, **__: object) -> str:
+        raise PermissionError(13, "Permission denied")
+
+    # Root, who may run this, can read everything.
+    monkeypatch.setattr(Path, "read_text", refuse)
+    with pytest.raises(ConfigError, match=r"cannot read .*one\.pem.*permission denied"):
+        Certificate(all_of_them / "one.pem", all_of_them / "one.key").check()
+
+
+def test_one_file_alone_is_refused(all_of_them: Path) -> None:
+    assert certificate_of(None, None) is None
+    with pytest.raises(ConfigError, match="--tls-cert and --tls-key"):
+        certificate_of(all_of_them / "one.pem", None)
+
+
+@pytest.fixture
+def files(all_of_them: Path, tmp_path: Path) -> tuple[Path, Path]:
+    """What a server uses, to be replaced."""
+    install(all_of_them, "one", tmp_path)
+    return tmp_path / "now.pem", tmp_path / "now.key"
+
+
+def install(source: Path, name: str, directory: Path) -> None:
+    """As certbot does: each file at once, one after the other."""
+    for end in ("pem", "key"):
+        shutil.copy(source / f"{name}.{end}", directory / "new")
+        os.replace(directory / "new", directory / f"now.{end}")
+
+
+@pytest.fixture
+def port(files: tuple[Path, Path]) -> Iterator[int]:
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+    command = [sys.executable, "-c", APP, *map(str, files)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
+        assert process.stdout is not None
+        yield int(process.stdout.readline())
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(60) == 0
+
+
+def connected(port: int) -> HTTPSConnection:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return HTTPSConnection("127.0.0.1", port, timeout=60, context=context)
+
+
+def ask(connection: HTTPSConnection) -> bytes:
+    """The certificate that the server shows, once it has answered."""
+    connection.request("GET", "/a")
+    certificate = connection.sock.getpeercert(True)
+    assert connection.getresponse().read() == b"/a"
+    assert certificate
+    return bytes(certificate)
+
+
+def shown(port: int) -> bytes:
+    connection = connected(port)
+    try:
+        return ask(connection)
+    finally:
+        connection.close()
+
+
+def test_a_new_certificate_is_used_and_no_request_fails(
+    port: int, files: tuple[Path, Path], all_of_them: Path
+) -> None:
+    first = shown(port)
+    kept, stopped, failed = connected(port), threading.Event(), list[BaseException]()
+    ask(kept)
+
+    def visit() -> None:
+        try:
+            while not stopped.is_set():
+                shown(port)
+        except BaseException as error:
+            failed.append(error)
+
+    visitors = [threading.Thread(target=visit) for _ in range(2)]
+    for visitor in visitors:
+        visitor.start()
+    install(all_of_them, "two", files[0].parent)
+    until(lambda: failed or shown(port) != first, "the new certificate is shown")
+    # A connection of before goes on, with what it has begun with.
+    assert ask(kept) == first
+    install(all_of_them, "one", files[0].parent)
+    until(lambda: failed or shown(port) == first, "and the one after it")
+    stopped.set()
+    for visitor in visitors:
+        visitor.join()
+    kept.close()
+    assert not failed

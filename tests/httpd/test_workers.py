@@ -1,0 +1,124 @@
+"""Several processes on one HTTP port: how many, their sums, their port, and their ends."""
+
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+
+from dws.errors import Refused
+from dws.http.monitoring.counters import ROW_BYTES, GatewayStats
+from dws.httpd.server import listeners_for
+from dws.limits import GIB
+from dws.settings.parsers import parse_workers, workers_for
+from tests.http.real_cluster import WITHIN_S, RealCluster
+from tests.waiting import until
+
+VISITS = 40
+
+
+@pytest.mark.parametrize(("cores", "gib", "workers"), [(1, 64, 1), (4, 3.8, 4), (4, 0.4, 1), (64, 256, 8)])
+def test_auto_goes_by_cores_and_memory(cores: int, gib: float, workers: int) -> None:
+    assert workers_for(cores, int(gib * GIB)) == workers
+
+
+def test_case_and_spaces_do_not_count() -> None:
+    assert (parse_workers(" 3 "), parse_workers("Auto ")) == (3, parse_workers("auto"))
+
+
+@pytest.mark.parametrize("text", ["", "0", "-1", "33", "1.5", "all", "²"])
+def test_a_wrong_number_is_told_what_is_possible(text: str) -> None:
+    with pytest.raises(ValueError, match="neither auto nor a number from 1 to 32"):
+        parse_workers(text)
+
+
+def test_each_worker_tells_the_sum_and_a_successor_counts_on() -> None:
+    table = memoryview(bytearray(2 * ROW_BYTES))
+    for worker in (0, 1, 1):
+        redirects = GatewayStats(table, worker)
+        redirects.observe(99.0)
+        redirects.failed()
+    first = GatewayStats(table, 0)
+    assert (first.counts[-1], sum(first.counts), first.total_s, first.failures) == (3, 3, 297.0, 3)
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_port_that_workers_share_is_taken(workers: int) -> None:
+    one, other = listeners_for(2, "127.0.0.1", 0)
+    with one, other, pytest.raises(Refused, match="is already in use"):
+        listeners_for(workers, *other.getsockname())
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    with RealCluster(tmp_path_factory.mktemp("workers") / "data", webservers=2) as running:
+        yield running
+
+
+@contextmanager
+def serving(cluster: RealCluster, data: Path, *arguments: str) -> Iterator[tuple[psutil.Popen, str]]:
+    """A node with two workers, and its URL."""
+    flags = ["--workers", "2", "--port", "0", "--data", str(data), "--balancer", cluster.endpoint]
+    command = [sys.executable, "-m", "dws", "serve", *arguments, *flags]
+    with psutil.Popen(command, stderr=subprocess.PIPE, text=True) as node:
+        try:
+            yield node, next(line.split()[-1].rstrip("/") for line in node.stderr if " at http://" in line)
+        finally:
+            if node.is_running():
+                node.kill()
+
+
+def get(url: str) -> str:
+    with urllib.request.urlopen(url, timeout=WITHIN_S) as answer:
+        return answer.read().decode()
+
+
+def visit(url: str) -> None:
+    """On so many connections that each worker gets some."""
+    assert len({get(f"{url}/index.html") for _ in range(VISITS)}) == 1
+
+
+def wait_counted(url: str, visits: int) -> None:
+    """A worker counts a visit after it has answered."""
+    counted = f'dws_gateway_redirect_seconds_count{{gateway="gateway"}} {visits}.0'
+    until(lambda: counted in get(f"{url}/_dws/metrics"), counted)
+
+
+def has_ended(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+@pytest.mark.slow
+def test_a_gateway_outlives_a_worker_and_no_worker_outlives_it(cluster: RealCluster, tmp_path: Path) -> None:
+    with serving(cluster, tmp_path, "gateway", "--mode", "proxy") as (gateway, url):
+        visit(url)
+        wait_counted(url, VISITS)
+        killed, _ = gateway.children()
+        killed.kill()
+        until(lambda: has_ended(killed), "the worker's end")
+        visit(url)
+        wait_counted(url, 2 * VISITS)
+        assert "CPU time of all gateway processes" in get(f"{url}/_dws/metrics")
+        one, other = gateway.children()
+        one.suspend()
+        gateway.kill()
+        until(lambda: has_ended(one) and has_ended(other), "the workers' end")
+
+
+@pytest.mark.slow
+def test_a_web_servers_workers_serve_and_stop_with_it(cluster: RealCluster, tmp_path: Path) -> None:
+    with serving(cluster, tmp_path, "webserver", "--name", "many", "--http-port", "0") as (server, url):
+        visit(url)
+        until(lambda: cluster.http_endpoints().get("many") == url, "that the balancer knows its URL")
+        family = server.children(recursive=True)
+        assert len(family) == 3
+        server.terminate()
+        assert server.wait(WITHIN_S) == 0
+        until(lambda: all(map(has_ended, family)), "the workers' end")

@@ -1,0 +1,70 @@
+"""A catalog from one balancer to another: by pieces, from a copy that goes when it is not wanted any more."""
+
+from pathlib import Path
+
+import pytest
+
+from dws.errors import TimedOut
+from dws.limits import CHUNK_BYTES
+from dws.messages import CatalogData, Error, ReadCatalog
+from dws.nodes import catalog_snapshots
+from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
+from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
+from tests.stores.test_shared_catalog_store import STEPS, names
+from tests.waiting import until
+
+
+def whole(copies: CatalogSnapshots) -> bytes:
+    """As another balancer asks for it."""
+    copy, data, size = b"", b"", 1
+    while len(data) < size:
+        answer, piece = copies.answer(ReadCatalog(copy, len(data)))
+        if isinstance(answer, CatalogData):
+            copy, size, data = answer.copy, answer.size, data + piece
+        else:
+            assert answer.code == "try-again", answer.text
+    return data
+
+
+def test_a_copy_is_whole_and_goes_when_nobody_asks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog_snapshots, "_IDLE_S", 0.3)
+    monkeypatch.setattr(catalog_snapshots, "CHUNK_BYTES", CHUNK_BYTES // 64)
+    store = SharedLmdbCatalogStore(tmp_path / "a")
+    store.take_in(STEPS)
+    copies = CatalogSnapshots(store)
+    install_copy(tmp_path / "b", [whole(copies)])
+    copied = SharedLmdbCatalogStore(tmp_path / "b")
+    assert (names(copied), copied.position) == (names(store), store.position)
+    copied.close()
+    file = tmp_path / "a" / "catalog-copy.mdb"
+    until(lambda: not file.exists(), "the copy is gone")
+    answer, _ = copies.answer(ReadCatalog(b"c" * 16, 0))
+    assert isinstance(answer, Error) and answer.code == "stale"
+    assert whole(copies)  # another one is made
+    copies.close()
+    store.close()
+    assert not file.exists()
+
+
+def test_a_copy_that_cannot_be_made_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = SharedLmdbCatalogStore(tmp_path)
+    monkeypatch.setattr(store, "copy_to", lambda path: path.joinpath("nowhere").write_bytes(b""))
+    copies = CatalogSnapshots(store)
+    told: list[str] = []
+
+    def is_told() -> bool:
+        answer, _ = copies.answer(ReadCatalog(b"", 0))
+        assert isinstance(answer, Error)
+        told.append(answer.text)
+        return answer.code != "try-again"
+
+    until(is_told, "it says why")
+    assert "could not create a catalog snapshot" in told[-1]
+    copies.close()
+    store.close()
+
+
+def test_one_that_is_not_wanted_any_more_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog_snapshots, "_REPLY_TIMEOUT_S", 0.01)
+    with pytest.raises(TimedOut, match="the balancer is stopping"):
+        next(fetch_catalog("tcp://127.0.0.1:1", None, lambda: False))

@@ -1,0 +1,114 @@
+"""A host's name that leads nowhere is told, at once, and nobody waits for who looks it up."""
+
+import logging
+import socket
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from dws.cli.program import program
+from dws.errors import Unreachable
+from dws.runtime.dns import Addresses, log_unknown, look_up
+from tests.waiting import until
+
+UNKNOWN = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+NO_SERVER = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+PLACE = "tcp://balancr:5600"
+
+
+def answer(monkeypatch: pytest.MonkeyPatch, error: Exception | None) -> None:
+    def getaddrinfo(*_: Any) -> list[Any]:
+        if error is not None:
+            raise error
+        return []
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+
+def test_what_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer(monkeypatch, None)
+    assert look_up(PLACE, 30.0) == ""
+    answer(monkeypatch, NO_SERVER)
+    assert look_up(PLACE, 30.0) == (
+        "cannot resolve balancr at the moment: temporary failure in name resolution"
+    )
+    answer(monkeypatch, UNKNOWN)
+    with pytest.raises(Unreachable, match="cannot resolve balancr: unknown host"):
+        look_up(PLACE, 30.0)
+
+
+def names(monkeypatch: pytest.MonkeyPatch, known: dict[str, list[str]]) -> None:
+    def getaddrinfo(host: str, *_: Any) -> list[Any]:
+        if host not in known:
+            raise UNKNOWN
+        return [(2, 1, 6, "", (address, 0)) for address in known[host]]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+
+def test_of_several_hosts_one_that_is_known_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+    names(monkeypatch, {"b": ["192.0.2.2"]})
+    assert look_up("tcp://a:1,tcp://b:1,tcp://c:1", 30.0) == ""
+    with pytest.raises(Unreachable, match="cannot resolve a or c: unknown host"):
+        look_up("tcp://a:1, tcp://c:1", 30.0)
+
+
+def test_all_addresses_of_a_name_are_told_and_a_name_with_one_stays_a_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    known = {"many": ["192.0.2.1", "192.0.2.2"], "one": ["192.0.2.3"]}
+    names(monkeypatch, known)
+    addresses = Addresses(["tcp://many:5600", "tcp://one:5600", "tcp://none:5600", "tcp://192.0.2.2:5600"])
+
+    def found(now: float) -> list[str]:
+        addresses.look_up(now)
+        until(lambda: addresses.look_up(now) and not addresses.is_pending, "the look-up is over")
+        return addresses.look_up(now)
+
+    rest = ["tcp://one:5600", "tcp://none:5600"]
+    assert found(10.0) == ["tcp://192.0.2.1:5600", "tcp://192.0.2.2:5600", *rest]
+    known["many"] = ["192.0.2.4", "192.0.2.5"]
+    assert found(11.0)[0] == "tcp://192.0.2.1:5600", "they were looked up a moment ago"
+    assert found(20.0) == ["tcp://192.0.2.4:5600", "tcp://192.0.2.5:5600", *rest, "tcp://192.0.2.2:5600"]
+    del known["many"]
+    assert found(30.0)[0] == "tcp://192.0.2.4:5600", "what was known may still hold"
+
+
+@pytest.mark.usefixtures("stuck")
+def test_addresses_are_waited_for_by_nobody() -> None:
+    addresses = Addresses([PLACE])
+    assert addresses.look_up(10.0) == addresses.look_up(20.0) == [PLACE]
+    assert addresses.is_pending
+
+
+@pytest.fixture
+def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A resolver whose name server does not answer until the test is over."""
+    is_over = threading.Event()
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [] if is_over.wait() else None)
+    yield
+    is_over.set()
+
+
+@pytest.mark.usefixtures("stuck")
+def test_nobody_waits_for_a_name_server_that_does_not_answer() -> None:
+    assert look_up(PLACE, 0.01) == "the DNS lookup of balancr has not finished yet"
+    log_unknown(PLACE)
+
+
+def test_a_node_logs_it(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    answer(monkeypatch, UNKNOWN)
+    with caplog.at_level(logging.ERROR):
+        log_unknown(PLACE)
+        until(lambda: caplog.messages, "it is logged")
+    assert caplog.messages == ["cannot resolve balancr: name or service not known; retrying"]
+
+
+def test_a_command_says_so_in_place_of_a_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer(monkeypatch, UNKNOWN)
+    done = CliRunner().invoke(program, ["-b", PLACE, "--timeout", "600", "ls"], env={"DWS_CONFIG": ""})
+    assert done.exit_code == 4
+    assert "cannot resolve balancr: unknown host" in done.stderr

@@ -1,0 +1,277 @@
+"""Who is let in, and which bodies: requests that botocore has signed, as bytes, to a door with no cluster."""
+
+import asyncio
+import hashlib
+import re
+import time
+from base64 import b64encode
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+from botocore.auth import S3SigV4Auth, S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+
+from dws import errors
+from dws.auth.keys import ClusterKeys
+from dws.httpd.exchange import Exchange
+from dws.httpd.parser import RequestParser
+from dws.limits import MIB
+from dws.s3.access_keys import Rights, issue
+from dws.s3.bodies import UploadLimits
+from dws.s3.errors import S3Error, s3_error
+from dws.s3.gateway import S3Gateway
+from dws.s3.request import S3Request
+
+KEYS = ClusterKeys.new(datetime.now(UTC))
+RIGHTS = Rights(("own",), ("seen",), time.time() + 86_400)
+KEY = issue(RIGHTS, KEYS.secrets[0])
+READ_BYTES = MIB // 4
+UNSIGNED = "UNSIGNED-PAYLOAD"
+TRAILER = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+CHUNKS = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
+#: What catalogues of CRCs give their check values for.
+DATA = b"123456789"
+CHECKSUMS = {
+    "x-amz-checksum-crc32": bytes.fromhex("cbf43926"),
+    "x-amz-checksum-crc32c": bytes.fromhex("e3069283"),
+    "x-amz-checksum-crc64nvme": bytes.fromhex("ae8b14860a799888"),
+    "x-amz-checksum-sha1": hashlib.sha1(DATA).digest(),
+    "x-amz-checksum-sha256": hashlib.sha256(DATA).digest(),
+    "content-md5": hashlib.md5(DATA).digest(),
+}
+CRC32 = "x-amz-checksum-crc32:y/Q5Jg=="
+
+
+def sha256(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+def on_wire(request: AWSRequest, body: bytes) -> bytes:
+    line = f"{request.method} {request.url.removeprefix('http://localhost')} HTTP/1.1\r\nhost: localhost\r\n"
+    fields = "".join(f"{name}: {value}\r\n" for name, value in request.headers.items())
+    return f"{line}{fields}content-length: {len(body)}\r\n\r\n".encode() + body
+
+
+def signed(
+    line: str = "PUT /own/a", fields: dict[str, str] | None = None, body: bytes = DATA, *, payload: str = "",
+    key: tuple[str, str] = KEY, trailer: str = "",
+) -> bytes:  # fmt: skip
+    method, target = line.split()
+    request = AWSRequest(method, f"http://localhost{target}", fields)
+    is_framed = payload.startswith("STREAMING")
+    if is_framed and "x-amz-decoded-content-length" not in request.headers:
+        request.headers["x-amz-decoded-content-length"] = str(len(body))
+    if trailer:
+        request.headers["x-amz-trailer"] = trailer.partition(":")[0]
+    auth = S3SigV4Auth(Credentials(*key), "s3", "dws")
+    auth.payload = lambda _: payload or sha256(body)
+    auth.add_auth(request)
+    chain = [request.headers["authorization"][-64:]]
+
+    def sign(kind: str, *hashes: str) -> str:
+        first = f"AWS4-HMAC-SHA256-{kind}", request.context["timestamp"], auth.credential_scope(request)
+        chain.append(auth.signature("\n".join([*first, chain[-1], *hashes]), request))
+        return chain[-1]
+
+    if not is_framed:
+        return on_wire(request, body)
+    framed = b""
+    for chunk in (body[:5], body[5:], b""):
+        more = "" if payload == TRAILER else f";chunk-signature={sign('PAYLOAD', sha256(b''), sha256(chunk))}"
+        framed += f"{len(chunk):x}{more}\r\n".encode() + (chunk and chunk + b"\r\n")
+    if trailer and payload != TRAILER:
+        trailer += "\n\r\nx-amz-trailer-signature:" + sign("TRAILER", sha256(f"{trailer}\n".encode()))
+    return on_wire(request, framed + f"{trailer}\r\n\r\n".encode())
+
+
+def presigned(target: str = "/own/a", lasts_s: int = 3600) -> bytes:
+    request = AWSRequest("PUT", f"http://localhost{target}")
+    S3SigV4QueryAuth(Credentials(*KEY), "s3", "dws", lasts_s).add_auth(request)
+    return on_wire(request, DATA)
+
+
+class Visit:
+    """One request. code: the error's, or "". got: what its operation was given."""
+
+    def __init__(self, wire: bytes, secrets: Any = KEYS.secrets, limits: UploadLimits | None = None) -> None:
+        self.got, self.answer = bytearray(), bytearray()
+        keyring: Any = secrets and SimpleNamespace(secrets=lambda: secrets)
+        asyncio.run(self._play(S3Gateway(self._operate, keyring, limits or UploadLimits()), wire))
+        document = self.answer.rpartition(b"\r\n\r\n")[2]
+        self.code = ElementTree.fromstring(document).findtext("Code") if document else ""
+
+    async def _play(self, door: S3Gateway, wire: bytes) -> None:
+        service = SimpleNamespace(end_of_head=b"\r\n", access_log=None)
+        channel: Any = SimpleNamespace(service=service, write=self.answer.extend, wake=lambda: None)
+        parser = RequestParser(partial(Exchange, channel))
+        head, end, body = wire.partition(b"\r\n\r\n")
+        parser.feed(head + end)
+        task = asyncio.create_task(door.handle(exchange := parser.requests[0]))
+        for at in range(0, len(body), READ_BYTES):
+            await asyncio.sleep(0)
+            # As a connection reads no more while bytes wait for their reader.
+            while exchange.unread and not task.done():
+                await asyncio.wait([task], timeout=0.001)
+            parser.feed(body[at : at + READ_BYTES])
+        parser.end()
+        await task
+
+    async def _operate(self, request: S3Request) -> None:
+        self.request = request
+        source: Any = await (request.body.whole(9) if request.method == "POST" else request.body.source())
+        if isinstance(source, bytes):
+            self.got += source
+        else:
+            async for block in source.stream:
+                self.got += block
+        request.respond(200)
+
+
+in_chunks = partial(signed, payload=CHUNKS)
+with_trailer = partial(signed, payload=TRAILER, trailer=CRC32)
+with_signed_trailer = partial(signed, payload=f"{CHUNKS}-TRAILER", trailer=CRC32)
+
+
+@pytest.mark.parametrize("secrets", [KEYS.secrets, None])
+@pytest.mark.parametrize("make", [signed, presigned, in_chunks, with_trailer, with_signed_trailer])
+def test_every_kind_of_body_arrives_without_its_framing(make: Callable[[], bytes], secrets: Any) -> None:
+    visit = Visit(make(), secrets)
+    assert (visit.code, visit.got, visit.request.body.md5) == ("", DATA, CHECKSUMS["content-md5"])
+
+
+def test_names_and_fields_are_what_the_client_meant() -> None:
+    fields = {"x-amz-meta-a": "à  b", "content-encoding": "gzip,aws-chunked"}
+    wire = signed("PUT /own/%C3%A4%20%2B/..//%2541?b=x%20y&a-b=%2B&a", fields)
+    request = Visit(wire.replace(b"x%20y", b"x+y").replace(b"%C3%A4", b"%c3%a4")).request
+    assert (request.key, request.query) == ("ä +/..//%41", {"a": "", "a-b": "+", "b": "x y"})
+    assert request.headers["content-encoding"] == "gzip"
+    visit = Visit(presigned("/own/a?x-amz-meta-a=b&x-amz-checksum-crc32=AAAAAA%3D%3D"))
+    assert (visit.code, visit.request.headers["x-amz-meta-a"]) == ("", "b")
+
+
+@pytest.mark.parametrize(
+    ("make", "pattern", "instead", "code"),
+    [
+        (signed, "PUT", "DELETE", "SignatureDoesNotMatch"),
+        (signed, "/own/a", "/own/b", "SignatureDoesNotMatch"),
+        (signed, "/own/a", "/own/a?acl", "SignatureDoesNotMatch"),
+        (signed, "localhost", "other", "SignatureDoesNotMatch"),
+        (signed, "Signature=.", "Signature=ä", "SignatureDoesNotMatch"),
+        (signed, sha256(DATA), UNSIGNED, "SignatureDoesNotMatch"),
+        (partial(signed, fields={"range": "a"}), "range: a", "range: a\r\nrange: b", "SignatureDoesNotMatch"),
+        (signed, "=host;", "=", "AccessDenied"),
+        (signed, "Authorization", "X", "AccessDenied"),
+        (signed, "Date: 2", "Date: x", "AccessDenied"),
+        (signed, "Date: 20", "Date: 19", "RequestTimeTooSkewed"),
+        (signed, "Date: 20", "Date: 21", "RequestTimeTooSkewed"),
+        (signed, "/s3/", "/ec2/", "AuthorizationHeaderMalformed"),
+        (signed, "Signature=", "", "AuthorizationHeaderMalformed"),
+        (signed, "AWS4-HMAC-SHA256", "AWS", "InvalidRequest"),
+        (signed, "=DWS", "=", "InvalidAccessKeyId"),
+        (signed, "=DWS", "=DWS1", "InvalidAccessKeyId"),
+        (signed, "/own/a", "/own/%FF", "InvalidURI"),
+        (signed, "/own/a", "/own/a?b&b", "InvalidArgument"),
+        (signed, "9$", "0", "XAmzContentSHA256Mismatch"),
+        (signed, "9$", "", "IncompleteBody"),
+        (signed, "length: 9", "length: 99999999999", "EntityTooLarge"),
+        (signed, "content-length: 9.*", "\r\n", "MissingContentLength"),
+        (presigned, "host:", "x-amz-copy-source: /seen/a\r\nhost:", "AccessDenied"),
+        (presigned, "Expires=3600", "Expires=3601", "SignatureDoesNotMatch"),
+        (presigned, "Expires=3600", "Expires=604801", "AuthorizationQueryParametersError"),
+        (presigned, "Date=20", "Date=19", "AccessDenied"),
+        (presigned, "Date=20", "Date=21", "AccessDenied"),
+        (in_chunks, "\n6789", "\n6780", "SignatureDoesNotMatch"),
+        (in_chunks, "\n0;chunk-signature=.", "\n0;chunk-signature=x", "SignatureDoesNotMatch"),
+        (with_signed_trailer, "y/Q5", "y/Q6", "SignatureDoesNotMatch"),
+        (with_trailer, "\n6789", "\n6780", "BadDigest"),
+        (with_trailer, "\n5\r", "\n4\r", "IncompleteBody"),
+        (with_trailer, "\n5\r", "\nf\r", "IncompleteBody"),
+        (with_trailer, "\n5\r", "\n-\r", "IncompleteBody"),
+        (with_trailer, CRC32, "\n" * len(CRC32), "MalformedTrailerError"),
+    ],
+)
+def test_a_changed_request_is_refused(make: Any, pattern: str, instead: str, code: str) -> None:
+    visit = Visit(re.sub(pattern, instead, make().decode(), count=1, flags=re.DOTALL).encode())
+    assert (visit.code, visit.got) == (code, b"")
+
+
+@pytest.mark.parametrize(
+    ("line", "fields", "code"),
+    [
+        ("GET /", {}, ""),
+        ("GET /seen/a", {}, ""),
+        ("PUT /seen/a", {}, "AccessDenied"),
+        ("POST /seen?delete", {}, "AccessDenied"),
+        ("GET /own-2/a", {}, "AccessDenied"),
+        ("GET //other/a", {}, "AccessDenied"),
+        ("PUT /own/a", {"x-amz-decoded-content-length": "8"}, "IncompleteBody"),
+        ("PUT /own/a", {"x-amz-decoded-content-length": "10"}, "IncompleteBody"),
+        ("PUT /own/a", {"x-amz-decoded-content-length": "-1"}, "InvalidArgument"),
+        ("PUT /own/a", {"content-md5": "ä"}, "InvalidDigest"),
+        ("PUT /own/a", {"x-amz-checksum-adler": "AAAAAA=="}, "InvalidRequest"),
+        ("POST /own/a?uploadId=1", {"x-amz-checksum-crc32": "AAAAAA==-2"}, ""),
+        ("POST /own?delete", {"x-amz-decoded-content-length": "10"}, "MaxMessageLengthExceeded"),
+    ],
+)
+def test_what_a_right_signature_allows(line: str, fields: dict[str, str], code: str) -> None:
+    assert Visit(in_chunks(line, fields)).code == code
+
+
+@pytest.mark.parametrize("name", CHECKSUMS)
+def test_every_checksum_is_checked(name: str) -> None:
+    fields = {name: b64encode(CHECKSUMS[name]).decode()}
+    codes = [Visit(signed(fields=fields, body=body, payload=UNSIGNED)).code for body in (DATA, DATA[::-1])]
+    assert codes == ["", "BadDigest"]
+
+
+# With the first two the bytes end within a block, and the trailer in the next.
+@pytest.mark.parametrize("size", [2 * MIB - 18, 2 * MIB - 21, 2 * MIB])
+def test_a_wrong_stream_never_gives_its_last_bytes_and_gives_its_turn_back(size: int) -> None:
+    body, limits = bytes(size), UploadLimits(streams=1, wait_s=0)
+    wrong = Visit(with_trailer(body=body), limits=limits)
+    assert wrong.code == "BadDigest" and len(wrong.got) < size
+    assert Visit(signed(body=body, payload=TRAILER), limits=limits).got == body
+
+
+def test_without_room_a_client_is_told_to_slow_down_before_it_sends() -> None:
+    assert Visit(signed(), limits=UploadLimits(collected_bytes=8)).code == "SlowDown"
+    wire = signed(fields={"expect": "100-continue"}, body=bytes(MIB + 1))
+    assert Visit(wire, limits=UploadLimits(streams=0, wait_s=0)).answer.startswith(b"HTTP/1.1 503")
+
+
+def test_an_empty_body_gets_its_100_continue() -> None:
+    assert Visit(signed(fields={"expect": "100-continue"}, body=b"")).answer.startswith(b"HTTP/1.1 100")
+
+
+def test_an_access_key_ends_with_its_time_or_its_secret_and_cannot_be_widened() -> None:
+    rotated = KEYS.rotated(datetime.now(UTC), timedelta(days=1)).secrets
+    assert [Visit(signed(), each).code for each in (rotated, rotated[:1])] == ["", "InvalidAccessKeyId"]
+    assert Visit(signed(key=issue(Rights(("own",), (), 1), KEYS.secrets[0]))).code == "InvalidAccessKeyId"
+    wide, _ = issue(Rights(("own", "other"), (), RIGHTS.until), KEYS.secrets[0])
+    assert Visit(signed(key=(wide, KEY[1]))).code == "SignatureDoesNotMatch"
+
+
+def test_other_web_sites_write_only_where_signatures_count() -> None:
+    for line in ("PUT /own/a", "POST /own?delete", "OPTIONS /own/a"):
+        wire = signed(line, {"origin": "https://other.example"})
+        without, with_keys = Visit(wire, None), Visit(wire)
+        assert (without.code, with_keys.code) == ("AccessDenied", "")
+        assert b"allow-origin" in with_keys.answer and b"allow-origin" not in without.answer
+
+
+def test_without_keys_any_key_will_do_and_visitors_get_nothing() -> None:
+    assert Visit(signed(key=("any", "thing")), None).code == ""
+    assert Visit(b"GET /own/_headers HTTP/1.1\r\nhost: localhost\r\n\r\n", None).code == "AccessDenied"
+
+
+def test_errors_are_xml_and_what_passes_is_tried_again() -> None:
+    document = S3Error("NoSuchKey", "<a>&\0\udc80").document()
+    assert ElementTree.fromstring(document).findtext("Message") == r"<a>&\x00\udc80"
+    passing = (errors.TryAgain, errors.Unreachable, errors.OutcomeUnknown, errors.TooFewServers)
+    assert {s3_error(kind()).status for kind in passing} == {503}

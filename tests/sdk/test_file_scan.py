@@ -1,0 +1,138 @@
+"""Which page each file of a tree becomes: links, exclusions, and names as people give them."""
+
+import os
+import unicodedata
+from pathlib import Path
+
+import pytest
+
+from dws.errors import BadName, ConfigError
+from dws.sdk.file_scan import scan, scan_tree
+from dws.sdk.ignore_patterns import IgnorePatterns
+
+
+def make(root: Path, *names: str) -> None:
+    for name in names:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(name)
+
+
+def names(root: Path, *exclude: str, follow_links: bool = False) -> list[str]:
+    return [page.name for page in scan_tree(root, follow_links=follow_links, exclude=exclude)]
+
+
+def test_names_are_taken_as_they_are(tmp_path: Path) -> None:
+    composed = "Größe über alles.html"
+    decomposed = unicodedata.normalize("NFD", composed)
+    make(tmp_path, composed, decomposed, "sp ace/ leading", ".well-known/x", "100%?#&+.txt", "back\\slash")
+    (tmp_path / "empty/er").mkdir(parents=True)
+    assert names(tmp_path) == sorted(
+        [
+            "/" + composed,
+            "/" + decomposed,
+            "/sp ace/ leading",
+            "/.well-known/x",
+            "/100%?#&+.txt",
+            "/back\\slash",
+        ]
+    )
+
+
+def test_links_are_followed_on_request(tmp_path: Path) -> None:
+    make(tmp_path, "site/v2/page", "outside/file", "site/plain")
+    (tmp_path / "site/current").symlink_to("v2")
+    (tmp_path / "site/far").symlink_to(tmp_path / "outside")
+    (tmp_path / "site/one").symlink_to("plain")
+    with pytest.raises(BadName, match="is a symbolic link"):
+        names(tmp_path / "site")
+    assert names(tmp_path / "site", "current", "far", "one") == ["/plain", "/v2/page"]
+    followed = ["/current/page", "/far/file", "/one", "/plain", "/v2/page"]
+    assert names(tmp_path / "site", follow_links=True) == followed
+    (tmp_path / "link").symlink_to("site")
+    assert [page.name for page in scan([str(tmp_path / "link")], follow_links=True)] == followed
+
+
+def test_links_that_lead_back_or_nowhere_are_named(tmp_path: Path) -> None:
+    make(tmp_path, "site/a/b/page")
+    (tmp_path / "site/a/b/up").symlink_to("../..")
+    (tmp_path / "site/a/same").symlink_to(".")
+    (tmp_path / "site/gone").symlink_to("nothing")
+    (tmp_path / "site/itself").symlink_to("itself")
+    with pytest.raises(BadName) as caught:
+        names(tmp_path / "site", follow_links=True)
+    lines = [line.strip() for line in str(caught.value).replace(f"{tmp_path}/", "").splitlines()[1:]]
+    assert lines == [
+        "site/a/b/up: is a link loop back to its parent site; exclude it",
+        "site/a/same: is a link loop back to its parent site/a; exclude it",
+        "site/gone: is a broken symbolic link: No such file or directory",
+        "site/itself: is a broken symbolic link: Too many levels of symbolic links",
+    ]
+    assert names(tmp_path / "site", "up", "same", "gone", "itself", follow_links=True) == ["/a/b/page"]
+
+
+@pytest.mark.parametrize(
+    ("patterns", "left"),
+    [
+        (["*.bak"], ["/build", "/doc/build/x", "/doc/index", "/drafts/a", "/keep/drafts/b", "/#x#"]),
+        (
+            ["/drafts"],
+            ["/a.bak", "/build", "/doc/a.bak", "/doc/build/x", "/doc/index", "/keep/drafts/b", "/#x#"],
+        ),
+        (["drafts", "build/"], ["/a.bak", "/build", "/doc/a.bak", "/doc/index", "/#x#"]),
+        (["doc/*", "!doc/index", "#x#"], ["/a.bak", "/build", "/doc/index", "/drafts/a", "/keep/drafts/b"]),
+        (["doc", "!doc/index", "#*"], ["/a.bak", "/build", "/drafts/a", "/keep/drafts/b"]),
+        (["keep/**/b", "d*", "*.bak"], ["/build", "/#x#"]),
+        (["*", "!/build"], ["/build"]),
+    ],
+)
+def test_what_is_excluded(tmp_path: Path, patterns: list[str], left: list[str]) -> None:
+    make(
+        tmp_path,
+        "a.bak",
+        "build",
+        "doc/a.bak",
+        "doc/build/x",
+        "doc/index",
+        "drafts/a",
+        "keep/drafts/b",
+        "#x#",
+    )
+    assert names(tmp_path, *patterns) == sorted(left)
+    # A page is judged by its name as a file is that is walked to.
+    excluded = IgnorePatterns(patterns)
+    assert [name for name in names(tmp_path) if not excluded.covers(name[1:])] == sorted(left)
+
+
+def test_a_file_that_is_named_is_excluded_by_its_name(tmp_path: Path) -> None:
+    make(tmp_path, "a.html", "b.bak")
+    paths = [str(tmp_path / name) for name in ("a.html", "b.bak")]
+    assert [page.name for page in scan(paths, exclude=["*.bak"])] == ["/a.html"]
+
+
+@pytest.mark.parametrize("pattern", ["", " ", "/", "!"])
+def test_a_pattern_that_means_nothing_is_refused(pattern: str) -> None:
+    with pytest.raises(ConfigError, match="cannot exclude"):
+        IgnorePatterns(["*.bak", pattern])
+
+
+def test_what_must_not_be_read_is_listed_with_the_rest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make(tmp_path, "file", "open/page", "private/page", "secret")
+    scandir, access = os.scandir, os.access
+
+    # Whoever runs the tests as root may read everything.
+    def guarded(path: Path) -> object:
+        if path.name == "private":
+            raise PermissionError(13, "Permission denied", str(path))
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", guarded)
+    monkeypatch.setattr(os, "access", lambda path, mode: path.name != "secret" and access(path, mode))
+    with pytest.raises(BadName) as caught:
+        names(tmp_path)
+    assert [line.strip() for line in str(caught.value).splitlines()[1:]] == [
+        f"{tmp_path}/private: cannot be listed: Permission denied",
+        f"{tmp_path}/secret: is not readable: permission denied",
+    ]
+    assert names(tmp_path, "private", "/secret") == ["/file", "/open/page"]

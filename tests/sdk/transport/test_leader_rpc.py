@@ -1,0 +1,58 @@
+"""An HTTP process's questions go to the balancer that leads, and wait while there is none."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from dws.errors import TryAgain, Unreachable
+from dws.messages import Ping
+from dws.sdk.transport.leader_rpc import LeaderCalls
+from tests.balancers import EPOCH, AnyBalancer
+
+WITHIN_S = 60.0
+
+
+def ask(*endpoints: str, within_s: float = WITHIN_S, times: int = 1) -> Any:
+    async def main() -> Any:
+        balancer = ",".join(endpoints)
+        calls = LeaderCalls(asyncio.get_running_loop(), balancer)
+        try:
+            return await asyncio.gather(*(calls.ask(balancer, Ping(), within_s) for _ in range(times)))
+        finally:
+            calls.close()
+
+    return [pong.epoch for pong in asyncio.run(main())]
+
+
+def test_whom_a_standby_names_is_asked() -> None:
+    with AnyBalancer(leads_after=0) as leader, AnyBalancer(leader.endpoint) as standby:
+        assert ask(standby.endpoint, times=3) == [EPOCH] * 3
+
+
+@pytest.mark.parametrize("first", [None, ""])
+def test_the_rest_of_the_list_is_tried(first: str | None) -> None:
+    with AnyBalancer(first) as other, AnyBalancer(leads_after=0) as leader:
+        assert ask(other.endpoint, leader.endpoint) == [EPOCH]
+
+
+def test_all_that_waits_for_a_dead_leader_is_answered_by_the_next_one() -> None:
+    with AnyBalancer(None) as dead, AnyBalancer(dead.endpoint, leads_after=3) as standby:
+        assert ask(dead.endpoint, standby.endpoint, times=5) == [EPOCH] * 5
+
+
+def test_a_leader_that_cannot_be_reached_is_asked_by_way_of_one_that_reaches_it() -> None:
+    with AnyBalancer(None) as cut_off, AnyBalancer(cut_off.endpoint, relays=True) as standby:
+        assert ask(cut_off.endpoint, standby.endpoint, times=5) == [EPOCH] * 5
+
+
+def test_without_a_leader_a_question_ends_in_its_time() -> None:
+    with AnyBalancer("") as one, AnyBalancer("") as other, pytest.raises(TryAgain, match="stands by"):
+        ask(one.endpoint, other.endpoint, within_s=0.5)
+    with AnyBalancer(None) as dead, pytest.raises(Unreachable, match="no answer"):
+        ask(dead.endpoint, within_s=0.2)
+    said = pytest.raises(
+        Unreachable, match="no leading balancer, or it is not responding: this balancer stands by"
+    )
+    with AnyBalancer(None) as dead, AnyBalancer("") as other, said:
+        ask(dead.endpoint, other.endpoint, within_s=2.0)

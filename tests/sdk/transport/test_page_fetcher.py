@@ -1,0 +1,151 @@
+"""Chunks that readers share: each is fetched once, and a holder that fails is left for the next one."""
+
+import asyncio
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from dws.client.download import Page
+from dws.client.operation import Directory, Send
+from dws.errors import DwsError
+from dws.limits import CHUNK_BYTES, MIB
+from dws.messages import Digests, Locate, Read, encode
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.leader_discovery import LeaderDiscovery
+from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
+from tests.client.download_by_hand import LARGE, SERVERS, Library, near
+
+
+@pytest.fixture
+def every_answer_comes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """However busy this machine is: the servers are near."""
+    for module in ("page_fetcher", "dispatcher", "asyncio_runner"):
+        monkeypatch.setattr(f"dws.sdk.transport.{module}.time", Mock(monotonic=lambda: 100.0))
+
+
+class Frame:
+    def __init__(self, data: bytes) -> None:
+        self.buffer = memoryview(data)
+
+
+class Calls:
+    """Requests answered by a library, a turn of the loop later; silence is told at once."""
+
+    def __init__(self, library: Library) -> None:
+        self.library = library
+        self.asked: list[Any] = []
+        self.loop = asyncio.get_running_loop()
+        self.directory = near(Directory())
+        self.balancers = LeaderDiscovery("tcp://127.0.0.1:1", self.directory)
+
+    def send_once(self, endpoint: str, message: Any, timeout_s: float, replied: Any, data: None) -> None:
+        self.asked.append(message)
+        server = next((each.number for each in SERVERS if each.endpoint == endpoint), 0)
+        answer = self.library.answer(Send(server, message, None, timeout_s))
+        told = (None, None) if answer is None else (memoryview(encode(answer[0])), Frame(answer[1]))
+        self.loop.call_soon(replied, *told)
+
+    def reads(self) -> list[int]:
+        return [message.offset for message in self.asked if isinstance(message, Read)]
+
+
+class Runner(LoopRunner):
+    def _check_key_rejection(self, look: Any) -> None:
+        """There is no balancer to connect to."""
+
+
+def fetching(library: Library) -> tuple[PageFetcher, Calls, Page]:
+    """Of a library with the page /a, which a lookup has found."""
+    calls = Calls(library)
+    made = PageFetcher(calls.loop, Runner(calls))  # type: ignore[arg-type]
+    answer = library.answer(Send(0, Locate(["/a"], 0), None, 1.0))
+    assert answer is not None
+    calls.directory.learn(answer[0])
+    return made, calls, Page("/a", *answer[0].pages[0])
+
+
+async def rest_of(reader: RangeReader) -> bytes:
+    parts = []
+    while part := await reader.next():
+        parts.append(part)
+    return b"".join(parts)
+
+
+def test_readers_of_one_page_share_its_chunks() -> None:
+    async def play() -> None:
+        made, calls, page = fetching(Library(a=(LARGE, [1, 2])))
+        readers = [made.open(page, 0, len(LARGE)) for _ in range(5)]
+        assert await asyncio.gather(*map(rest_of, readers)) == [LARGE] * 5
+        assert sorted(calls.reads()) == list(range(0, len(LARGE), CHUNK_BYTES))
+        assert sum(isinstance(message, Digests) for message in calls.asked) <= 2
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize(
+    "span", [(0, 0), (5, 6), (MIB - 1, MIB + 1), (2 * MIB, 3 * MIB), (3 * MIB + 7, len(LARGE))]
+)
+def test_a_part_is_cut_to_its_bytes(span: tuple[int, int]) -> None:
+    async def play() -> None:
+        made, _, page = fetching(Library(a=(LARGE, [1, 2])))
+        assert await rest_of(made.open(page, *span)) == LARGE[slice(*span)]
+
+    asyncio.run(play())
+
+
+@pytest.mark.usefixtures("every_answer_comes_at_once")
+def test_no_more_than_the_next_chunk_is_asked_for_ahead() -> None:
+    async def play() -> None:
+        made, calls, page = fetching(Library(a=(LARGE, [1, 2])))
+        reader = made.open(page, 0, len(LARGE))
+        await reader.next()
+        for _ in range(50):
+            await asyncio.sleep(0)
+        assert calls.reads() == [0, CHUNK_BYTES]
+
+    asyncio.run(play())
+
+
+@pytest.mark.usefixtures("every_answer_comes_at_once")
+@pytest.mark.parametrize("fault", ["silent", "lying", "empty"])
+def test_a_holder_that_fails_is_left_once_for_all(fault: str) -> None:
+    async def play() -> None:
+        library = Library(a=(LARGE, [1, 2]))
+        made, calls, page = fetching(library)
+        reader = made.open(page, 0, len(LARGE))
+        first = bytes(await reader.next())
+        getattr(library, fault).add(1)
+        assert first + await rest_of(reader) == LARGE
+        again = {offset // CHUNK_BYTES for offset in calls.reads() if calls.reads().count(offset) > 1}
+        assert len(again) <= 2, "later chunks are asked for where they came from"
+
+    asyncio.run(play())
+
+
+def test_a_page_that_nobody_has_is_an_error_to_all_who_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dws.sdk.transport.page_fetcher._TIMEOUT_S", 0.1)
+
+    async def play() -> None:
+        library = Library(a=(LARGE, [1]))
+        made, _, page = fetching(library)
+        library.empty.add(1)
+        readers = [made.open(page, 0, len(LARGE)) for _ in range(2)]
+        found = await asyncio.gather(*map(rest_of, readers), return_exceptions=True)
+        assert [isinstance(each, DwsError) for each in found] == [True, True]
+
+    asyncio.run(play())
+
+
+@pytest.mark.usefixtures("every_answer_comes_at_once")
+def test_what_lies_between_two_readers_is_not_fetched() -> None:
+    async def play() -> None:
+        made, calls, page = fetching(Library(a=(bytes(8 * CHUNK_BYTES), [1, 2])))
+        ahead, behind = made.open(page, 7 * CHUNK_BYTES, page.size), made.open(page, 0, page.size)
+        await ahead.next()
+        await behind.next()
+        for _ in range(50):
+            await asyncio.sleep(0)
+        assert [offset // CHUNK_BYTES for offset in calls.reads()] == [7, 0, 1]
+
+    asyncio.run(play())

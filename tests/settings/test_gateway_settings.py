@@ -1,0 +1,156 @@
+"""How a gateway shows pages: its mode, public URLs and sites, as people write them in each place."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dws.cli.node_settings import build, resolve
+from dws.cli.session import Session
+from dws.cli.settings import Settings
+from dws.errors import ConfigError
+from dws.http.gateway import GatewaySettings
+from dws.settings.declarations import declared_for
+from dws.settings.parsers import parse_bool, parse_mode, parse_public_urls, parse_sites
+from dws.supervisor.options import ClusterOptions, node_flags
+
+
+@pytest.mark.parametrize(
+    ("text", "sites"),
+    [
+        ("www.example.org=/www", {"www.example.org": "/www"}),
+        (" WWW.Example.ORG:8080 = www/ ", {"www.example.org": "/www"}),
+        ("https://www.example.org/=./www/", {"www.example.org": "/www"}),
+        ("www.example.org.=/", {"www.example.org": ""}),
+        ("localhost=/a b/ü", {"localhost": "/a b/ü"}),
+        ("bücher.example=/b", {"xn--bcher-kva.example": "/b"}),
+        ("192.0.2.1=/a,[2001:DB8::1]:80=/b", {"192.0.2.1": "/a", "2001:db8::1": "/b"}),
+        ("a.test=/x,y,b.test=/z", {"a.test": "/x,y", "b.test": "/z"}),
+        ("a.test=/x,A.test:80=/x/", {"a.test": "/x"}),
+        ("", {}),
+    ],
+)
+def test_sites(text: str, sites: dict[str, str]) -> None:
+    assert parse_sites(text) == sites
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("www.example.org", "www.example.org=/www"),
+        ("=/www", "not a host name"),
+        ("*.example.org=/www", "not a host name"),
+        ("-a.test=/www", "not a host name"),
+        ("a b.test=/www", "not a host name"),
+        (f"{'a' * 64}ü.test=/www", "not a host name"),
+        (f"{'a.' * 200}test=/www", "not a host name"),
+        ("a.test=/x/../y", "'..' segment"),
+        ("a.test=/_dws", "reserved"),
+        ("a.test=/x,a.test:80=/y", "two sites, /x and /y"),
+    ],
+)
+def test_sites_that_are_none(text: str, said: str) -> None:
+    with pytest.raises(ValueError, match=re.escape(said)):
+        parse_sites(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "urls"),
+    [
+        ("https://www.example.org", ("https://www.example.org",)),
+        ("HTTPS://WWW.Example.org:443/", ("https://www.example.org",)),
+        ("http://a.test:8080, https://b.test", ("http://a.test:8080", "https://b.test")),
+        ("http://[::1]:80", ("http://[::1]",)),
+    ],
+)
+def test_public_urls(text: str, urls: tuple[str, ...]) -> None:
+    assert parse_public_urls(text) == urls
+
+
+@pytest.mark.parametrize(
+    "text", ["www.example.org", "ftp://a.test", "https://", "https://a.test/pages", "https://a.test?x", "http://a.test:x",
+             "http://user@a.test", "http://a_b c.test"],
+)  # fmt: skip
+def test_public_urls_that_are_none(text: str) -> None:
+    with pytest.raises(ValueError, match="a"):
+        parse_public_urls(text)
+
+
+def test_modes_and_answers() -> None:
+    assert (parse_mode(" Proxy "), parse_bool("True"), parse_bool("no")) == ("proxy", True, False)
+    with pytest.raises(ValueError, match="neither redirect nor proxy"):
+        parse_mode("reverse")
+    with pytest.raises(ValueError, match="neither true nor false"):
+        parse_bool("maybe")
+
+
+FILE = """
+[serve]
+mode = "proxy"
+listings = true
+public_url = ["https://a.test", "https://b.test"]
+[sites]
+www.a.test = "/a"
+"B.test:80" = "b"
+"""
+SITES = {"www.a.test": "/a", "b.test": "/b"}
+
+
+def front(tmp_path: Path, file: str, environ: dict[str, str], **flags: Any) -> GatewaySettings:
+    (tmp_path / "dws.toml").write_text(file)
+    session = Session()
+    session.settings = Settings.load(environ, tmp_path)
+    session.flags = {each.key: flags[each.field] for each in declared_for("gateway") if each.field in flags}
+    return build(GatewaySettings, resolve(session, "gateway"), name="g", port=0)
+
+
+def test_flag_before_environment_before_file(tmp_path: Path) -> None:
+    told = front(tmp_path, FILE, {})
+    assert (told.mode, told.listings, told.sites) == ("proxy", True, SITES)
+    assert told.public_urls == ("https://a.test", "https://b.test")
+    environ = {"DWS_SITES": "c.test=/c", "DWS_LISTINGS": "no", "DWS_PUBLIC_URL": "https://c.test"}
+    told = front(tmp_path, FILE, environ)
+    assert (told.listings, told.sites, told.public_urls) == (False, {"c.test": "/c"}, ("https://c.test",))
+    told = front(tmp_path, FILE, environ, sites=("d.test=/d", "e.test=/e"), listings=True)
+    assert (told.listings, told.sites) == (True, {"d.test": "/d", "e.test": "/e"})
+    told = front(tmp_path, "", {})
+    assert (told.mode, told.listings, told.public_urls, told.sites) == ("redirect", False, (), {})
+    assert told.max_stale_s == 0.0
+
+
+def test_how_old_pages_may_be_is_said_with_or_without_a_unit(tmp_path: Path) -> None:
+    assert front(tmp_path, FILE, {}, max_stale_s="1s").max_stale_s == 1.0
+    assert front(tmp_path, FILE, {"DWS_MAX_STALE_S": "2m"}).max_stale_s == 120.0
+    file = '[serve.gateway]\nmode = "proxy"\nmax_stale_s = 0.5'
+    assert front(tmp_path, file, {}).max_stale_s == 0.5
+    flags = node_flags(ClusterOptions(data=tmp_path, http_mode="proxy", max_stale_s=1.5), "gateway")
+    assert front(tmp_path, FILE, {}, max_stale_s=flags[flags.index("--max-stale") + 1]).max_stale_s == 1.5
+
+
+@pytest.mark.parametrize(
+    ("file", "said"),
+    [
+        ('[serve]\nmode = "both"', "serve.mode in "),
+        ('[sites]\n"a b" = "/a"', "sites in "),
+        ("[serve]\nmode = true", "serve.mode"),
+        ('sites = "/www"', "sites in "),
+        ('[sites]\n"a.test" = "/a"', "require proxy mode"),
+        ("[serve]\nmax_stale_s = 1", "requires proxy mode"),
+        ('[serve]\nmax_stale_s = "soon"', "serve.max_stale_s in "),
+        ('[serve]\nmax_stale_s = "2d"', "up to a day"),
+    ],
+)
+def test_a_wrong_file_is_an_error_that_names_the_place(tmp_path: Path, file: str, said: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        front(tmp_path, file, {})
+    assert said in str(raised.value)
+
+
+def test_a_clusters_gateway_is_told_all_of_it(tmp_path: Path) -> None:
+    options = ClusterOptions(
+        data=tmp_path, http_mode="proxy", listings=True, public_urls=("https://a.test",), sites=SITES
+    )
+    flags = node_flags(options, "gateway")
+    assert flags[:4] == ["--mode", "proxy", "--listings", "--public-url"]
+    assert flags[5:] == ["--site", "www.a.test=/a,b.test=/b"]

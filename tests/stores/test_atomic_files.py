@@ -1,0 +1,52 @@
+"""A file that is written whole: what is on the disk at each moment, and when it is made durable."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from dws.stores.atomic_files import write_atomic
+from dws.stores.store_directory import SyncFailed
+
+
+def test_bytes_are_synced_before_they_get_the_name_and_the_name_after(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a power loss there is what was synced, and of the rest anything or nothing."""
+    path, steps = tmp_path / "told.json", list[tuple[str, str]]()
+    path.write_text("old")
+
+    def note(call: str) -> None:
+        real = getattr(os, call)
+
+        def noted(descriptor: int) -> None:
+            steps.append((Path(os.readlink(f"/proc/self/fd/{descriptor}")).name, path.read_text()))
+            real(descriptor)
+
+        monkeypatch.setattr(os, call, noted)
+
+    note("fsync")
+    note("fdatasync")
+    write_atomic(path, "new")
+    assert steps == [("told.json.new", "old"), (tmp_path.name, "new")]
+    assert [each.name for each in tmp_path.iterdir()] == ["told.json"]
+
+
+def test_what_a_writer_that_was_killed_has_left_is_in_nobodys_way(tmp_path: Path) -> None:
+    (tmp_path / "told.json.new").write_text("half of someth")
+    write_atomic(tmp_path / "told.json", "new")
+    assert [(each.name, each.read_text()) for each in tmp_path.iterdir()] == [("told.json", "new")]
+
+
+def test_a_file_that_could_not_be_synced_is_not_taken_for_the_new_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(descriptor: int) -> None:
+        raise OSError(5, "Input/output error")
+
+    path = tmp_path / "told.json"
+    path.write_text("old")
+    monkeypatch.setattr(os, "fdatasync", fail)
+    with pytest.raises(SyncFailed, match=r"told\.json"):
+        write_atomic(path, "new")
+    assert path.read_text() == "old"

@@ -1,0 +1,56 @@
+"""Which of several balancers' catalogs goes on, and what becomes of the others."""
+
+from contextlib import closing
+from pathlib import Path
+
+from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.interface import LogEntry, LogStep, Position
+from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
+from dws.supervisor.balancer_catalogs import adopt_newest, last_ran_alone, retire_other_catalogs
+
+
+def start(directory: Path, times: int = 1) -> int:
+    """Begins as many epochs; the last one."""
+    for _ in range(times):
+        with closing(LmdbCatalogStore(directory)) as store:
+            epoch = store.head.epoch
+    return epoch
+
+
+def test_the_newest_goes_on(tmp_path: Path) -> None:
+    assert adopt_newest(tmp_path) == "", "there is none yet"
+    assert start(tmp_path / "balancer") == 1
+    assert adopt_newest(tmp_path) == "", "there is no other"
+    start(tmp_path / "balancer-2", 2)
+    start(tmp_path / "balancer-3", 5)
+    assert adopt_newest(tmp_path) == "balancer-3"
+    assert adopt_newest(tmp_path) == "", "both are as new"
+    assert start(tmp_path / "balancer") == 6
+    assert sorted(path.name for path in (tmp_path / "balancer-3").iterdir()) == sorted(
+        path.name for path in (tmp_path / "balancer-2").iterdir()
+    ), "no copy is left there"
+
+
+def test_the_first_ones_catalog_may_be_lost(tmp_path: Path) -> None:
+    start(tmp_path / "balancer-2", 3)
+    assert adopt_newest(tmp_path) == "balancer-2"
+    assert start(tmp_path / "balancer") == 4
+
+
+def test_whoever_follows_a_log_is_not_alone(tmp_path: Path) -> None:
+    assert not last_ran_alone(tmp_path), "there is none yet"
+    with closing(SharedLmdbCatalogStore(tmp_path / "balancer")) as store:
+        store.take_in([LogStep(Position(b"log", 1, b"digest"), LogEntry(b"", b"c" * 16, 1, 1, []))])
+    assert not last_ran_alone(tmp_path)
+    with closing(LmdbCatalogStore(tmp_path / "balancer", leaves_peers=True)):
+        pass
+    assert last_ran_alone(tmp_path)
+
+
+def test_the_others_begin_empty(tmp_path: Path) -> None:
+    for name in ("balancer", "balancer-2", "balancer-10"):
+        start(tmp_path / name, 3)
+    for _ in range(2):
+        retire_other_catalogs(tmp_path)
+    assert [start(tmp_path / name) for name in ("balancer", "balancer-2", "balancer-10")] == [4, 1, 1]
+    retire_other_catalogs(tmp_path)
