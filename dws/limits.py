@@ -1,6 +1,6 @@
 """Protocol limits and their reasons.
 
-Both ends of a connection must agree on these values (see docs/protocol.md), so they are not configurable.
+Both ends of a connection must agree on these values, so they are not configurable.
 """
 
 from typing import Final

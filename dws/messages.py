@@ -4,7 +4,7 @@ A message is a msgpack array whose first element is its tag. Unknown trailing el
 version may append fields. Size limits are part of the field types, so oversized lists are rejected during
 decoding. The envelopes (request ids, heartbeat and job numbers) are defined in the `patterns` package.
 
-The tables in docs/protocol.md are generated from this module. tests/vectors/ has a golden frame per message.
+The protocol reference's tables are generated from this module. tests/vectors/ has a golden frame per message.
 """
 
 from typing import Annotated, Any, Final

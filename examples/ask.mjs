@@ -1,5 +1,5 @@
 // Sends a request to a service built with patterns/request_reply.py:  node ask.mjs tcp://127.0.0.1:5555 hello
-// It needs `npm install zeromq`. The frames are described in docs/frames.md.
+// It needs `npm install zeromq`. The frames are described in docs/reference/frames.md.
 import { randomBytes } from "node:crypto"
 import { Dealer } from "zeromq"
 

@@ -3,8 +3,9 @@
     python raw_client.py tcp://HOST:5600 /name > file
     python raw_client.py tcp://HOST:5600 /name FILE [/name FILE ...]
 
-This client follows the first section of docs/protocol.md and does not import dws. Uploads require the blake3
-package; downloads verify digests if it is installed. If the cluster uses keys, set DWS_KEY to your key.
+This client follows the first section of docs/reference/protocol.md and does not import dws. Uploads require
+the blake3 package; downloads verify digests if it is installed. If the cluster uses keys, set DWS_KEY to your
+key.
 """
 
 import itertools

@@ -1,7 +1,7 @@
 """Traces: what was asked for, request by request, in files. And lists of names, which say less.
 
 What lives here: the format, recording into it, reading it. What must not: who asks for what (plan), the
-loop that is recorded (threads). docs/load.md describes the format to others.
+loop that is recorded (threads). docs/guides/load-testing.md describes the format to others.
 
 Each thread writes a file of its own while it makes requests, so that nobody waits for another and memory
 does not grow; at the end the runner makes one of them, in order.

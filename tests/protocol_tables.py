@@ -1,4 +1,4 @@
-"""Fills the definitions of docs/protocol.md from dws/messages.py: `python tests/protocol_tables.py`.
+"""Fills the definitions of the protocol reference from dws/messages.py: `python tests/protocol_tables.py`.
 
 The first cell of a row names a message, a structure or a type; the rest of the page is left as it is.
 Annotations are read from the source, because aliases such as Version and Count are one object at run time.
@@ -14,7 +14,7 @@ import msgspec
 
 from dws import messages
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "protocol.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference/protocol.md"
 #: Messages by their tags, structures by their names.
 STRUCTS = {
     kind.__struct_config__.tag or name: kind

@@ -33,9 +33,9 @@ from loadgen.cli import cli as loadgen
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
-PAGES = sorted((ROOT / "docs").glob("*.md"))
-CLI = ROOT / "docs" / "cli.md"
-PYTHON = ROOT / "docs" / "python.md"
+PAGES = sorted((ROOT / "docs").rglob("*.md"))
+CLI = ROOT / "docs" / "reference/cli.md"
+PYTHON = ROOT / "docs" / "guides/python.md"
 DOCS = [README, ROOT / "CONTRIBUTING.md", *PAGES]
 
 REFERENCE = re.compile(r"`([\w./-]+\.py)::([\w.]+)`")
@@ -152,7 +152,7 @@ def value_of(path: str, name: str) -> float:
 
 def test_the_table_of_metrics_is_the_gateways() -> None:
     source = (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8")
-    rows = re.findall(r"^\| (`dws_.+?) \|", (ROOT / "docs" / "http.md").read_text("utf-8"), re.M)
+    rows = re.findall(r"^\| (`dws_.+?) \|", (ROOT / "docs" / "reference/http.md").read_text("utf-8"), re.M)
     told = {re.sub(r"_(total|info)$", "", name) for row in rows for name in re.findall(r"dws_\w+", row)}
     assert told == set(re.findall(r'"(dws_\w+)"', source))
 
@@ -264,7 +264,10 @@ def test_figures_of_the_example_site_are_its_own() -> None:
 def test_headline_figures_are_those_of_their_pages() -> None:
     _, _, rest = README.read_text("utf-8").partition("\n## How fast\n")
     headlines = set(re.findall(r"\d+(?:,\d{3})+", rest.partition("\n## ")[0]))
-    pages = [(ROOT / "docs" / name).read_text("utf-8") for name in ("performance.md", "faults.md")]
+    pages = [
+        (ROOT / "docs" / name).read_text("utf-8")
+        for name in ("reference/performance.md", "design/fault-tolerance.md")
+    ]
     assert headlines and headlines <= set(re.findall(r"\d+(?:,\d{3})+", "\n".join(pages)))
 
 

@@ -90,6 +90,7 @@ def test_an_old_module_path_imports_and_hides_no_module(old_path: str) -> None:
 
 
 def test_a_moved_program_runs_under_its_old_path(tmp_path: Path) -> None:
+    (tmp_path / "store.mdb").write_bytes(b"not a store")
     lifeline, held = os.pipe()
     with open(lifeline), open(held, "w"):
         old, new = (
@@ -98,7 +99,7 @@ def test_a_moved_program_runs_under_its_old_path(tmp_path: Path) -> None:
             )
             for module in ("dws.nodes.store_walk", "dws.stores.consistency_check")
         )
-    assert json.loads(old).keys() == json.loads(new).keys()
+    assert json.loads(old) == json.loads(new)
 
 
 @pytest.mark.parametrize("module", ["dws", "loadgen", "loadgen.echo"])

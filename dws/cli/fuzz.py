@@ -129,8 +129,8 @@ Faults:
 
 {_EXITS}
 
-The seed determines every setting that is not given as an option. docs/simulation.md explains how to debug
-a failing seed."""
+The seed determines every setting that is not given as an option. docs/design/simulation.md explains how to
+debug a failing seed."""
 )
 @click.option(
     "--seeds", type=click.IntRange(1, _SEEDS_MAX), default=100, show_default=True, help="Number of seeds."

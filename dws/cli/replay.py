@@ -21,7 +21,7 @@ Examples:
 \b
 A seed's options are printed first; command-line options override them.
 The digest covers the whole trace: runs with the same digest are identical.
-Replay a recording with the dws version that made it. docs/simulation.md
+Replay a recording with the dws version that made it. docs/design/simulation.md
 describes what a recording contains.
 
 \b

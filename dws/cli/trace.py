@@ -159,7 +159,7 @@ Examples:
 
 \b
 Times are measured in this client, when a message is passed to ZeroMQ and when a
-reply is read from the socket. docs/python.md explains the output.
+reply is read from the socket. docs/guides/python.md explains the output.
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)

@@ -49,7 +49,7 @@ Examples:
 Every policy gets the same requests, pages and service times, generated from --seed.
 Servers are modelled as queues. Load tracking, policies and placement use the
 production code, and the balancer's load data is up to one heartbeat old.
-docs/simulation.md lists what the model leaves out.
+docs/design/simulation.md lists what the model leaves out.
 """
 )
 @click.option("--servers", type=int, metavar="N", help="Number of web servers.  [default: 5]")

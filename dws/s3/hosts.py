@@ -2,7 +2,7 @@
 
 Read as path-style, such a request would reach the wrong bucket or key. The two styles look the same on the
 wire, so only a list of the gateway's host names separates them reliably. Without that list, a host name is
-refused only on strong evidence, because path-style clients may use any name. docs/s3.md lists the cases.
+refused only on strong evidence, because path-style clients may use any name. The S3 guide lists the cases.
 """
 
 from collections.abc import Iterator

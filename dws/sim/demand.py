@@ -95,7 +95,7 @@ def generate(
     return RequestSchedule(times, pages, page_count)
 
 
-# Traces recorded by loadgen are JSON lines; see docs/load.md.
+# Traces recorded by loadgen are JSON lines; see docs/guides/load-testing.md.
 
 
 class _Header(Struct):

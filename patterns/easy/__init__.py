@@ -2,8 +2,8 @@
 
     from patterns.easy import Client, Service
 
-See `docs/cookbook.md` for complete programs, and each module's docstring for guarantees and limitations. Each
-blocking class has an asyncio variant with the prefix Async. Servers run in a background thread inside a
+See `docs/guides/patterns-cookbook.md` for complete programs, and each module's docstring for guarantees.
+Each blocking class has an asyncio variant with the prefix Async. Servers run in a background thread inside a
 `with` or `async with` block. All classes accept `key` for encryption; see `keys.py`.
 
 Exports are lazy, so that importing an I/O-free state machine does not load the socket code.

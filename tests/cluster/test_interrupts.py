@@ -56,13 +56,13 @@ MOMENTS: Final = [
     (DRILL + "busy", "drill/workload.py:Workload.start", 130),
     (DRILL + "partition", "drill/proxy.py:TcpProxy.__init__", 130),
     (DRILL + "balancer", "drill/cluster.py:DrillCluster.kill", 130),
-    (CLUSTER, "nodes/supervisor.py:Supervisor._start_webservers", 130),
-    (CLUSTER, "nodes/supervisor.py:Supervisor._upload_site", 130),
-    (CLUSTER, "nodes/supervisor.py:Supervisor.wait", 0),
-    ("dws cluster run --data data --port 0 --no-http", "nodes/supervisor.py:Supervisor.wait", 0),
+    (CLUSTER, "supervisor/supervisor.py:Supervisor._start_webservers", 130),
+    (CLUSTER, "supervisor/supervisor.py:Supervisor._upload_site", 130),
+    (CLUSTER, "supervisor/supervisor.py:Supervisor.wait", 0),
+    ("dws cluster run --data data --port 0 --no-http", "supervisor/supervisor.py:Supervisor.wait", 0),
     ("loadgen scale --webservers 2 --duration 3000", "loadgen/clients.py:Conversation.until_finished", 130),
     ("loadgen demo", "loadgen/demo.py:Story._store", 130),
-    ("loadgen run -b tcp://127.0.0.1:9 --timeout 3000", "nodes/runner.py:Runner.pump", 130),
+    ("loadgen run -b tcp://127.0.0.1:9 --timeout 3000", "thread_runner.py:Runner.pump", 130),
     ("loadgen.echo --seconds 600", "loadgen/echo.py:bare_rate", 130),
     ("dws serve balancer --port 0 --data data", "nodes/balancer_node.py:BalancerNode.__init__", 130),
     ("dws serve balancer --port 0 --data data", "zeromq/reactor.py:Reactor.run", 0),
@@ -122,7 +122,7 @@ def test_it_ends_and_leaves_nothing(command: str, moment: str, code: int, tmp_pa
 @pytest.mark.parametrize("number", SIGNALS)
 def test_a_command_that_waits_for_an_answer_ends(number: int, tmp_path: Path) -> None:
     command = "dws ls -b tcp://127.0.0.1:9 --timeout 3000"
-    found, said = end(tmp_path, command, "nodes/runner.py:Runner.pump", number, "tell")
+    found, said = end(tmp_path, command, "thread_runner.py:Runner.pump", number, "tell")
     assert (found, said.strip()) == (130, "dws: interrupted")
 
 

@@ -1,4 +1,4 @@
-"""examples/raw_client.py, which knows the protocol from docs/protocol.md alone, against a real cluster."""
+"""examples/raw_client.py, which knows the protocol from its reference alone, against a real cluster."""
 
 import ast
 import importlib.util
@@ -135,7 +135,7 @@ def test_a_put_that_is_refused_says_why(cluster: ClusterUnderTest) -> None:
 
 
 def test_the_ping_in_the_document_can_be_pasted(cluster: ClusterUnderTest) -> None:
-    text = (ROOT / "docs" / "protocol.md").read_text("utf-8")
+    text = (ROOT / "docs" / "reference/protocol.md").read_text("utf-8")
     [code] = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert "tcp://127.0.0.1:5600" in code
     code = code.replace("tcp://127.0.0.1:5600", cluster.endpoint)

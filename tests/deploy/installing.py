@@ -1,9 +1,9 @@
-"""dws on new hosts, as docs/deploy.md has it: installed, and with keys."""
+"""dws on new hosts, as docs/operations/install.md has it: installed, and with keys."""
 
 from tests.deploy.hosts import Host
 from tests.deploy.pages import Page
 
-PAGE = Page("deploy.md")
+PAGE = Page("operations/install.md")
 
 
 def install(host: Host, is_first: bool) -> None:

@@ -1,4 +1,4 @@
-"""docs/operations.md, followed word for word on three hosts that have a site.
+"""docs/operations/maintenance.md, followed word for word on three hosts that have a site.
 
 A third web server runs beside the balancer; every host finds the balancer by a name.
 """
@@ -12,7 +12,7 @@ from tests.deploy.hosts import Host
 from tests.deploy.pages import Page, configure
 from tests.waiting import until
 
-PAGE = Page("operations.md")
+PAGE = Page("operations/maintenance.md")
 NAME = "balancer.example.org"
 NEW_SERVER = "dws-webserver@web-3"
 

@@ -1,4 +1,4 @@
-"""Three hosts, any of which may die, as docs/several-balancers.md has them; each is all there is."""
+"""Three hosts, any of which may die, as high-availability.md has them; each is all there is."""
 
 import json
 
@@ -7,7 +7,7 @@ from tests.deploy.installing import give_keys, install
 from tests.deploy.pages import Page, configure
 from tests.waiting import until
 
-PAGE = Page("several-balancers.md")
+PAGE = Page("operations/high-availability.md")
 ETCDS_PACKAGE = """
 id etcd || useradd --system --home-dir /var/lib/etcd etcd
 install -d -m 700 -o etcd /var/lib/etcd /etc/default

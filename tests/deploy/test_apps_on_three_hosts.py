@@ -1,4 +1,4 @@
-"""docs/apps.md, followed on three hosts: a Django project and the guestbook, beside the site's pages.
+"""docs/guides/apps.md, followed on three hosts: a Django project and the guestbook, beside the site's pages.
 
 A browser clicks through all of it while one host after the other is switched off and on again, and then
 loses its power. It comes to a gateway on a fourth host that stays on, in place of an address that moves.
@@ -23,7 +23,7 @@ from tests.deploy.visitor import Visitor
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = Page("apps.md")
+PAGE = Page("guides/apps.md")
 ADDRESSES = {"front": "192.0.2.10", "web-1": "192.0.2.11", "web-2": "192.0.2.12", "web-3": "192.0.2.13"}
 HAVE_DISKS = True
 GUESTBOOK = ROOT / "examples" / "guestbook"

@@ -1,4 +1,4 @@
-"""docs/several-balancers.md, followed word for word on three hosts, any of which may die.
+"""docs/operations/high-availability.md, followed word for word on three hosts, any of which may die.
 
 Only apt is left out; what Debian's package does besides bringing files is done here.
 """

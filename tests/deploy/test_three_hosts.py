@@ -1,4 +1,4 @@
-"""docs/deploy.md and docs/operations.md, followed word for word on three hosts: from nothing to an update.
+"""The pages of docs/operations, followed word for word on three hosts: from nothing to an update.
 
 Its commands are run and its settings made as they stand there; only apt is left out, and pip has its packages
 from a directory, since these hosts reach nobody but each other.

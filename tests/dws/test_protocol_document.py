@@ -1,4 +1,4 @@
-"""docs/protocol.md against the code: every message with every field, every error code, every bound."""
+"""The protocol reference against the code: every message with every field, every error code, every bound."""
 
 import pytest
 

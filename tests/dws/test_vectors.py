@@ -1,4 +1,4 @@
-"""Golden frames: what goes over the wire today is what docs/protocol.md says, byte for byte.
+"""Golden frames: what goes over the wire today is what docs/reference/protocol.md says, byte for byte.
 
 `tests/vectors/TAG.json` holds one message each: its whole frame 0 in hex, envelope included, what that says,
 and the data frame that goes with it, if one does; bytes are hex everywhere. Items of `app-talk` and `app-
@@ -414,7 +414,7 @@ def frame_of(envelope: str, message: Any) -> bytes:
 
 
 def envelope_of(envelope: str, frame: bytes) -> tuple[dict[str, Any], bytes]:
-    """The envelope's fields, read by the layouts of docs/frames.md alone, and the body."""
+    """The envelope's fields, read by the layouts of docs/reference/frames.md alone, and the body."""
     if envelope in (REQUEST, REPLY):
         fields = {
             "signature": frame[0], "version": frame[1], "kind": frame[2], "reserved": frame[3],

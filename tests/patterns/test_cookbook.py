@@ -1,4 +1,4 @@
-"""Every program of docs/cookbook.md, run as a reader runs it, and some while their processes are killed."""
+"""Every program of the cookbook, run as a reader runs it, and some while their processes are killed."""
 
 import itertools
 import os
@@ -17,7 +17,7 @@ from dws.supervisor.options import fault_of_port
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
-BOOK = (ROOT / "docs" / "cookbook.md").read_text("utf-8")
+BOOK = (ROOT / "docs" / "guides/patterns-cookbook.md").read_text("utf-8")
 BLOCK = re.compile(r'^```python\n"""(\w+\.py): .*?^```\n(.*?)^```console\n(.*?)^```$', re.M | re.S)
 PROGRAMS = {match[1]: match[0].partition("\n")[2].partition("\n```")[0] for match in BLOCK.finditer(BOOK)}
 SESSIONS = {match[1]: match[3] for match in BLOCK.finditer(BOOK)}

@@ -1,4 +1,4 @@
-"""docs/frames.md against the code: every layout, every kind, every byte of the examples; and the client that
+"""frames.md against the code: every layout, every kind, every byte of the examples; and the client that
 was written from it.
 
 A layout of the document is made into a `struct` format, which must be the module's own.
@@ -23,7 +23,7 @@ from patterns.mutex import coordinator, interface, ricart_agrawala, token_ring
 from patterns.request_reply import Replier, Requester
 
 ROOT = Path(__file__).resolve().parents[2]
-TEXT = (ROOT / "docs" / "frames.md").read_text("utf-8")
+TEXT = (ROOT / "docs" / "reference/frames.md").read_text("utf-8")
 MODULES = {"request_reply": request_reply, "heartbeat": heartbeat, "jobs": jobs, "mutex": interface}
 CODES = {"u8": "B", "u16": "H", "u32": "I", "u64": "Q", "u128": "16s", "16 bytes": "16s"}
 SIZES = {"B": 1, "H": 2, "I": 4, "Q": 8, "16s": 16}

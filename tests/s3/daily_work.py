@@ -1,4 +1,4 @@
-"""What people do with each S3 client, set up as docs/s3.md says. What is read back is compared by SHA-256.
+"""What people do with each S3 client, set up as the S3 guide says. What is read back is compared by SHA-256.
 
 Clients see nothing of the environment or the home of whoever runs the tests, so they know of no other server
 and no other key. Their retries are their defaults.
