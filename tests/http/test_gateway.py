@@ -48,6 +48,7 @@ def server(
     text = {"name": f"web-{number}", "state": state, "endpoint": f"tcp://web-{number}.test:1", "note": ""}
     figures["draining"] = figures["disk_full"] = False
     figures["place"] = f"web-{number}.test"
+    figures["dws_version"] = ""
     return ServerStatus(**(figures | text | {"number": number, "http_endpoint": place, "upload_load": load}))
 
 
