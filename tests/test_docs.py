@@ -3,8 +3,8 @@
 - Every file that they name in backticks is there, and every `file.py::Name` or `file.py::Class.member` in it.
 - In a row of a table that begins with such a name and a figure, the figure is the name's value.
 - Every relative link leads to a file, and to a heading if it names one.
-- Commands in code blocks parse, and make has the targets; the tables of exit codes and of `dws cluster run`'s
-  flags, dws.toml and the Python example are those of the programs. Nothing is run.
+- Commands in code blocks parse, and make has the targets; the table of exit codes,
+  dws.toml and the Python example are those of the programs. Nothing is run.
 - The README lists every page, and repeats no figure that its page does not have.
 """
 
@@ -18,6 +18,7 @@ from contextlib import suppress
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
+from pkgutil import resolve_name
 
 import click
 import msgspec
@@ -27,7 +28,7 @@ from blake3 import blake3
 import dws
 from dws.cli import exits
 from dws.cli.program import program
-from dws.cli.settings import SETTINGS, Settings
+from dws.cli.settings import FILE_VARIABLE, SETTINGS, Settings
 from dws.cli.whole_cluster import run as run_cluster
 from loadgen.cli import cli as loadgen
 
@@ -36,6 +37,8 @@ README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 CLI = ROOT / "docs" / "reference/cli.md"
 PYTHON = ROOT / "docs" / "guides/python.md"
+SETTINGS_PAGE = ROOT / "docs" / "reference" / "settings.md"
+PUBLIC_API = ROOT / "docs" / "reference" / "public-api.md"
 DOCS = [README, ROOT / "CONTRIBUTING.md", *PAGES]
 
 REFERENCE = re.compile(r"`([\w./-]+\.py)::([\w.]+)`")
@@ -230,18 +233,19 @@ def test_the_table_of_exit_codes_is_the_programs() -> None:
     assert {int(code): meaning for code, meaning in rows} == exits.MEANINGS
 
 
-def test_the_table_of_flags_is_that_of_run_cluster() -> None:
-    rows = re.findall(r"^\| (`--.+?) \|", CLI.read_text("utf-8"), re.M)
-    told = {flag for row in rows for flag in re.findall(r"--[\w-]+", row)}
-    assert told == {flag for option in run_cluster.params for flag in option.opts}
-
-
 def test_the_settings_that_are_shown_are_possible() -> None:
-    [file] = re.findall(r"^```toml\n(.*?)^```$", CLI.read_text("utf-8"), re.M | re.S)
+    [file] = re.findall(r"^```toml\n(.*?)^```$", SETTINGS_PAGE.read_text("utf-8"), re.M | re.S)
     settings = Settings({}, tomllib.loads(file))
     assert settings.config({}).quota_bytes == 200 * UNITS["GiB"]
-    for variable in re.findall(r"DWS_\w+", file):
-        assert variable in {setting.variable for setting in SETTINGS.values()}
+    for variable in re.findall(r"DWS_\w+", SETTINGS_PAGE.read_text("utf-8")):
+        assert variable in {FILE_VARIABLE, *(setting.variable for setting in SETTINGS.values())}
+
+
+def test_the_public_names_exist() -> None:
+    names = re.findall(r"`((?:dws|patterns|loadgen)(?:\.\w+)+)`", PUBLIC_API.read_text("utf-8"))
+    assert len(names) > 20
+    for name in set(names) - {"dws.toml"}:
+        resolve_name(name)
 
 
 def test_figures_of_the_example_site_are_its_own() -> None:
@@ -262,7 +266,7 @@ def test_figures_of_the_example_site_are_its_own() -> None:
 
 
 def test_headline_figures_are_those_of_their_pages() -> None:
-    _, _, rest = README.read_text("utf-8").partition("\n## How fast\n")
+    _, _, rest = README.read_text("utf-8").partition("\n## Performance\n")
     headlines = set(re.findall(r"\d+(?:,\d{3})+", rest.partition("\n## ")[0]))
     pages = [
         (ROOT / "docs" / name).read_text("utf-8")

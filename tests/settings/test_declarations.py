@@ -1,0 +1,60 @@
+"""A declaration alone carries a setting from the command line to the node that uses it."""
+
+from pathlib import Path
+
+import pytest
+
+from dws.apps.node import AppNodeSettings
+from dws.cli.node_settings import resolve
+from dws.cli.serve import serve
+from dws.cli.session import Session
+from dws.cli.settings import Settings
+from dws.http.gateway import GatewaySettings
+from dws.nodes.balancer import BalancerSettings
+from dws.nodes.endpoint_process import HttpSettings
+from dws.nodes.webserver import WebServerSettings
+from dws.s3.process import S3GatewaySettings
+from dws.settings.declarations import CLUSTER, declared_for
+from dws.supervisor.options import ClusterOptions, node_flags
+from tests.settings_tables import PAGE, filled
+
+#: For each role: its settings structures, and the settings that its command handles in another way.
+RECEIVERS = {
+    "balancer": ([BalancerSettings], {"record_max"}),
+    "webserver": ([WebServerSettings, HttpSettings], {"record_max", "http_port", "trust_proxy"}),
+    "gateway": ([GatewaySettings], {"trust_proxy"}),
+    "s3": ([S3GatewaySettings], {"trust_proxy"}),
+    "app": ([AppNodeSettings], {"data"}),
+}
+SHARED = {
+    "log_level": "debug", "mode": "proxy", "max_stale_s": 1.5, "listings": True, "access_log": "-",
+    "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"),
+    "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"),
+    "public_urls": ("https://a.test", "https://b.test"), "s3_hosts": ("s3.a.test", "s3.b.test"),
+    "sites": {"a.test": "/a,b", "b.test": ""},
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("role", RECEIVERS)
+def test_every_declared_setting_has_a_field_that_receives_it(role: str) -> None:
+    structures, handled = RECEIVERS[role]
+    fields = {field for structure in structures for field in structure.__struct_fields__}
+    assert {setting.field for setting in declared_for(role)} - fields == handled | {"log_level"}
+
+
+@pytest.mark.parametrize("role", ["balancer", "webserver", "gateway", "s3"])
+def test_a_node_gets_the_values_that_the_cluster_was_given(role: str) -> None:
+    assert SHARED.keys() == {setting.field for setting in declared_for(CLUSTER)}
+    session = Session()
+    session.settings = Settings({}, {})
+    flags = node_flags(ClusterOptions(data=Path(), node_settings=SHARED), role)
+    serve.commands[role].make_context(role, flags, obj=session)
+    values = resolve(session, role)
+    expected = {field: value for field, value in SHARED.items() if field in values}
+    assert expected and expected.items() <= values.items()
+
+
+def test_the_reference_is_generated_from_the_declarations() -> None:
+    text = PAGE.read_text("utf-8")
+    assert text.count("<!-- generated") == 5
+    assert text == filled(text), "run `python -P tests/settings_tables.py`"
