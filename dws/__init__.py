@@ -62,11 +62,14 @@ class _MovedModules:
         """Let Python create an ordinary module."""
 
     def exec_module(self, module: "ModuleType") -> None:
+        from dws.moved import OLD_NAMES
+
         assert module.__spec__
         for home in module.__spec__.loader_state:
             for name, value in vars(import_module(home)).items():
                 if not name.startswith("_"):
                     vars(module).setdefault(name, value)
+                    vars(module).setdefault(OLD_NAMES.get(name, name), value)
 
     def get_code(self, name: str) -> "CodeType":
         """Return the code that `python -m OLD_PATH` runs."""

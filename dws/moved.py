@@ -218,3 +218,23 @@ MOVED = {
     "dws.webserver.loadbook": "dws.webserver.load_stats",
     "dws.webserver.suspects": "dws.webserver.suspect_pages",
 }
+
+#: Released classes that were renamed, as new name: old name. The old module paths offer both names.
+OLD_NAMES = {
+    "AntiEntropy": "Sync",
+    "BatchOperation": "Decided",
+    "BodyLimits": "BodyBounds",
+    "CommitQueue": "Decisions",
+    "GarbageCollector": "Garbage",
+    "JobDispatcher": "Orders",
+    "LoadStats": "LoadBook",
+    "LoadTracker": "Loads",
+    "LogSettings": "Pace",
+    "MetadataChecks": "Belief",
+    "PlacementGroup": "Group",
+    "Registration": "Following",
+    "ReplicaCounts": "Shortage",
+    "StoreLifecycle": "StoreLife",
+    "SurplusReplicas": "Surplus",
+    "SuspectPages": "Suspects",
+}

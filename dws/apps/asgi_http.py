@@ -8,8 +8,8 @@ from dws.apps.exchange import AppExchange, ClientDisconnected
 from dws.apps.reply import (
     CLIENT_TIMEOUT_S,
     PART_BYTES,
+    AppResponseWriter,
     InvalidResponse,
-    ResponseWriter,
     as_bytes,
     checked_headers,
     cut,
@@ -22,7 +22,7 @@ Message = dict[str, Any]
 _IGNORED_MAX: Final = 100
 
 
-class HttpCall(ResponseWriter):
+class HttpCall(AppResponseWriter):
     """One HTTP request to an ASGI app. `send_message` waits while the client is slower than the app."""
 
     def __init__(self, exchange: AppExchange, app_name: str) -> None:

@@ -131,7 +131,7 @@ def _pieces(part: bytes) -> Iterator[bytes]:
         yield part[begin : begin + PART_BYTES]
 
 
-class ResponseWriter:
+class AppResponseWriter:
     """Writes one response: call `begin`, `send` for each part, then `finish`; or call `fail` at any time. The
     status and headers are sent with the first body bytes, and can be replaced until then."""
 

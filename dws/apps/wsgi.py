@@ -19,7 +19,14 @@ from urllib.parse import unquote_to_bytes
 
 from dws.addresses import split_netloc
 from dws.apps.exchange import ROOM_BYTES, AppExchange, ClientDisconnected
-from dws.apps.reply import CLIENT_TIMEOUT_S, InvalidResponse, ResponseWriter, as_bytes, checked_headers, cut
+from dws.apps.reply import (
+    CLIENT_TIMEOUT_S,
+    AppResponseWriter,
+    InvalidResponse,
+    as_bytes,
+    checked_headers,
+    cut,
+)
 from dws.limits import KIB
 from dws.messages import AppRequest
 
@@ -187,7 +194,7 @@ def _status_number(status: Any) -> int:
     return int(digits)
 
 
-class _Call(ResponseWriter):
+class _Call(AppResponseWriter):
     """One call of a WSGI app: provides `start_response` and `write`, and blocks for a slow client."""
 
     _moved: Condition | None = None  # created lazily, because few requests need to wait

@@ -12,7 +12,7 @@ from math import inf
 from random import Random
 from typing import Any, Final
 
-from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.effects import Connect, Disconnect
 from dws.balancer.core.events import (
     Answered,
@@ -26,22 +26,22 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.core.jobs import Orders
+from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.ha.standby import WarmState
-from dws.balancer.members.anti_entropy import Catching, Reading, Summing, Sync
+from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.health import PROBE_TIMEOUT_S, Health, Probe, is_from
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions, Reaching
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
-from dws.balancer.replication.garbage import Garbage
+from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import Demand, HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
 from dws.balancer.replication.misplaced import MisplacedReplicas
-from dws.balancer.replication.over_replicated import Proof, Surplus
+from dws.balancer.replication.over_replicated import Proof, SurplusReplicas
 from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair, SecondLook
 from dws.balancer.replication.under_replicated import HotPages
@@ -128,11 +128,11 @@ class Balancer:
         """Returns the status of all app processes, for status reports."""
         warm = records if isinstance(records, WarmState) else WarmState(Catalog(records), {})
         self.catalog = warm.catalog
-        self.loads = Loads(config)
+        self.loads = LoadTracker(config)
         self.members = Members(head, config, now)
-        self.dispatcher = Orders(head, config)
-        self.sync = Sync(self.catalog, config, warm.shown)
-        self.decisions = Decisions(head)
+        self.dispatcher = JobDispatcher(head, config)
+        self.sync = AntiEntropy(self.catalog, config, warm.shown)
+        self.decisions = CommitQueue(head)
         self.leases = Leases(head, config.lease_s, self.counters)
         self.inherits_leases = head.epoch > 1 and config.lease_s > 0
         """True if an earlier run of the balancer may have granted cache leases."""
@@ -143,12 +143,12 @@ class Balancer:
         self.batches = Batches(
             self.catalog, self.members, placement, self.decisions, self.expiry, head, config, outcome_of
         )
-        self.garbage = Garbage(self.catalog, self.dispatcher, head, config, self.batches.is_open)
+        self.garbage = GarbageCollector(self.catalog, self.dispatcher, head, config, self.batches.is_open)
         self.repair = Repair(*parts, placement, self.decisions, config, now)
         replicas = self.repair.replicas
         self.hot = HotPageTracker(self.catalog, self.members, self.loads, self.repair, config, now)
         self.separation = MisplacedReplicas(self.catalog, self.members, self.repair, now)
-        self.surplus = Surplus(
+        self.surplus = SurplusReplicas(
             self.catalog, self.members, self.dispatcher, self.partitions, replicas, self.hot, self.decisions,
             config, now,
         )  # fmt: skip

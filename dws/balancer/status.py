@@ -5,20 +5,20 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from dws import __version__
-from dws.balancer.core.commit_queue import Decisions
-from dws.balancer.core.jobs import Orders
+from dws.balancer.core.commit_queue import CommitQueue
+from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.health import Health
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.replication.garbage import Garbage
+from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
 from dws.balancer.replication.misplaced import MisplacedReplicas
-from dws.balancer.replication.over_replicated import Surplus
+from dws.balancer.replication.over_replicated import SurplusReplicas
 from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair
 from dws.balancer.requests.batches import Batches
@@ -46,19 +46,19 @@ class BalancerComponents(Protocol):
     """The components of the balancer that status reports read."""
 
     catalog: Catalog
-    loads: Loads
+    loads: LoadTracker
     members: Members
-    dispatcher: Orders
+    dispatcher: JobDispatcher
     partitions: Partitions
-    decisions: Decisions
+    decisions: CommitQueue
     batches: Batches
-    garbage: Garbage
+    garbage: GarbageCollector
     health: Health
     rejected: RejectedHellos
     repair: Repair
     hot: HotPageTracker
     separation: MisplacedReplicas
-    surplus: Surplus
+    surplus: SurplusReplicas
     rebalancer: Rebalancer
     maintenance: Maintenance
     lookup: Lookup

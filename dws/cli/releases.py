@@ -16,7 +16,7 @@ from dws.cli import exits, exposure, output, released, times
 from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
 from dws.cli.uploads import tree_options
 from dws.deploy.deploy import ClientLink, Contents, Deploy, Link, take
-from dws.deploy.store import BY_MAX_CHARS, Look, Publish, Show
+from dws.deploy.store import BY_MAX_CHARS, Look, PublishRelease, Show
 from dws.errors import DwsError
 from dws.names import checked_site
 from dws.releases import GRACE_MAX_S, KEEP_MAX, Release, SiteState, preview_path
@@ -83,7 +83,7 @@ def deploy(
     if not exposure.review(plan, site, sites, may_ask=not (yes or session.json), command="deploy"):
         return exits.FAILED
     contents = Contents(site, plan)
-    publish = Publish(secrets.token_hex(16), _user(), contents.manifest, preview, keep, grace_s)
+    publish = PublishRelease(secrets.token_hex(16), _user(), contents.manifest, preview, keep, grace_s)
     with _link(session, site, contents.manifest_blobs) as link, output.ProgressBar("deploy") as bar:
         run = Deploy(link, contents, lambda line: output.say(f"dws: {output.printable(line)}"), bar)
         before, state = run.run(publish)

@@ -23,7 +23,7 @@ NOT_DECIDED: Final = "timed out before the batch was committed"
 NOT_ASKED: Final = "the balancer did not say whether the write took effect; check the pages with stat"
 
 
-class Decided(Operation):
+class BatchOperation(Operation):
     """The base class of atomic writes, which the balancer either commits ("decides") or rejects.
 
     The batch can take effect until `deadline`. `patience_s` is the longest time without progress, which ends

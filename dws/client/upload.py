@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Send
 from dws.client.outbox import Outbox, PutItem
-from dws.client.outcome import AWAIT_TIMEOUT_S, Decided
+from dws.client.outcome import AWAIT_TIMEOUT_S, BatchOperation
 from dws.client.spans import SpanSource
 from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, Unreachable, from_code
 from dws.limits import DEADLINE_MAX_S, EXTRA_LEVEL, KIB, SPANS_LEVEL
@@ -59,7 +59,7 @@ class BatchResult(Struct):
     """The pages that did not exist when the batch began, or None if the balancer did not report them."""
 
 
-class PutBatch(Decided):
+class PutBatch(BatchOperation):
     """Uploads one batch of pages atomically. The result is a BatchResult.
 
     Args:
@@ -505,7 +505,7 @@ class PutBatch(Decided):
         self.finish(BatchResult(outcome.version, skipped, copies, self._new))
 
 
-class RemovePages(Decided):
+class RemovePages(BatchOperation):
     """Removes pages from the catalog atomically. The result is the number of pages that existed."""
 
     def __init__(

@@ -19,7 +19,7 @@ from dws.deploy.store import (
     Adopt,
     EndTurn,
     Look,
-    Publish,
+    PublishRelease,
     ReleaseStore,
     Step,
     StepResult,
@@ -110,7 +110,7 @@ class Deploy:
         self._report = tell
         self._on_progress = on_progress
 
-    def run(self, publish: Publish) -> tuple[SiteState, SiteState]:
+    def run(self, publish: PublishRelease) -> tuple[SiteState, SiteState]:
         """Deploy, and return the site's state before and after. After a cluster error, the lock expires."""
         turn = TakeTurn(publish.secret, publish.by)
         self._acquire_lock(turn)
@@ -164,7 +164,7 @@ class Deploy:
         except DwsError as error:
             self._report(f"{consequence}: {error}")
 
-    def _publish(self, publish: Publish) -> SiteState:
+    def _publish(self, publish: PublishRelease) -> SiteState:
         answer = StepResult(lacking=[publish.manifest])
         for _ in range(_ROUNDS_MAX):
             self._send(self._adopt(answer.lacking) if answer.may_adopt else answer.lacking)

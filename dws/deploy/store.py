@@ -62,7 +62,7 @@ class Adopt(_Step, frozen=True):
     digests: Annotated[dict[str, Digest], Meta(max_length=BATCH_MAX_PAGES)]
 
 
-class Publish(_Step, frozen=True):
+class PublishRelease(_Step, frozen=True, tag="Publish"):
     """A deploy step that adds a release, or reports its missing blobs. None leaves a setting unchanged."""
 
     secret: _Secret
@@ -89,7 +89,7 @@ class EndTurn(_Step, frozen=True):
     secret: _Secret
 
 
-Step = Look | TakeTurn | Store | Adopt | Publish | Show | Sweep | EndTurn
+Step = Look | TakeTurn | Store | Adopt | PublishRelease | Show | Sweep | EndTurn
 
 
 class StepResult(Struct, frozen=True):
@@ -126,7 +126,7 @@ class ReleaseStore:
                     return StepResult((await self._state())[0])
                 case TakeTurn():
                     return StepResult(other=await self._take_turn(step))
-                case Publish():
+                case PublishRelease():
                     return await self._publish(step)
                 case Show():
                     return StepResult(await self._show(step))
@@ -165,7 +165,7 @@ class ReleaseStore:
             await self._client.remove([self._turn, self._next], conditions={self._turn: held.version})
         return _other_deployer(waiting, step.secret)
 
-    async def _publish(self, step: Publish) -> StepResult:
+    async def _publish(self, step: PublishRelease) -> StepResult:
         fence = await self._new_fence()
         before, _ = await self._state()
         lacking, files, size_bytes = await self._blobs.check(step.manifest, before.current)

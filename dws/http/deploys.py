@@ -14,7 +14,7 @@ import msgspec
 from dws.deploy.http_client import ERROR_FIELD
 from dws.deploy.store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
 from dws.errors import BadName, BadRequest, DwsError, IntegrityError, OverBound, Refused
-from dws.httpd.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.headers import NO_STORE, TEXT_HEADERS
 from dws.limits import MIB
@@ -39,7 +39,7 @@ class DeployHandler:
         self._collected_bytes = SharedBudget(64 * MIB, busy)
 
     async def handle(self, scope: Any, proto: Any, path: str) -> None:
-        reader = BodyReader(proto, -1, BodyBounds())
+        reader = BodyReader(proto, -1, BodyLimits())
         try:
             site = checked_site(path.removeprefix(DEPLOY))
             # A step whose client has disconnected must not undo a release that was made since.

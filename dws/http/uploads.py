@@ -40,7 +40,7 @@ from dws.errors import (
 )
 from dws.http.auth.permission import HttpError, Permission
 from dws.http.content.conditional import etag_matches_page, etags_of, parse_http_date
-from dws.httpd.bodies import BodyBounds, BodyFailed, BodyReader, too_large
+from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader, too_large
 from dws.httpd.budget import Claim, SharedBudget
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
@@ -78,7 +78,7 @@ class UploadBounds(Struct, frozen=True, kw_only=True):
     collected_bytes: int = 64 * MIB
     """The maximum body bytes buffered in memory, across all requests."""
 
-    body: BodyBounds = BodyBounds()
+    body: BodyLimits = BodyLimits()
 
 
 class _UploadRequest(Struct):
@@ -262,7 +262,7 @@ def _precondition_failed(name: str) -> HttpError:
     return HttpError(412, f"precondition failed for {name}; nothing was changed")
 
 
-def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _UploadRequest:
+def _read_head(scope: Any, name: str, bounds: BodyLimits) -> _UploadRequest:
     """Validate the page name and headers of a write. Raises HttpError if they are invalid."""
     headers = scope.headers
     if len(name.encode()) > NAME_MAX_BYTES:
@@ -290,7 +290,7 @@ def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _UploadRequest:
     return head
 
 
-def _read_put_head(head: _UploadRequest, headers: Any, bounds: BodyBounds) -> None:
+def _read_put_head(head: _UploadRequest, headers: Any, bounds: BodyLimits) -> None:
     if "content-range" in headers:
         raise HttpError(400, "partial uploads are not supported; omit Content-Range and send the whole page")
     encoding = headers.get("content-encoding", "identity").strip().lower()

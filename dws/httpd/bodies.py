@@ -12,7 +12,7 @@ from dws.limits import MIB, PAGE_MAX_BYTES
 _DRAIN_BYTES: Final = 16 * MIB
 
 
-class BodyBounds(Struct, frozen=True, kw_only=True):
+class BodyLimits(Struct, frozen=True, kw_only=True):
     idle_s: float = 20.0
     """The longest wait for the next bytes of a body."""
 
@@ -45,7 +45,7 @@ def too_large(limit_bytes: int) -> BodyFailed:
 class BodyReader:
     """A reader for one request body. `length` is its Content-Length, or -1 if the body is chunked."""
 
-    def __init__(self, proto: Any, length: int, bounds: BodyBounds) -> None:
+    def __init__(self, proto: Any, length: int, bounds: BodyLimits) -> None:
         self.length = length
         self.received = 0
         self.ended = False

@@ -101,7 +101,7 @@ class _Incarnation:
     @property
     def leader(self) -> str:
         """The client endpoint of the last known leader, or "" if no leader is known."""
-        leader = self._succession.leader
+        leader = self._election.leader
         return leader.endpoint if leader is not None else ""
 
     def run(self) -> EndRun | None:
@@ -124,11 +124,11 @@ class _Incarnation:
         name = self._settings.name or socket.gethostname()
         me = FollowerStatus(os.urandom(16), name, endpoint, store.position.number)
         is_new = not head.epoch
-        self._succession = LeaderElection(
+        self._election = LeaderElection(
             me, store.position, head.cluster, head.epoch, is_new, random.Random(), lease_clock()
         )
         self._log = SharedLog(
-            context, store, self._succession, Etcd.parse(self._settings.peers), used,
+            context, store, self._election, Etcd.parse(self._settings.peers), used,
             handle=self._handle, count_servers=self._count_live_servers, lead=self._lead, leave=self._leave,
         )  # fmt: skip
         return self._log
@@ -149,8 +149,8 @@ class _Incarnation:
         machine, recorder = make_balancer(self._settings, self._store, time.monotonic(), self._standby.warm())
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
-        self._node.front.forget_balancer = lambda name: self._succession.forget(name, lease_clock())
-        self._node.front.grant = lambda lease_s: self._succession.grant(lease_s, lease_clock())
+        self._node.front.forget_balancer = lambda name: self._election.forget(name, lease_clock())
+        self._node.front.grant = lambda lease_s: self._election.grant(lease_s, lease_clock())
         held = self._standby.held()
         self._node.replace(machine, recorder, head.cluster)
         _log.info("now the leader of cluster %s, epoch %d", head.cluster.hex()[:8], head.epoch)

@@ -109,7 +109,7 @@ class SharedLog:
         self,
         context: "zmq.Context[zmq.Socket[bytes]]",
         store: SharedLmdbCatalogStore,
-        succession: LeaderElection,
+        election: LeaderElection,
         shared: SharedStore,
         used: Used,
         *,
@@ -119,7 +119,7 @@ class SharedLog:
         leave: Callable[[EndRun], None],
     ) -> None:
         self._store = store
-        self._succession = succession
+        self._election = election
         self._news = OperatorNotices()
         self._handle = handle
         self._count_servers = count_servers
@@ -142,14 +142,14 @@ class SharedLog:
 
     def refusal(self) -> Error | None:
         now = lease_clock()
-        refusal = self._succession.refusal(now)
+        refusal = self._election.refusal(now)
         if refusal is not None and not refusal.leader and (trouble := self._news.trouble(now)):
             refusal.text = trouble
         return refusal
 
     def status(self) -> tuple[list[BalancerStatus], str]:
         now = lease_clock()
-        return self._succession.status(now), self._news.trouble(now)
+        return self._election.status(now), self._news.trouble(now)
 
     def attend(self, reactor: Reactor) -> None:
         for lane in self._pools.values():
@@ -157,21 +157,21 @@ class SharedLog:
         reactor.add(self._writer.socket, self._drain_writer, 1, is_told=True)
 
     def submit(self, decision: Decision) -> None:
-        self._perform(self._succession.append(decision, lease_clock()))
+        self._perform(self._election.append(decision, lease_clock()))
 
     def wake_at(self) -> float | None:
-        return time.monotonic() + self._succession.wake_at() - lease_clock()
+        return time.monotonic() + self._election.wake_at() - lease_clock()
 
     def on_round(self) -> None:
         now = lease_clock()
-        if now >= self._succession.wake_at():
-            self._succession.hears = self._count_servers()
-            self._perform(self._succession.poll(now))
+        if now >= self._election.wake_at():
+            self._election.hears = self._count_servers()
+            self._perform(self._election.poll(now))
 
     def close(self) -> None:
         """Close the log, discarding decisions that are not in etcd yet. A leader resigns first, so that the
         other balancers need not wait for its lease to expire."""
-        self._perform(self._succession.resign(lease_clock()))
+        self._perform(self._election.resign(lease_clock()))
         try:
             self._writer.close()
         finally:
@@ -191,28 +191,28 @@ class SharedLog:
                 continue
             now = lease_clock()
             if isinstance(result, _Failed):
-                effects = self._succession.unanswered(request.tag, str(result), result.is_refused, now)
+                effects = self._election.unanswered(request.tag, str(result), result.is_refused, now)
                 self._log_notices(self._news.failed(str(result), result.detail, now))
             else:
                 assert result is not None
-                effects = self._succession.answered(request.tag, result, now)
+                effects = self._election.answered(request.tag, result, now)
                 self._log_notices(self._news.answered(request.transaction, now))
             self._log_leader(now)
             self._perform(effects)
 
     def _drain_writer(self, limit: int) -> None:
         for steps, _ in self._writer.results():
-            if self._succession.state == FOLLOWING:
+            if self._election.state == FOLLOWING:
                 self._handle(
                     DecisionsApplied([decision for step in steps for decision in step.entry.decisions])
                 )
-            self._perform(self._succession.entries_applied(steps, lease_clock()))
+            self._perform(self._election.entries_applied(steps, lease_clock()))
 
     def _log_leader(self, now: float) -> None:
-        if self._succession.state == FOLLOWING:
-            refusal = self._succession.refusal(now)
+        if self._election.state == FOLLOWING:
+            refusal = self._election.refusal(now)
             is_heard = refusal is not None and bool(refusal.leader)
-            self._log_notices(self._news.follows(self._succession.leader, is_heard, now))
+            self._log_notices(self._news.follows(self._election.leader, is_heard, now))
 
     def _log_notices(self, news: Sequence[Log]) -> None:
         for line in news:
@@ -225,7 +225,7 @@ class SharedLog:
     def _do_take_in(self, effect: ApplyEntries) -> None:
         if not self._writer.submit("steps", effect.steps, 1):
             raise RuntimeError(f"write queue overflow: over {QUEUE_DECISIONS} log entries wait for the disk")
-        if self._succession.state == LEADING:
+        if self._election.state == LEADING:
             # A decision is durable once it is in etcd, so do not wait for the local catalog.
             self._store.coming(effect.steps)
             for step in effect.steps:

@@ -43,7 +43,7 @@ from dws.runtime.endpoints import (
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.stores.consistency_check import walk
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
-from dws.stores.lifecycle import StoreLife
+from dws.stores.lifecycle import StoreLifecycle
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
 from dws.webserver.effects import (
@@ -149,7 +149,7 @@ class WebServerSettings(Struct):
 def serve(settings: WebServerSettings) -> int:
     """Run a web server until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
     host = advertised(settings.bind, settings.advertise)
-    life = StoreLife(settings.data, lambda path: walk(path, settings.config.walk_s))
+    life = StoreLifecycle(settings.data, lambda path: walk(path, settings.config.walk_s))
     try:
         life.enable_fault_log()
         _serve(settings, host, life)
@@ -159,7 +159,7 @@ def serve(settings: WebServerSettings) -> int:
     return 0
 
 
-def _serve(settings: WebServerSettings, host: str, life: StoreLife) -> None:
+def _serve(settings: WebServerSettings, host: str, life: StoreLifecycle) -> None:
     config = settings.config
     store = LmdbPageStore(
         settings.data,
@@ -377,7 +377,9 @@ def _make_state_machine(
 
 
 class WebServerNode:
-    def __init__(self, settings: WebServerSettings, store: LmdbPageStore, host: str, life: StoreLife) -> None:
+    def __init__(
+        self, settings: WebServerSettings, store: LmdbPageStore, host: str, life: StoreLifecycle
+    ) -> None:
         self._settings = settings
         self._store = store
         self._life = life

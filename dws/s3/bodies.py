@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from dws.errors import TryAgain
-from dws.httpd.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.limits import CHUNK_BYTES, KIB, MIB, PAGE_MAX_BYTES
@@ -18,7 +18,7 @@ from dws.s3.errors import S3Error
 from dws.sdk.sources import SizedStream
 
 #: Twice the maximum object size, to allow for aws-chunked framing.
-_LIMITS: Final = BodyBounds(page_max_bytes=2 * PAGE_MAX_BYTES)
+_LIMITS: Final = BodyLimits(page_max_bytes=2 * PAGE_MAX_BYTES)
 #: Blocks of at least this size are hashed in a thread, which uses another core and blocks no other request.
 _THREAD_BYTES: Final = 256 * KIB
 _BUSY: Final = "too many concurrent uploads on this S3 gateway; retry later"

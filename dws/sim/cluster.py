@@ -21,7 +21,7 @@ from dws.sim.client_node import ClientNode
 from dws.sim.disks import BIG_BYTES, CatalogDisk, PageDisk
 from dws.sim.holder_node import LeaseHolderNode
 from dws.sim.nodes import Node
-from dws.sim.observer import BrokenInvariant, Observer
+from dws.sim.observer import BrokenInvariant, SimObserver
 from dws.sim.options import Options
 from dws.sim.peer_node import PeerNode
 from dws.sim.program_node import ProgramNode
@@ -53,7 +53,7 @@ ENDED_S: Final = 0.5
 class Cluster:
     """A simulated cluster. Nothing runs before `start`, and the observer never changes the run."""
 
-    def __init__(self, seed: int, options: Options, observer: Observer | None = None) -> None:
+    def __init__(self, seed: int, options: Options, observer: SimObserver | None = None) -> None:
         self.seed = seed
         self.options = options
         self.config = options.config
@@ -65,7 +65,7 @@ class Cluster:
         self.clock.after_event = self._after_event
         self.trace = self.clock.trace = Trace()
         self.network = Network(self.clock, rng_network, options.delay_s)
-        self.observer = observer or Observer()
+        self.observer = observer or SimObserver()
         self.narrate: Callable[[str], None] | None = None
         """An optional callback that receives every human-readable log line."""
         self.log: deque[str] = deque(maxlen=_LOG_LINES)

@@ -15,7 +15,7 @@ from msgspec import Struct
 from dws.balancer.balancer import Balancer
 from dws.balancer.rebuild import Rebuild
 from dws.sim.app_node import is_up_to_date
-from dws.sim.observer import BrokenInvariant, Observer
+from dws.sim.observer import BrokenInvariant, SimObserver
 from dws.sim.options import Options
 from dws.sim.oracle import Oracle
 from dws.sim.peer_node import PeerNode
@@ -61,7 +61,7 @@ class RunResult(Struct):
 def run(
     seed: int,
     options: Options,
-    observer: Observer | None = None,
+    observer: SimObserver | None = None,
     narrate: Callable[[str], None] | None = None,
     prepare: Callable[[World], None] | None = None,
 ) -> RunResult:

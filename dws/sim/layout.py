@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.policy import choose_targets
 from dws.config import Config
 from dws.sim.demand import Progress
@@ -47,7 +47,7 @@ def place(
     servers: int, pages: int, batch: int, page_bytes: int, config: Config, rng: Random, progress: Progress
 ) -> list[PlacedBatch]:
     """Place all pages on empty servers, one batch at a time, and return the placement."""
-    loads = Loads(config)
+    loads = LoadTracker(config)
     numbers = list(range(servers))
     for number in numbers:
         loads.add(number)
@@ -67,7 +67,7 @@ def place(
 def repair(
     placed: list[PlacedBatch],
     lost: set[int],
-    loads: Loads,
+    loads: LoadTracker,
     busy: list[float],
     page_bytes: int,
     copy_rate_bytes: float,
@@ -104,7 +104,9 @@ class _UnderReplicated(Struct):
 class _RepairModel:
     """A model of the copy jobs of one repair, with the same limits as the balancer's repair."""
 
-    def __init__(self, lost: set[int], loads: Loads, rates: list[float], config: Config, rng: Random) -> None:
+    def __init__(
+        self, lost: set[int], loads: LoadTracker, rates: list[float], config: Config, rng: Random
+    ) -> None:
         self.bytes_copied = 0
         self._lost = lost
         self._live = [number for number in loads.servers if number not in lost]

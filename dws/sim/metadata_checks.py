@@ -20,7 +20,7 @@ _COMPARED_SERVERS: Final = 20
 _COMPARED_PAGES: Final = 100
 
 
-class Belief:
+class MetadataChecks:
     def __init__(self, world: World) -> None:
         self._world = world
         self._changes: dict[int, dict[str, int]] = {}

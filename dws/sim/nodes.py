@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from dws.balancer.core.effects import Rebuilt
 from dws.config import Config
 from dws.sim.disks import CatalogDisk
-from dws.sim.observer import Observer
+from dws.sim.observer import SimObserver
 from dws.sim.shared_store import SharedStoreInMemory
 from dws.sim.topology import Topology
 from dws.stores.interface import Decision
@@ -41,7 +41,7 @@ class NodeEnvironment(Protocol):
     hwm: int
     rng_nodes: Random
     rng_disks: Random
-    observer: Observer
+    observer: SimObserver
     catalog: CatalogDisk
     shared: SharedStoreInMemory | None
 

@@ -81,7 +81,7 @@ def _without_body_and_asker(request: Callable[..., None]) -> Callable[..., None]
     return wrapper
 
 
-class Observer:
+class SimObserver:
     """A base class of simulation hooks that do nothing by default.
 
     The world and its nodes import this module, so only subclasses can use their types in annotations.
@@ -148,3 +148,7 @@ class Observer:
 
     def check_end(self) -> None:
         """Run the final checks, after the cluster has converged."""
+
+
+#: The name of `SimObserver` in release 0.1.
+Observer = SimObserver

@@ -31,7 +31,7 @@ from dws.names import epoch_of
 from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.history import check as check_history
 from dws.sim.history_recorder import to_operation
-from dws.sim.metadata_checks import Belief
+from dws.sim.metadata_checks import MetadataChecks
 from dws.sim.observer import (
     ASK,
     CONFLICT,
@@ -45,7 +45,7 @@ from dws.sim.observer import (
     UNKNOWN,
     BrokenInvariant,
     ClientCall,
-    Observer,
+    SimObserver,
 )
 from dws.sim.operations import HistoryOp
 from dws.sim.rules import require
@@ -66,7 +66,7 @@ _HISTORY_CALLS: Final = 5_000
 _REQUESTS_MAX: Final = 10_000
 
 
-class Oracle(Observer):
+class Oracle(SimObserver):
     def __init__(self) -> None:
         self._epochs: dict[bytes, int] = {}
         self._batch_of: dict[int, bytes] = {}
@@ -97,7 +97,7 @@ class Oracle(Observer):
 
     def attach(self, world: World) -> None:
         self._world = world
-        self._belief = Belief(world)
+        self._belief = MetadataChecks(world)
         self._duplicates = DuplicateReadChecker(world) if world.options.line_bytes_s < inf else None
 
     @property

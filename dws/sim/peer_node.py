@@ -7,7 +7,7 @@ from typing import Any, Final
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.core.events import DecisionsApplied, Persisted
-from dws.balancer.ha.election import FOLLOWING, LEADING, LeaderElection, Pace
+from dws.balancer.ha.election import FOLLOWING, LEADING, LeaderElection, LogSettings
 from dws.balancer.ha.log import FollowerStatus
 from dws.balancer.ha.standby import Standby
 from dws.effects import Effects, Log
@@ -20,7 +20,7 @@ from dws.stores.shared_log import Transacted
 from patterns.request_reply import NO_REALM
 
 #: These limits are so low that the shared log is trimmed, and balancers fall behind it, within a few seconds.
-PACE: Final = Pace(kept_least=2, kept_bytes=4_000, trim_every_s=0.7, found_after_s=0.1)
+PACE: Final = LogSettings(kept_least=2, kept_bytes=4_000, trim_every_s=0.7, found_after_s=0.1)
 _RESTART_S: Final = 0.3
 
 
@@ -50,11 +50,11 @@ class PeerNode(SimBalancerNode):
         self.open_sockets(head.cluster or NO_REALM)
         rng = Random(world.rng_nodes.getrandbits(63))
         me = FollowerStatus(rng.randbytes(16), self.name, self.clients_endpoint, disk.position.number)
-        self.succession = LeaderElection(
+        self.election = LeaderElection(
             me, disk.position, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
         )
-        self.front.log_refusal = lambda: self.succession.refusal(self.now)
-        self.front.grant = lambda lease_s: self.succession.grant(lease_s, self.now)
+        self.front.log_refusal = lambda: self.election.refusal(self.now)
+        self.front.grant = lambda lease_s: self.election.grant(lease_s, self.now)
         self.entries: DiskWriter[list[LogStep], None] = DiskWriter(
             self, {"steps": (1, 100_000)}, 1, self._write_steps, self._sync_steps, self._taken_in
         )
@@ -63,28 +63,28 @@ class PeerNode(SimBalancerNode):
         self.disk.crash()
 
     def wake_at(self) -> float:
-        return min(super().wake_at(), self.succession.wake_at())
+        return min(super().wake_at(), self.election.wake_at())
 
     def woken(self) -> None:
         super().woken()
-        if self.now >= self.succession.wake_at():
+        if self.now >= self.election.wake_at():
             assert isinstance(self.machine, Balancer | Standby)
-            self.succession.hears = self.machine.hears(self.now)
-            self.perform_log(self.succession.poll(self.now))
+            self.election.hears = self.machine.hears(self.now)
+            self.perform_log(self.election.poll(self.now))
 
     def perform_log(self, effects: Effects) -> None:
         for effect in effects:
             self._perform_log[type(effect)](effect)
         self.world.acted()
-        self.world.checked(self.succession.check)
+        self.world.checked(self.election.check)
 
     def _do_transact(self, effect: Transact) -> None:
         def on_reply(answer: Transacted | None, is_refused: bool) -> None:
             if answer is None:
                 text = "no room" if is_refused else "no answer"
-                effects = self.succession.unanswered(effect.tag, text, is_refused, self.now)
+                effects = self.election.unanswered(effect.tag, text, is_refused, self.now)
             else:
-                effects = self.succession.answered(effect.tag, answer, self.now)
+                effects = self.election.answered(effect.tag, answer, self.now)
             self.perform_log(effects)
             self.arm()
 
@@ -92,11 +92,11 @@ class PeerNode(SimBalancerNode):
         self.world.shared.ask(self.host, effect, on_reply)
 
     def persist(self, decision: Decision) -> None:
-        self.perform_log(self.succession.append(decision, self.now))
+        self.perform_log(self.election.append(decision, self.now))
 
     def _do_take_in(self, effect: ApplyEntries) -> None:
         assert self.entries.submit("steps", effect.steps, 1), "the log entry queue must never be full"
-        if self.succession.state == LEADING:
+        if self.election.state == LEADING:
             self.disk.coming(effect.steps)
             for step in effect.steps:
                 for decision in step.entry.decisions:
@@ -115,9 +115,9 @@ class PeerNode(SimBalancerNode):
     def _taken_in(self, steps: list[LogStep], result: None) -> None:
         if self._cluster != self.disk.head.cluster:
             self.join(self.disk.head.cluster)
-        if self.succession.state == FOLLOWING:
+        if self.election.state == FOLLOWING:
             self.handle(DecisionsApplied([decision for step in steps for decision in step.entry.decisions]))
-        self.perform_log(self.succession.entries_applied(steps, self.now))
+        self.perform_log(self.election.entries_applied(steps, self.now))
 
     def _lead(self) -> None:
         standby, world, disk = self.machine, self.world, self.disk
@@ -129,7 +129,7 @@ class PeerNode(SimBalancerNode):
         self.epoch = disk.head.epoch
         self.machine = Balancer(disk.head, warm, disk.outcome, disk.knows_start, world.config, rng, self.now)
         self.front.take(self.machine)
-        self.front.forget_balancer = lambda name: self.succession.forget(name, self.now)
+        self.front.forget_balancer = lambda name: self.election.forget(name, self.now)
         world.note(self.name, "", f"becomes the leader in epoch {self.epoch}")
         if self.leads:
             world.opened()
@@ -164,4 +164,4 @@ class PeerNode(SimBalancerNode):
         """True if this balancer has applied the whole log, also in memory, and knows whether it is the
         leader."""
         is_taken_in = self.has_all and not len(self.entries)
-        return self.up and is_taken_in and (self.leads or self.succession.state != LEADING)
+        return self.up and is_taken_in and (self.leads or self.election.state != LEADING)

@@ -15,10 +15,10 @@ from heapq import heapreplace
 from typing import Final
 
 from dws.balancer.balancer import TICK_S
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.config import Config
 from dws.messages import Beat
-from dws.webserver.load_stats import LoadBook
+from dws.webserver.load_stats import LoadStats
 from patterns.sim.clock import Clock
 
 #: The round-trip time of a probe to an idle server.
@@ -35,7 +35,7 @@ class _Server:
         self.begins: deque[float] = deque()
         self.ends: deque[float] = deque()
         self.serving: list[tuple[float, float]] = []  # (begin, end) of the requests in progress
-        self.book = LoadBook(period_s, 0.0)
+        self.book = LoadStats(period_s, 0.0)
         self.stored_pages = 0
         self.stored_bytes = 0
 
@@ -44,7 +44,7 @@ class ServerQueues:
     """A set of modelled web servers that report to `loads`. `phases` holds their timer offsets, from 0 to 1.
     """
 
-    def __init__(self, workers: int, loads: Loads, config: Config, phases: list[float]) -> None:
+    def __init__(self, workers: int, loads: LoadTracker, config: Config, phases: list[float]) -> None:
         self.workers = workers
         self.clock = Clock()
         self._loads = loads

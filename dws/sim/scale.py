@@ -21,7 +21,7 @@ from dws.messages import Record
 from dws.names import make_version
 from dws.sim.disks import DiskPage
 from dws.sim.fuzz import NoConvergence, resume_drained
-from dws.sim.observer import BrokenInvariant, Observer
+from dws.sim.observer import BrokenInvariant, SimObserver
 from dws.sim.options import REGIONS, Options
 from dws.sim.placement_checks import find_misplaced, holders_of
 from dws.sim.rules import require
@@ -59,7 +59,7 @@ def run(
         left = options.servers - kill
         text = f"{options.copies} copies need at least {options.copies} surviving servers"
         raise ConfigError(f"kill: {text}, but this value leaves {max(0, left)}")
-    world = World(seed, options, Observer())
+    world = World(seed, options, SimObserver())
     world.config = replace(Config(), policy=options.policy, copies=options.copies)
     world.remembers = False
     preload(world, pages, Random(f"scale {seed}"))

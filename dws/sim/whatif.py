@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.policy import POLICIES, Policy
 from dws.config import Config
 from dws.errors import ConfigError
@@ -223,7 +223,7 @@ def _most_wanted(study: Study, demand: RequestSchedule, recorded: RequestSchedul
 def _outcome(
     study: Study, policy: str, demand: RequestSchedule, placed: list[PlacedBatch], progress: Progress
 ) -> PolicyResult:
-    loads = Loads(study.config)
+    loads = LoadTracker(study.config)
     rng = Random(f"{study.seed}/{policy}")
     phases = Random(f"{study.seed}/phases")
     farm = ServerQueues(study.workers, loads, study.config, [phases.random() for _ in range(study.servers)])
@@ -264,7 +264,7 @@ def _read(
     demand: RequestSchedule,
     placed: list[PlacedBatch],
     farm: ServerQueues,
-    loads: Loads,
+    loads: LoadTracker,
     policy: Policy,
     rng: Random,
     name: str,

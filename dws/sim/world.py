@@ -4,14 +4,14 @@ from dws.sim.client_node import ClientNode
 from dws.sim.cluster import ENDED_S, Cluster
 from dws.sim.faults import Faults
 from dws.sim.nodes import Node
-from dws.sim.observer import Observer
+from dws.sim.observer import SimObserver
 from dws.sim.options import Options
 from dws.sim.workload import Workload
 from dws.stores.interface import Decision
 
 
 class World(Cluster):
-    def __init__(self, seed: int, options: Options, observer: Observer | None = None) -> None:
+    def __init__(self, seed: int, options: Options, observer: SimObserver | None = None) -> None:
         super().__init__(seed, options, observer)
         self.workload = Workload(self)
         self.faults = Faults(self, self.workload)

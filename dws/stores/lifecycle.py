@@ -58,7 +58,7 @@ _TRACEBACK_MAX_CHARS: Final = 2000
 Walk = Callable[[Path], CheckResult]
 
 
-class StoreLife:
+class StoreLifecycle:
     """One run of a server on its data directory, from before the store is opened until after it is closed.
 
     1. The constructor locks the directory, checks how the last run ended, and may move the store aside.

@@ -14,7 +14,7 @@ from dws.messages import Error, Verified, Verify
 from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, PageStore
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.readback import Job, Key, Pieces, Readback, Scrubber, parts_of
-from dws.webserver.suspect_pages import SuspectCheck, Suspects
+from dws.webserver.suspect_pages import SuspectCheck, SuspectPages
 
 #: The maximum number of concurrent Verify requests. Each one is limited in size too.
 _REQUESTS_MAX: Final = 16
@@ -53,7 +53,7 @@ class _Verification(Struct, frozen=True):
 class Integrity:
     def __init__(self, store: PageStore, config: Config, counters: Counter[str], now: float) -> None:
         self.scrubber = Scrubber(store, config, store.place(), now)
-        self.suspects = Suspects(store, counters)
+        self.suspects = SuspectPages(store, counters)
         self._store = store
         self._counters = counters
         self._every_s = config.disk_check_s

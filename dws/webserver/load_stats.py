@@ -17,7 +17,7 @@ _AGING: Final = 0.9
 _REPORTERS_MAX: Final = 1024
 
 
-class LoadBook:
+class LoadStats:
     def __init__(self, period_s: float, now: float) -> None:
         self.period_s = period_s
         self.period_began = now

@@ -75,7 +75,7 @@ class StartWrite(Purpose, frozen=True):
     welcome: Welcome
 
 
-class Following:
+class Registration:
     """A web server's registration state. Balancers are identified by index; `balancers` is their number."""
 
     def __init__(

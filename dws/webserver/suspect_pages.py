@@ -62,7 +62,7 @@ class _Suspect(Struct):
     again_at: float = 0.0
 
 
-class Suspects:
+class SuspectPages:
     def __init__(self, store: PageStore, counters: Counter[str]) -> None:
         self.set_aside = 0
         """The number of pages quarantined since the process started."""

@@ -72,12 +72,12 @@ from dws.webserver.events import (
 )
 from dws.webserver.integrity import Integrity, SmallWrite
 from dws.webserver.jobs import CopyCommit, CopyJobs, FailureReport
-from dws.webserver.load_stats import LoadBook
+from dws.webserver.load_stats import LoadStats
 from dws.webserver.registration import (
     ChangesReport,
     Endpoints,
-    Following,
     Greeting,
+    Registration,
     StartWrite,
     changes_after,
 )
@@ -115,7 +115,7 @@ class WebServer:
     ) -> None:
         self.name = name
         self.store = store
-        self.book = LoadBook(config.period_s, now)
+        self.book = LoadStats(config.period_s, now)
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
         """Counters of the I/O layer's sockets, by source, to be included in statistics."""
@@ -123,7 +123,7 @@ class WebServer:
         self._config = config
         self._beat_s = config.beat_s
         self._uploads = Uploads(name, store, config, lambda: self._following.epoch)
-        self._following = Following(name, store, endpoints, now, balancers)
+        self._following = Registration(name, store, endpoints, now, balancers)
         self._copies = CopyJobs(store, config, self._uploads.new_handle, lambda: self._following.leader)
         self._integrity = Integrity(store, config, self.counters, now)
         self._assemblies = Assemblies(

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dws.client.outcome import Decided
+from dws.client.outcome import BatchOperation
 from dws.client.upload import PutBatch
 from dws.effects import Answer
 from dws.errors import NeverStored
@@ -35,7 +35,7 @@ class Cluster(World):
         self.replies += 1
         return self.replies in self.lose
 
-    def put(self, name: str, data: bytes, deadline_s: float = 30.0, **known: Any) -> Decided:
+    def put(self, name: str, data: bytes, deadline_s: float = 30.0, **known: Any) -> BatchOperation:
         client = self.clients[0]
         operation = PutBatch(
             client.directory,

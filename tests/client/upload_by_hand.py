@@ -7,7 +7,7 @@ from blake3 import blake3
 
 from dws.client.operation import Directory, Send
 from dws.client.outbox import PutItem
-from dws.client.outcome import Decided
+from dws.client.outcome import BatchOperation
 from dws.client.upload import PutBatch
 from dws.messages import ANY, Await, Outcome, Ping, Pong, Reserve, Reserved, ServerRef, Stage, Staged
 from dws.names import make_version
@@ -43,7 +43,9 @@ def item(
 class Hand:
     """An operation, and what it has sent that nobody has answered."""
 
-    def __init__(self, make: Callable[..., Decided], *arguments: Any, deadline_s: float = 30.0) -> None:
+    def __init__(
+        self, make: Callable[..., BatchOperation], *arguments: Any, deadline_s: float = 30.0
+    ) -> None:
         self.now = 100.0
         self.ids: list[bytes] = []
         self.sent: list[Send] = []

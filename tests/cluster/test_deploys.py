@@ -21,7 +21,7 @@ from dws import Client, connect, releases
 from dws.cli.program import program
 from dws.config import Config
 from dws.deploy.deploy import ClientLink, Contents, Deploy
-from dws.deploy.store import EndTurn, Publish, Show, Store, Sweep, TakeTurn
+from dws.deploy.store import EndTurn, PublishRelease, Show, Store, Sweep, TakeTurn
 from dws.errors import Conflict, TryAgain
 from dws.sdk.client import calls_of
 from dws.sdk.file_scan import scan_tree
@@ -86,10 +86,10 @@ def shown(client: Client, site: str) -> dict[str, bytes]:
     return files
 
 
-def prepared(directory: Path, site: str, data: bytes) -> tuple[Contents, Publish]:
+def prepared(directory: Path, site: str, data: bytes) -> tuple[Contents, PublishRelease]:
     write(directory, a=data)
     contents = Contents(site, scan_tree(directory, site))
-    return contents, Publish(secrets.token_hex(16), "ann", contents.manifest)
+    return contents, PublishRelease(secrets.token_hex(16), "ann", contents.manifest)
 
 
 def test_releases_outlast_puts_and_removals_and_come_back_from_a_backup(dws: Dws, client: Client) -> None:

@@ -29,7 +29,7 @@ PAGE_MAX_BYTES = 16 * MIB
 
 APP = """
 import json, sys
-from dws.httpd.bodies import BodyBounds
+from dws.httpd.bodies import BodyLimits
 from dws.httpd.server import listen, run_http
 from dws.http.uploads import UploadBounds, UploadHandler
 from dws.sdk.async_client import AsyncClient
@@ -39,7 +39,7 @@ from dws.sdk.transport.asyncio_runner import LoopRunner
 class App:
     def __rsgi_init__(self, loop):
         bounds = json.loads(sys.argv[2])
-        body = BodyBounds(**bounds.pop("body", {}))
+        body = BodyLimits(**bounds.pop("body", {}))
         self.runner = LoopRunner(LeaderCalls(loop, sys.argv[1]))
         client = AsyncClient(self.runner, timeout_s=bounds.pop("ask_s", 10.0))
         self.uploads = UploadHandler(client, "web-1", UploadBounds(body=body, **bounds))

@@ -18,7 +18,7 @@ import pytest
 from dws.balancer.ha.election import LeaderElection
 from dws.errors import ConfigError
 from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, run, settle
-from dws.sim.observer import BrokenInvariant, ClientCall, Observer
+from dws.sim.observer import BrokenInvariant, ClientCall, SimObserver
 from dws.sim.options import ETCD, FAULTS, OLD_CATALOG, Options, drawn
 from dws.sim.oracle import Oracle
 from dws.sim.scale import preload
@@ -178,7 +178,7 @@ def test_a_calm_run_is_fine() -> None:
 
 
 def test_a_broken_invariant_is_told_with_its_rule_time_and_event() -> None:
-    class Strict(Observer):
+    class Strict(SimObserver):
         def returned(self, call: ClientCall) -> None:
             raise BrokenInvariant("no calls", f"{call.kind} returned")
 
@@ -207,7 +207,7 @@ def test_a_machines_own_check_is_an_invariant_and_an_exception_a_crash() -> None
 
 
 def test_the_succession_of_balancers_checks_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(succession: LeaderElection) -> None:
+    def fail(election: LeaderElection) -> None:
         raise AssertionError("it leads and cannot append")
 
     monkeypatch.setattr(LeaderElection, "check", fail)
@@ -289,7 +289,7 @@ def test_a_full_disk_has_room_again_whichever_copy_of_the_catalog_lay_on_it_mean
 
 
 def test_a_catalog_that_is_lost_is_rebuilt_from_the_servers() -> None:
-    world = World(3, CALM, Observer())
+    world = World(3, CALM, SimObserver())
     play(world)
     before = dict(world.truth)
     assert before

@@ -3,13 +3,13 @@
 import pytest
 
 from dws.sim import fuzz
-from dws.sim.observer import Observer
+from dws.sim.observer import SimObserver
 from dws.sim.options import Options
 from dws.sim.oracle import Oracle
 
 
-@pytest.mark.parametrize("base", [Observer, Oracle])
-def test_an_override_may_take_three_arguments(base: type[Observer]) -> None:
+@pytest.mark.parametrize("base", [SimObserver, Oracle])
+def test_an_override_may_take_three_arguments(base: type[SimObserver]) -> None:
     nodes: set[str] = set()
 
     class Recorder(base):

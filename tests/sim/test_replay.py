@@ -11,7 +11,7 @@ import pytest
 
 from dws.sim.fuzz import run
 from dws.sim.narrator import narrate
-from dws.sim.observer import Observer
+from dws.sim.observer import SimObserver
 from dws.sim.options import drawn
 
 SEEDS = range(502, 504)
@@ -35,7 +35,7 @@ def test_two_runs_tell_the_same_line_by_line_and_who_looks_on_changes_nothing(se
     first, second = told(seed), told(seed)
     assert first == second and len(first[0]) > 100
     assert len(first[1].digest) == 32
-    unjudged = run(seed, drawn(seed, **SAID[seed]), observer=Observer())
+    unjudged = run(seed, drawn(seed, **SAID[seed]), observer=SimObserver())
     assert unjudged.digest == digest(seed) == first[1].digest
 
 

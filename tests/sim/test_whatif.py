@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.cli.program import program
 from dws.config import Config
 from dws.errors import ConfigError
@@ -96,7 +96,7 @@ def test_least_load_waits_less_than_random_and_gives_bursts_to_nobody() -> None:
 
 
 def test_a_balancer_hears_of_a_server_in_its_beats_alone() -> None:
-    loads = Loads(Config())
+    loads = LoadTracker(Config())
     farm = ServerQueues(1, loads, Config(), [0.5])
     before = loads.download[0]
     for number in range(10):
@@ -112,7 +112,7 @@ def test_a_balancer_hears_of_a_server_in_its_beats_alone() -> None:
 @pytest.mark.parametrize("workers", [1, 3])
 def test_beats_count_every_request_once_whatever_is_under_way(workers: int) -> None:
     rng = Random(workers)
-    loads = Loads(Config())
+    loads = LoadTracker(Config())
     farm = ServerQueues(workers, loads, Config(), [0.9])
     ends, now = [], 0.0
     for _ in range(2_000):
@@ -128,7 +128,7 @@ def test_beats_count_every_request_once_whatever_is_under_way(workers: int) -> N
 
 
 def test_idle_time_of_far_servers_is_forgotten_as_the_balancer_does() -> None:
-    loads = Loads(Config())
+    loads = LoadTracker(Config())
     farm = ServerQueues(1, loads, Config(), [0.0])
     loads.probed(0, 0.5)
     farm.clock.run(10.04)
@@ -137,7 +137,7 @@ def test_idle_time_of_far_servers_is_forgotten_as_the_balancer_does() -> None:
 
 
 def test_a_probe_waits_in_the_queue() -> None:
-    loads = Loads(Config())
+    loads = LoadTracker(Config())
     farm = ServerQueues(1, loads, Config(), [0.5])
     farm.serve(0, 0.0, 5.0)
     farm.clock.run(1.0)
@@ -204,7 +204,7 @@ def test_places_are_even_and_copies_apart() -> None:
 def mended(
     placed: list[PlacedBatch], lost: set[int], servers: int = 4, **changes: Any
 ) -> layout.RepairResult:
-    loads = Loads(Config())
+    loads = LoadTracker(Config())
     for number in range(servers):
         loads.add(number)
         loads.open(number, True, 0.0)

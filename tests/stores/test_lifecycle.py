@@ -22,7 +22,7 @@ from dws.errors import Refused
 from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.stores import consistency_check
 from dws.stores.consistency_check import CheckFailed, CheckResult, look, walk
-from dws.stores.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLife
+from dws.stores.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLifecycle
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.page_tables import inline_key, record_key
 from tests.stores.pages import blob, storing
@@ -46,12 +46,12 @@ class Lives:
             raise self.walked
         return self.walked
 
-    def begin(self) -> StoreLife:
-        life = StoreLife(self.path, self.look)
+    def begin(self) -> StoreLifecycle:
+        life = StoreLifecycle(self.path, self.look)
         LmdbPageStore(self.path, quota_bytes=1 << 30, lock=life.lock).close()
         return life
 
-    def die(self, life: StoreLife, *, fault_at: float | None = None) -> None:
+    def die(self, life: StoreLifecycle, *, fault_at: float | None = None) -> None:
         """Unclean; of a fault signal, if a time is given."""
         life.let_go()
         if fault_at is not None:
@@ -88,7 +88,7 @@ def test_after_an_unclean_stop_the_store_is_looked_through_and_kept(lives: Lives
 def test_a_life_keeps_the_directory_to_itself(lives: Lives) -> None:
     life = lives.begin()
     with pytest.raises(Refused, match=str(os.getpid())):
-        StoreLife(lives.path, lives.look)
+        StoreLifecycle(lives.path, lives.look)
     life.end()
     lives.begin().end()
 
@@ -272,7 +272,7 @@ def test_a_balancers_directory_is_left_alone(lives: Lives) -> None:
     lives.path.mkdir()
     (lives.path / "catalog.mdb").touch()
     with pytest.raises(Refused, match="balancer"):
-        StoreLife(lives.path, lives.look)
+        StoreLifecycle(lives.path, lives.look)
     assert not (lives.path / "life.json").exists()
 
 
@@ -378,8 +378,8 @@ def test_a_store_of_another_format_is_not_set_aside(path: Path) -> None:
 DYING = dedent("""
     import os, signal, sys
     from pathlib import Path
-    from dws.stores.lifecycle import StoreLife
-    life = StoreLife(Path(sys.argv[1]), None)
+    from dws.stores.lifecycle import StoreLifecycle
+    life = StoreLifecycle(Path(sys.argv[1]), None)
     life.enable_fault_log()
     os.kill(os.getpid(), int(sys.argv[2]))
 """)

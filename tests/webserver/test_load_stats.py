@@ -4,17 +4,17 @@ import pytest
 
 from dws.messages import Visits
 from dws.webserver import load_stats
-from dws.webserver.load_stats import LoadBook
+from dws.webserver.load_stats import LoadStats
 
 PERIOD = 30.0
 
 
 @pytest.fixture
-def book() -> LoadBook:
-    return LoadBook(PERIOD, 100.0)
+def book() -> LoadStats:
+    return LoadStats(PERIOD, 100.0)
 
 
-def test_visits_and_bytes_are_counted_by_page_and_in_all(book: LoadBook) -> None:
+def test_visits_and_bytes_are_counted_by_page_and_in_all(book: LoadStats) -> None:
     for size in (10, 20):
         book.visit("/a", size)
     book.visit("/b", 5)
@@ -23,7 +23,7 @@ def test_visits_and_bytes_are_counted_by_page_and_in_all(book: LoadBook) -> None
     assert book.hot(1) == [("/a", 2, 30)]
 
 
-def test_a_new_period_begins_on_the_grid_however_late_the_loop_comes_by(book: LoadBook) -> None:
+def test_a_new_period_begins_on_the_grid_however_late_the_loop_comes_by(book: LoadStats) -> None:
     book.visit("/a", 1)
     assert not book.turn(129.9)
     assert book.left_s(129.9) == pytest.approx(0.1)
@@ -36,7 +36,7 @@ def test_a_new_period_begins_on_the_grid_however_late_the_loop_comes_by(book: Lo
 
 
 def test_pages_are_counted_up_to_a_bound_and_further_ones_in_all(
-    book: LoadBook, monkeypatch: pytest.MonkeyPatch
+    book: LoadStats, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(load_stats, "_PAGES_MAX", 3)
     for number in range(10):
@@ -45,7 +45,7 @@ def test_pages_are_counted_up_to_a_bound_and_further_ones_in_all(
     assert book.visits == 11 and book.hot(10) == [("/0", 2, 2), ("/1", 1, 1), ("/2", 1, 1)]
 
 
-def test_the_service_time_is_a_mean_over_pages_not_over_rounds(book: LoadBook) -> None:
+def test_the_service_time_is_a_mean_over_pages_not_over_rounds(book: LoadStats) -> None:
     book.round(3, 99, 99 * 1e-3)
     book.round(1, 1, 0.1)  # the processor was lost in a round of one page
     waiting, service_s = book.sample()
@@ -53,7 +53,7 @@ def test_the_service_time_is_a_mean_over_pages_not_over_rounds(book: LoadBook) -
     assert service_s == pytest.approx((99e-3 + 0.1) / 100)
 
 
-def test_what_waited_is_told_once_and_the_service_time_ages(book: LoadBook) -> None:
+def test_what_waited_is_told_once_and_the_service_time_ages(book: LoadStats) -> None:
     book.round(7, 10, 0.1)
     assert book.waiting == 7
     assert book.sample() == (7, pytest.approx(0.01))
@@ -64,12 +64,12 @@ def test_what_waited_is_told_once_and_the_service_time_ages(book: LoadBook) -> N
     assert service_s == pytest.approx(0.002, rel=0.05), "old rounds have lost their weight"
 
 
-def test_before_the_first_page_there_is_no_service_time(book: LoadBook) -> None:
+def test_before_the_first_page_there_is_no_service_time(book: LoadStats) -> None:
     book.round(0, 0, 0.5)
     assert book.sample() == (0, 0.0)
 
 
-def test_what_the_http_endpoint_served_is_no_work_of_this_process(book: LoadBook) -> None:
+def test_what_the_http_endpoint_served_is_no_work_of_this_process(book: LoadStats) -> None:
     book.visit("/a", 10)
     report = Visits(b"e" * 16, 1, 5, 0, 50, [("/a", 5, 50)], [5])
     book.report(report)

@@ -20,7 +20,7 @@ NAMES_MAX: Final = 100_000
 _NO_CONDITIONS: Final[Mapping[str, int]] = {}
 
 
-class Decisions:
+class CommitQueue:
     def __init__(self, head: CatalogHead) -> None:
         self.durable = head.decision
         """The last decision that is durable and visible. Later ones may be waiting for lease holders."""

@@ -15,7 +15,7 @@ from patterns.jobs import Dispatcher
 Key = tuple[str, int]
 
 
-class Orders:
+class JobDispatcher:
     """The pending copy and delete jobs of all web servers."""
 
     def __init__(self, head: CatalogHead, config: Config) -> None:

@@ -76,7 +76,7 @@ DEAF_S: Final = 1.5
 STUCK_S: Final = 10.0
 
 
-class Pace(Struct, frozen=True):
+class LogSettings(Struct, frozen=True):
     """Settings for log retention and cluster bootstrap.
 
     At least `kept_least` entries are kept for balancers that restart. Up to `kept_bytes` are kept for a
@@ -90,7 +90,7 @@ class Pace(Struct, frozen=True):
     found_after_s: float = 2.0
 
 
-_PACE: Final = Pace()
+_PACE: Final = LogSettings()
 
 #: Lease requests and log requests use separate worker pools, so the lease never waits for the log.
 LEASE_LANE: Final = 0
@@ -166,7 +166,7 @@ class LeaderElection:
         is_new: bool,
         rng: Random,
         now: float,
-        pace: Pace = _PACE,
+        pace: LogSettings = _PACE,
     ) -> None:
         self.state = FOLLOWING
         self.leader: Leader | None = None

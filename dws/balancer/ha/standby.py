@@ -22,7 +22,7 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.members.anti_entropy import Reading, Summing, Sync
+from dws.balancer.members.anti_entropy import AntiEntropy, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.config import Config
@@ -61,7 +61,7 @@ class Standby:
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
         self.catalog = Catalog(records)
-        self._sync = Sync(self.catalog, config)
+        self._sync = AntiEntropy(self.catalog, config)
         self._by_id: dict[bytes, Server] = {}
         self._by_number: dict[int, Server] = {}
         self._held: dict[bytes, ServerAsked] = {}

@@ -71,7 +71,7 @@ class _Session(Struct):
     digest: tuple[int, int] = (-1, 0)  # (change number, digest of our checksums at that change)
 
 
-class Sync:
+class AntiEntropy:
     """Keeps server inventories in sync. `shown` maps preloaded servers to (incarnation, change number)."""
 
     def __init__(

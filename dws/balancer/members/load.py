@@ -85,7 +85,7 @@ class Congestion:
         return self._took_s / self._served if now < self._until else 0.0
 
 
-class Loads:
+class LoadTracker:
     """The load estimates of all servers, by server number.
 
     Policies compare the values in `download`. Each is the time when the server's backlog ends plus `far_s`,

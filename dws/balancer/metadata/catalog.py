@@ -14,7 +14,7 @@ from itertools import islice
 
 from dws.balancer.metadata.entries import PageEntry, Pages, pack, regroup, unpack_head, unpack_page
 from dws.balancer.metadata.name_index import NameIndex
-from dws.balancer.metadata.placement_groups import Group, GroupKey, Groups
+from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup, PlacementGroups
 from dws.limits import MANIFEST_BUCKETS
 from dws.messages import Record
 from dws.names import RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
@@ -23,7 +23,7 @@ _MASK_64 = (1 << 64) - 1
 #: Stands in for the result of unpack_page when a page is not in the catalog. No real version is 0.
 _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
 #: A pending move of pages between groups: (old group, new group, page slots, page sizes).
-_Move = tuple[Group, Group, list[int], list[int]]
+_Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
 
 
 class Inventory:
@@ -53,7 +53,7 @@ class _BulkMove:
 
     __slots__ = ("_groups", "_moves", "_server")
 
-    def __init__(self, groups: Groups, server: int) -> None:
+    def __init__(self, groups: PlacementGroups, server: int) -> None:
         self._groups = groups
         self._server = server
         self._moves: dict[int, _Move] = {}
@@ -70,7 +70,7 @@ class _BulkMove:
         sizes.append(size)
         return new.number
 
-    def _new_move(self, group: Group) -> _Move:
+    def _new_move(self, group: PlacementGroup) -> _Move:
         if self._server in group.holders:
             return group, group, [], []
         joined = self._groups.of(group.copies, tuple(sorted((*group.holders, self._server))))
@@ -125,7 +125,7 @@ class Catalog:
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.packed: dict[str, bytes] = {}
         """Name → page, packed as described in entries.py. Lookups read this directly."""
-        self.groups = Groups()
+        self.groups = PlacementGroups()
         """All pages, grouped by the servers that store them. Used to count replicas."""
         self.pages: Mapping[str, PageEntry] = Pages(self.packed, self.groups.numbered)
         """An unpacked view of `packed`, for all code except lookups."""

@@ -24,7 +24,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from dws.balancer.metadata.placement_groups import Group
+from dws.balancer.metadata.placement_groups import PlacementGroup
 from dws.messages import Record, encode
 
 _HEAD: Final = Layout("<QQ32sBIQI")
@@ -98,7 +98,7 @@ def regroup(packed: bytes, group: int, known_hash: int) -> bytes:
 class Pages(Mapping[str, PageEntry]):
     """A read-only mapping that unpacks pages on access. Returned entries do not reflect later changes."""
 
-    def __init__(self, packed: Mapping[str, bytes], groups: Mapping[int, Group]) -> None:
+    def __init__(self, packed: Mapping[str, bytes], groups: Mapping[int, PlacementGroup]) -> None:
         self._packed = packed
         self._groups = groups
 

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Container
 from typing import Final
 
-from dws.balancer.metadata.placement_groups import Groups
+from dws.balancer.metadata.placement_groups import PlacementGroups
 from dws.limits import NAME_MAX_BYTES
 
 #: The names buffered per step, if no block is rebuilt. Lookups are served between steps.
@@ -34,7 +34,7 @@ _AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
 class NameIndex:
     """A sorted index of page names. `pages` tests whether a name exists; `groups` is scanned to fill it."""
 
-    def __init__(self, pages: Container[str], groups: Groups) -> None:
+    def __init__(self, pages: Container[str], groups: PlacementGroups) -> None:
         self._pages = pages
         self._groups = groups
         self._blocks: list[tuple[str, ...]] = [()]

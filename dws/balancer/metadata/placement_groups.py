@@ -19,7 +19,7 @@ class GroupKey(NamedTuple):
     holders: tuple[int, ...]  # server numbers, ascending
 
 
-class Group(Struct, dict=True):
+class PlacementGroup(Struct, dict=True):
     """A set of pages with the same requested replica count, stored on the same servers. `number` is the
     group's unique slot. `pages` and `size_bytes` are totals over its pages."""
 
@@ -34,20 +34,20 @@ class Group(Struct, dict=True):
         return GroupKey(self.copies, self.holders)
 
 
-class Groups(Mapping[GroupKey, Group]):
+class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
     """All non-empty placement groups, by key."""
 
     def __init__(self) -> None:
-        self.numbered: dict[int, Group] = {}
+        self.numbered: dict[int, PlacementGroup] = {}
         """The same groups by number. Packed pages refer to their group by this number."""
-        self._by_key: dict[GroupKey, Group] = {}
+        self._by_key: dict[GroupKey, PlacementGroup] = {}
         # These are indexed by slot. A group's own slot has an empty name.
         self._next = array("I")
         self._previous = array("I")
         self._names: list[str] = []
         self._free = array("I")
 
-    def __getitem__(self, key: GroupKey) -> Group:
+    def __getitem__(self, key: GroupKey) -> PlacementGroup:
         return self._by_key[key]
 
     def __iter__(self) -> Iterator[GroupKey]:
@@ -56,18 +56,18 @@ class Groups(Mapping[GroupKey, Group]):
     def __len__(self) -> int:
         return len(self._by_key)
 
-    def of(self, copies: int, holders: tuple[int, ...]) -> Group:
+    def of(self, copies: int, holders: tuple[int, ...]) -> PlacementGroup:
         """Return the group for this key, creating it if needed. A group is deleted with its last page."""
         key: Any = copies, holders  # equal to the GroupKey, and cheaper to build for every page
         group = self._by_key.get(key)
         if group is None:
             slot = self._take_slot("")
             self._next[slot] = self._previous[slot] = slot
-            group = Group(slot, copies, holders)
+            group = PlacementGroup(slot, copies, holders)
             self._by_key[group.key] = self.numbered[slot] = group
         return group
 
-    def add(self, name: str, size: int, group: Group) -> int:
+    def add(self, name: str, size: int, group: PlacementGroup) -> int:
         """Add a new page to a group and return the page's slot."""
         slot, ring = self._take_slot(name), group.number
         last = self._previous[ring]
@@ -77,7 +77,7 @@ class Groups(Mapping[GroupKey, Group]):
         group.size_bytes += size
         return slot
 
-    def remove(self, slot: int, size: int, group: Group) -> str:
+    def remove(self, slot: int, size: int, group: PlacementGroup) -> str:
         """Remove a page from its group and return the stored string object of its name."""
         before, after = self._previous[slot], self._next[slot]
         self._next[before], self._previous[after] = after, before
@@ -88,7 +88,7 @@ class Groups(Mapping[GroupKey, Group]):
         self._end_if_empty(group)
         return name
 
-    def move(self, slots: Sequence[int], size_bytes: int, old: Group, new: Group) -> None:
+    def move(self, slots: Sequence[int], size_bytes: int, old: PlacementGroup, new: PlacementGroup) -> None:
         """Move the pages in `slots`, whose total size is `size_bytes`, from group `old` to group `new`."""
         assert slots and old is not new
         after, before, ring = self._next, self._previous, new.number
@@ -127,7 +127,7 @@ class Groups(Mapping[GroupKey, Group]):
         """Return the page names in a range of slots, so that all pages can be scanned in chunks."""
         return [name for name in self._names[start:end] if name]
 
-    def _end_if_empty(self, group: Group) -> None:
+    def _end_if_empty(self, group: PlacementGroup) -> None:
         if group.pages == 0:
             del self._by_key[group.key], self.numbered[group.number]
             self._free.append(group.number)

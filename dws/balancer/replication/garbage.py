@@ -9,7 +9,7 @@ deploy locks or to parts of multipart uploads.
 from collections.abc import Callable
 from itertools import islice
 
-from dws.balancer.core.jobs import Orders
+from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.metadata.catalog import Catalog
 from dws.config import Config
 from dws.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
@@ -22,13 +22,13 @@ from dws.temporary_pages import is_temporary
 _SWEEP_MAX = 20_000
 
 
-class Garbage:
+class GarbageCollector:
     """The garbage collector for stray records. `is_open` tests whether a version's batch may still commit."""
 
     def __init__(
         self,
         catalog: Catalog,
-        dispatcher: Orders,
+        dispatcher: JobDispatcher,
         head: CatalogHead,
         config: Config,
         is_open: Callable[[int], bool],

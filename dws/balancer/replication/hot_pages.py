@@ -16,7 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.core.effects import Ask
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.placement_groups import GroupKey
@@ -52,7 +52,13 @@ class _Heat(Struct):
 
 class HotPageTracker:
     def __init__(
-        self, catalog: Catalog, members: Members, loads: Loads, repair: Repair, config: Config, now: float
+        self,
+        catalog: Catalog,
+        members: Members,
+        loads: LoadTracker,
+        repair: Repair,
+        config: Config,
+        now: float,
     ) -> None:
         self._catalog = catalog
         self._members = members

@@ -10,11 +10,11 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
-from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.replication.under_replicated import Shortage
+from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.placement import Placement
 from dws.effects import Answer, Effects, Log
@@ -40,8 +40,8 @@ class Maintenance:
         self,
         catalog: Catalog,
         members: Members,
-        replicas: Shortage,
-        decisions: Decisions,
+        replicas: ReplicaCounts,
+        decisions: CommitQueue,
         default_copies: int,
         placement: Placement,
         open_batches: Collection[Batch],

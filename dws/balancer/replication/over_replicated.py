@@ -12,16 +12,16 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.effects import Ask
-from dws.balancer.core.jobs import Orders
+from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
-from dws.balancer.replication.under_replicated import Shortage
+from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.replication.utilization import share_of_fullest, stored, weight
 from dws.config import Config
 from dws.effects import Effects, Purpose
@@ -66,16 +66,16 @@ class _Check(Struct):
     state: str = VERIFYING
 
 
-class Surplus:
+class SurplusReplicas:
     def __init__(
         self,
         catalog: Catalog,
         members: Members,
-        dispatcher: Orders,
+        dispatcher: JobDispatcher,
         partitions: Partitions,
-        replicas: Shortage,
+        replicas: ReplicaCounts,
         hot: HotPageTracker,
-        decisions: Decisions,
+        decisions: CommitQueue,
         config: Config,
         now: float,
     ) -> None:

@@ -13,13 +13,13 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Pair, Partitions
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import Meter, QueueItem
-from dws.balancer.replication.over_replicated import Surplus
+from dws.balancer.replication.over_replicated import SurplusReplicas
 from dws.balancer.replication.repair import Repair
 from dws.balancer.replication.utilization import (
     PAGE_BYTES,
@@ -65,10 +65,10 @@ class Rebalancer:
         self,
         catalog: Catalog,
         members: Members,
-        loads: Loads,
+        loads: LoadTracker,
         partitions: Partitions,
         repair: Repair,
-        surplus: Surplus,
+        surplus: SurplusReplicas,
         now: float,
     ) -> None:
         self._catalog = catalog

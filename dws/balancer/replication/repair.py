@@ -11,17 +11,17 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.effects import Ask
-from dws.balancer.core.jobs import Orders
-from dws.balancer.members.load import Loads
+from dws.balancer.core.jobs import JobDispatcher
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import PageEntry
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import Budget, CopyQueue, QueueItem
-from dws.balancer.replication.under_replicated import Shortage
+from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.requests.placement import Placement
 from dws.config import Config
 from dws.effects import Effects, Log, Purpose
@@ -80,11 +80,11 @@ class Repair:
         self,
         catalog: Catalog,
         members: Members,
-        loads: Loads,
-        dispatcher: Orders,
+        loads: LoadTracker,
+        dispatcher: JobDispatcher,
         partitions: Partitions,
         placement: Placement,
-        decisions: Decisions,
+        decisions: CommitQueue,
         config: Config,
         now: float,
     ) -> None:
@@ -104,7 +104,7 @@ class Repair:
         self.hot = CopyQueue(background)
         self.too_near = CopyQueue(background)
         self.uneven = CopyQueue(urgent)
-        self.replicas = Shortage(catalog, members, self._missing, config, now)
+        self.replicas = ReplicaCounts(catalog, members, self._missing, config, now)
         self._jobs: dict[int, _Job] = {}
         self._jobs_from: Counter[int] = Counter()
         self._jobs_to: Counter[int] = Counter()

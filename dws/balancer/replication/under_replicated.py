@@ -33,7 +33,7 @@ class HotPages(Purpose, frozen=True):
     server: int
 
 
-class Shortage:
+class ReplicaCounts:
     """Counts the replicas of each placement group, and adds under-replicated groups to the repair queue."""
 
     def __init__(

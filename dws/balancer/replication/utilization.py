@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.members.failure_domains import FailureDomains
-from dws.balancer.metadata.placement_groups import Group, GroupKey
+from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup
 from dws.limits import KIB
 
 #: The storage overhead assumed for each page.
@@ -22,7 +22,7 @@ _SHARED_BYTES: Final = 64 * KIB
 _TRANSFERS_MAX: Final = 1_000
 
 Utilization = dict[int, float]
-_Groups = Mapping[GroupKey, Group]
+_Groups = Mapping[GroupKey, PlacementGroup]
 
 
 class Transfer(Struct):

@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import (
@@ -80,7 +80,7 @@ class Batches:
         catalog: Catalog,
         members: Members,
         placement: Placement,
-        decisions: Decisions,
+        decisions: CommitQueue,
         expiry: Expiry,
         head: CatalogHead,
         config: Config,

@@ -8,7 +8,7 @@ from functools import partial
 from math import ceil, inf
 from typing import Final
 
-from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
 from dws.effects import Effects, Log
@@ -22,7 +22,7 @@ HOLD_MAX_S: Final = 3600.0
 
 
 class Expiry:
-    def __init__(self, catalog: Catalog, members: Members, decisions: Decisions) -> None:
+    def __init__(self, catalog: Catalog, members: Members, decisions: CommitQueue) -> None:
         self._catalog = catalog
         self._members = members
         self._decisions = decisions

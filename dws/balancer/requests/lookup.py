@@ -14,7 +14,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from dws.balancer.members.health import Health
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.policy import POLICIES, REASONS, gather
 from dws.balancer.metadata.catalog import Catalog
@@ -55,7 +55,7 @@ class Lookup:
         self,
         catalog: Catalog,
         members: Members,
-        loads: Loads,
+        loads: LoadTracker,
         health: Health,
         epoch: int,
         config: Config,
@@ -231,7 +231,7 @@ class Choices:
         found: Any,
         holders: Iterable[int],
         avoid: set[int] | None,
-        loads: Loads,
+        loads: LoadTracker,
         now: float,
         penalties: dict[int, float] | None = None,
     ) -> None:

@@ -8,8 +8,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.balancer.core.jobs import Orders
-from dws.balancer.members.load import Loads
+from dws.balancer.core.jobs import JobDispatcher
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.policy import draw_targets
@@ -50,8 +50,8 @@ class Placement:
         self,
         catalog: Catalog,
         members: Members,
-        loads: Loads,
-        dispatcher: Orders,
+        loads: LoadTracker,
+        dispatcher: JobDispatcher,
         partitions: Partitions,
         default_copies: int,
         rng: Random,

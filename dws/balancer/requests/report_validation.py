@@ -7,7 +7,7 @@ change.
 from collections import Counter
 from typing import Final
 
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batches import Batches
@@ -24,7 +24,9 @@ NO_ORDER: Final = "failures of copies that nobody ordered"
 
 
 class ReportValidator:
-    def __init__(self, catalog: Catalog, batches: Batches, loads: Loads, counters: Counter[str]) -> None:
+    def __init__(
+        self, catalog: Catalog, batches: Batches, loads: LoadTracker, counters: Counter[str]
+    ) -> None:
         self._catalog = catalog
         self._batches = batches
         self._loads = loads

@@ -24,7 +24,7 @@ from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
 from dws.http.app_proxy.websocket_tunnel import Tunnel
 from dws.http.content import builtin_pages
 from dws.http.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
-from dws.httpd.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.headers import TEXT_HEADERS
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone, send_stream
@@ -73,7 +73,7 @@ _ROUTES_MAX: Final = 8192
 #: The grace period for responses in progress at shutdown.
 _SHUTDOWN_GRACE_S: Final = 5.0
 #: Only a stalled request body times out here. The app decides how large a body may be.
-_BODY_LIMITS: Final = BodyBounds(small_s=3600.0, mib_s=3600.0, idle_s=60.0, page_max_bytes=1 << 62)
+_BODY_LIMITS: Final = BodyLimits(small_s=3600.0, mib_s=3600.0, idle_s=60.0, page_max_bytes=1 << 62)
 
 
 class _App:

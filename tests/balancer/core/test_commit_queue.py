@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.balancer.core.commit_queue import Decisions
+from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.effects import Persist
 from dws.stores.interface import CatalogHead, Decision
 from tests.balancer.desk import record
@@ -13,12 +13,12 @@ def decision(*puts: str, removes: tuple[str, ...] = (), version: int = 1) -> Dec
 
 
 @pytest.fixture
-def decisions() -> Decisions:
-    return Decisions(CatalogHead(b"c" * 16, 1, 1, 41, [], False))
+def decisions() -> CommitQueue:
+    return CommitQueue(CatalogHead(b"c" * 16, 1, 1, 41, [], False))
 
 
 def test_decisions_are_numbered_on_from_the_catalogs_last_and_take_effect_in_order(
-    decisions: Decisions,
+    decisions: CommitQueue,
 ) -> None:
     done: list[int] = []
     for name in ("/a", "/b"):
@@ -31,7 +31,9 @@ def test_decisions_are_numbered_on_from_the_catalogs_last_and_take_effect_in_ord
     assert (decisions.durable, done) == (43, [42, 43])
 
 
-def test_what_is_handed_over_is_seen_until_it_is_durable_and_the_last_one_wins(decisions: Decisions) -> None:
+def test_what_is_handed_over_is_seen_until_it_is_durable_and_the_last_one_wins(
+    decisions: CommitQueue,
+) -> None:
     decisions.submit(decision("/a", version=5), lambda number, now: [])
     decisions.submit(decision(removes=("/a",)), lambda number, now: [])
     assert decisions.unwritten("/a") == (43, 0)
@@ -43,7 +45,7 @@ def test_what_is_handed_over_is_seen_until_it_is_durable_and_the_last_one_wins(d
     decisions.check()
 
 
-def test_whether_a_page_was_decided_since_is_known_until_nobody_asks_any_more(decisions: Decisions) -> None:
+def test_whether_a_page_was_decided_since_is_known_until_nobody_asks_any_more(decisions: CommitQueue) -> None:
     for each in (decision("/a"), decision("/b", removes=("/c",))):
         decisions.submit(each, lambda number, now: [])
     assert decisions.decided_since(["/x", "/a"], 41) and not decisions.decided_since(["/a"], 42)
@@ -56,7 +58,7 @@ def test_whether_a_page_was_decided_since_is_known_until_nobody_asks_any_more(de
     assert not decisions.decided_since(["/x", "/a"], 42) and decisions.decided_since(["/b"], 42)
 
 
-def test_of_many_the_oldest_are_forgotten(decisions: Decisions, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_of_many_the_oldest_are_forgotten(decisions: CommitQueue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.balancer.core.commit_queue.NAMES_MAX", 3)
     for number, names in enumerate((("/a", "/b"), ("/b", "/c"), ("/d",)), 42):
         decisions.submit(decision(*names), lambda number, now: [])
@@ -67,7 +69,7 @@ def test_of_many_the_oldest_are_forgotten(decisions: Decisions, monkeypatch: pyt
     assert decisions.decided_since(["/b"], 42)
 
 
-def test_an_answer_of_the_writer_out_of_order_is_our_own_bug(decisions: Decisions) -> None:
+def test_an_answer_of_the_writer_out_of_order_is_our_own_bug(decisions: CommitQueue) -> None:
     decisions.submit(decision("/a"), lambda number, now: [])
     decisions.submit(decision("/b"), lambda number, now: [])
     with pytest.raises(AssertionError, match="43"):

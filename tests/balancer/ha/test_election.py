@@ -15,7 +15,7 @@ from dws.balancer.ha.election import (
     STUCK_S,
     LeaderElection,
     LeaderPoll,
-    Pace,
+    LogSettings,
 )
 from dws.balancer.ha.followers import AWAY_S
 from dws.balancer.ha.log import ALIVE, CLUSTER, LEADER, LOG, FollowerStatus, decode_entry
@@ -37,7 +37,7 @@ def decision(number: int) -> Decision:
 class Peer:
     """A balancer: its succession, and its catalog, which is where it is in the log and what was decided."""
 
-    def __init__(self, lab: "Lab", name: str, pace: Pace) -> None:
+    def __init__(self, lab: "Lab", name: str, pace: LogSettings) -> None:
         self.lab = lab
         self.name = name
         self.position = Position()
@@ -101,7 +101,7 @@ class Peer:
 class Lab:
     """loses: of which transactions of whom the answer is lost, though they take effect."""
 
-    def __init__(self, *names: str, pace: Pace | None = None) -> None:
+    def __init__(self, *names: str, pace: LogSettings | None = None) -> None:
         self.rng = Random(7)
         self.now = 100.0
         self.store = Items()
@@ -109,7 +109,7 @@ class Lab:
         self.loses: Callable[[Peer, Transaction], bool] = lambda peer, transaction: False
         self.cut: set[str] = set()
         """Who cannot reach the store."""
-        self.peers = {name: Peer(self, name, pace or Pace(found_after_s=0.1)) for name in names}
+        self.peers = {name: Peer(self, name, pace or LogSettings(found_after_s=0.1)) for name in names}
 
     def __getitem__(self, name: str) -> Peer:
         return self.peers[name]
@@ -156,7 +156,7 @@ def entries(lab: Lab) -> list[list[int]]:
 
 
 def test_an_empty_catalog_begins_a_cluster_when_no_other_one_does() -> None:
-    lab = Lab("a", "b", pace=Pace(found_after_s=1.0))
+    lab = Lab("a", "b", pace=LogSettings(found_after_s=1.0))
     assert lab.run(5.0, lambda: any(peer.leads for peer in lab.peers.values())) >= 1.0
     lab.run(0.5)
     assert lab["a"].cluster == lab["b"].cluster != b""
@@ -164,7 +164,7 @@ def test_an_empty_catalog_begins_a_cluster_when_no_other_one_does() -> None:
 
 
 def test_a_catalog_with_pages_begins_the_log_at_once_and_is_copied_by_others() -> None:
-    lab = Lab("a", "b", pace=Pace(found_after_s=9.0))
+    lab = Lab("a", "b", pace=LogSettings(found_after_s=9.0))
     lab["b"].cluster, lab["b"].epoch = CLUSTER_ID, 5
     lab["b"].begin()
     assert lab.run(5.0, lambda: lab["b"].leads) < 1.0
@@ -284,7 +284,7 @@ def test_a_deposed_leader_decides_nothing() -> None:
 
 
 def test_an_entry_that_was_long_on_its_way_is_not_put_where_the_log_was_trimmed() -> None:
-    lab = Lab("a", pace=Pace(kept_least=0, trim_every_s=0.2, found_after_s=0.0)).led_by("a")
+    lab = Lab("a", pace=LogSettings(kept_least=0, trim_every_s=0.2, found_after_s=0.0)).led_by("a")
     lab["a"].decide(1)
     late = next(each for _, each in reversed(lab.asked) if len(each.then) == 2 and each.otherwise)
     lab["a"].decide(2)
@@ -297,7 +297,7 @@ def test_an_entry_that_was_long_on_its_way_is_not_put_where_the_log_was_trimmed(
 @pytest.mark.parametrize(("others_away", "kept"), [(False, 3), (True, 7)])
 def test_the_log_is_trimmed_behind_those_who_are_there_within_a_bound(others_away: bool, kept: int) -> None:
     lab = Lab(
-        "a", "b", pace=Pace(kept_least=2, kept_bytes=1_000, trim_every_s=0.5, found_after_s=0.0)
+        "a", "b", pace=LogSettings(kept_least=2, kept_bytes=1_000, trim_every_s=0.5, found_after_s=0.0)
     ).led_by("a")
     lab["b"].is_up = not others_away
     for number in range(1, 21):

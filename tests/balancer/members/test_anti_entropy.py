@@ -1,6 +1,6 @@
 """Sync: the balancer's picture of a disk made to agree with the disk, and kept so.
 
-`Sync` is asked directly; `Disk` answers what it asks for, and a test may change either between a question
+it is asked directly; `Disk` answers what it asks for, and a test may change either between a question
 and its answer.
 """
 
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from msgspec import field
 
 from dws.balancer.core.effects import Ask
-from dws.balancer.members.anti_entropy import Reading, Summing, Sync
+from dws.balancer.members.anti_entropy import AntiEntropy, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.config import Config
@@ -62,7 +62,7 @@ class Bench:
         self.now = 100.0
         self.catalog = Catalog()
         self.catalog.add_server(1)
-        self.sync = Sync(self.catalog, Config(behind_s=1.0))
+        self.sync = AntiEntropy(self.catalog, Config(behind_s=1.0))
         self.sync.add_server(1)
         self.disk = Disk("web-1", b"1" * 16, 1 << 32)
         self.server = Server(1, self.disk.id, "web-1", self.disk.incarnation)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dws.balancer.core.effects import Ask
-from dws.balancer.members.anti_entropy import Sync
+from dws.balancer.members.anti_entropy import AntiEntropy
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.config import Config
@@ -17,9 +17,9 @@ PAGES = ("/a", "/b", "/large")
 
 
 class TestManifests:
-    def begin(self) -> tuple[Catalog, Sync, Ask]:
+    def begin(self) -> tuple[Catalog, AntiEntropy, Ask]:
         catalog = Catalog([record(name, 1) for name in PAGES])
-        sync = Sync(catalog, Config())
+        sync = AntiEntropy(catalog, Config())
         catalog.add_server(1)
         sync.add_server(1)
         for name in PAGES:
@@ -27,7 +27,7 @@ class TestManifests:
         (ask,) = sync.begin(Server(1, bytes(16), "web-1", incarnation=5))
         return catalog, sync, ask
 
-    def sums(self, sync: Sync, ask: Ask, *sums: int) -> list[Any]:
+    def sums(self, sync: AntiEntropy, ask: Ask, *sums: int) -> list[Any]:
         """What is asked next: the first pages of the first buckets that differ."""
         answer = SumsAre(3, [*sums, *[1] * (MANIFEST_BUCKETS - len(sums))])
         following = sync.sums(1, ask.tag.comparison, answer)

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.balancer.core.events import Tick
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.policy import POLICIES, choose_targets
 from dws.config import Config
 from dws.limits import MIB
@@ -29,9 +29,9 @@ def beat(**fields: Any) -> Beat:
     return Figure("web-1", b"1" * 16, 1).beat(**({"bytes_free": 1000 * MIB, "service_s": MS} | fields))
 
 
-def loads(*numbers: int, config: Config = CONFIG) -> Loads:
+def loads(*numbers: int, config: Config = CONFIG) -> LoadTracker:
     """Servers that may be chosen, with one beat each, at 0 s."""
-    made = Loads(config)
+    made = LoadTracker(config)
     for number in numbers:
         made.add(number)
         made.open(number, True, 0.0)
@@ -39,7 +39,7 @@ def loads(*numbers: int, config: Config = CONFIG) -> Loads:
     return made
 
 
-def left_s(made: Loads, number: int, now: float) -> float:
+def left_s(made: LoadTracker, number: int, now: float) -> float:
     """A server's download load but for its response time."""
     return made.download_load_s(number, now) - made.servers[number].rtt_s
 
@@ -350,7 +350,7 @@ MOST = (1 << 64) - 1
 
 
 def test_impossible_figures_leave_loads_that_can_be_compared() -> None:
-    made = Loads(Config())
+    made = LoadTracker(Config())
     absurd = [
         beat(),
         Beat(

@@ -12,7 +12,7 @@ from dws.balancer.metadata.entries import (
     unpack_head,
     unpack_page,
 )
-from dws.balancer.metadata.placement_groups import Group
+from dws.balancer.metadata.placement_groups import PlacementGroup
 from dws.limits import CONTENT_TYPE_MAX, PAGE_MAX_BYTES
 from dws.messages import Record, decode_record, encode
 
@@ -42,7 +42,7 @@ def test_what_is_packed_comes_back(
     assert decode_record(encode(record)) == record
     packed = regroup(pack(record, before, slot), number, known_hash)
     assert regroup(packed, before, 0) == pack(record, before, slot)
-    pages = Pages({record.name: packed}, {number: Group(number, record.copies, (3, 7))})
+    pages = Pages({record.name: packed}, {number: PlacementGroup(number, record.copies, (3, 7))})
     entry = pages[record.name]
     assert entry.record(record.name) == record
     assert entry.holders == (3, 7)
@@ -55,7 +55,7 @@ def test_what_is_packed_comes_back(
 def test_pages_are_a_mapping_of_entries() -> None:
     record = Record("/a", 5, bytes(16), 3, bytes(32), b"", "text/plain", 1.5, 1)
     packed = {"/a": pack(record, 0, 1)}
-    pages = Pages(packed, {0: Group(0, 0, ())})
+    pages = Pages(packed, {0: PlacementGroup(0, 0, ())})
     assert list(pages) == ["/a"] and len(pages) == 1 and "/a" in pages and "/b" not in pages
     assert pages.get("/b") is None
     assert (

@@ -14,7 +14,7 @@ from dws.balancer.metadata import name_index
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
 from dws.balancer.metadata.name_index import STEP, NameIndex
-from dws.balancer.metadata.placement_groups import Groups
+from dws.balancer.metadata.placement_groups import PlacementGroups
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List
 from tests.balancer.desk import Desk, record
@@ -124,7 +124,7 @@ def longest_step(count: int) -> int:
     rng = Random(count)
     names = [Counted(f"/{rng.getrandbits(64):016x}") for _ in range(count)]
     in_order = sorted(names)
-    groups, pages = Groups(), dict.fromkeys(names, b"")
+    groups, pages = PlacementGroups(), dict.fromkeys(names, b"")
     group = groups.of(0, ())
     for name in names:
         groups.add(name, 0, group)

@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from dws.balancer.metadata.placement_groups import GroupKey, Groups
+from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroups
 
 KEYS = st.sampled_from([(0, ()), (0, (1,)), (0, (1, 2)), (3, (1, 2))])
 NAMES = st.sampled_from(["/a", "/b", "/c", "/d", "/e", "/f"])
@@ -17,7 +17,7 @@ class GroupsBesideLists(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.groups = Groups()
+        self.groups = PlacementGroups()
         self.lists: dict[GroupKey, list[str]] = {}
         self.slots: dict[str, int] = {}
         self.sizes: dict[str, int] = {}
@@ -79,4 +79,4 @@ TestGroupsBesideLists.settings = settings(stateful_step_count=40, deadline=None)
 
 
 def test_a_group_that_is_not_there_has_no_pages() -> None:
-    assert list(Groups().names((0, (1,)))) == []
+    assert list(PlacementGroups().names((0, (1,)))) == []

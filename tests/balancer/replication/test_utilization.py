@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.balancer.members.failure_domains import FailureDomains
-from dws.balancer.metadata.placement_groups import Group, GroupKey
+from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup
 from dws.balancer.replication.utilization import (
     PAGE_BYTES,
     Transfer,
@@ -23,15 +23,15 @@ ROOM = dict.fromkeys(range(10), 1 << 50)
 FLAT = FailureDomains(dict.fromkeys(range(10), "host"))
 
 
-def planned(full: Utilization, room: dict[int, int], told: dict[GroupKey, Group]) -> list[Transfer]:
+def planned(full: Utilization, room: dict[int, int], told: dict[GroupKey, PlacementGroup]) -> list[Transfer]:
     """Where any page may go anywhere."""
     return plan(full, fair_shares(full, told, {}, FLAT), room, told, lambda key, giver, taker: True)
 
 
-def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, Group]:
+def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, PlacementGroup]:
     """(holders, MiB) of pages of 64 KiB."""
     return {
-        GroupKey(0, holders): Group(number, 0, holders, size * 16, size * MIB)
+        GroupKey(0, holders): PlacementGroup(number, 0, holders, size * 16, size * MIB)
         for number, (holders, size) in enumerate(kinds)
     }
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.balancer.members.load import Loads
+from dws.balancer.members.load import LoadTracker
 from dws.balancer.requests.lookup import SAMPLE_S, Choices
 from dws.config import Config
 from dws.limits import CHOICES_MAX
@@ -103,7 +103,7 @@ def test_pages_that_are_not_there_are_no_choices(desk: Desk) -> None:
 
 def test_one_sample_each_quarter_second_and_a_bounded_number() -> None:
     choices = Choices("least-load")
-    loads = Loads(Config())
+    loads = LoadTracker(Config())
     for number in range(2):
         loads.add(number)
     loads.open(0, True, 100.0)

@@ -2,11 +2,11 @@
 
 from dws.http.monitoring.counters import VisitCounter
 from dws.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
-from dws.webserver.load_stats import LoadBook
+from dws.webserver.load_stats import LoadStats
 
 
 def test_a_tally_is_told_once_and_in_parts() -> None:
-    tally, book = VisitCounter(b"e" * 16), LoadBook(30.0, 0.0)
+    tally, book = VisitCounter(b"e" * 16), LoadStats(30.0, 0.0)
     names = [f"/{number}" for number in range(2 * VISITS_MAX_PAGES + 1)]
     for name in names:
         tally.visit(name, 2, 20, demand=1)
@@ -32,7 +32,7 @@ def test_a_tally_is_told_once_and_in_parts() -> None:
 
 
 def test_what_comes_while_a_report_waits_is_in_the_next() -> None:
-    tally, book = VisitCounter(b"e" * 16), LoadBook(30.0, 0.0)
+    tally, book = VisitCounter(b"e" * 16), LoadStats(30.0, 0.0)
     tally.visit("/a", 1, 10)
     first = tally.report()
     tally.visit("/a", 1, 10)

@@ -6,7 +6,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dws.http.monitoring.counters import GatewayStats, VisitCounter
 from dws.http.monitoring.prometheus import exposition
 from dws.messages import ClusterStatus, NodeStatsAre
-from dws.webserver.load_stats import LoadBook
+from dws.webserver.load_stats import LoadStats
 
 NAME = "dws_server_response_seconds"
 STATUS = ClusterStatus(b"c" * 16, 3, 1, "least-load", 2, 0, 0, [0, 0, 0, 0], 0, 0, 5.0, 0, [], {})
@@ -21,7 +21,7 @@ def samples(stats: NodeStatsAre) -> dict[str, float]:
 
 
 def test_count_and_sum_are_of_all_that_a_server_and_its_http_endpoint_answered() -> None:
-    book, tally = LoadBook(30.0, 0.0), VisitCounter(b"e" * 16)
+    book, tally = LoadStats(30.0, 0.0), VisitCounter(b"e" * 16)
     book.round(3, 3, 0.002)
     for seconds in (0.5, 20.0):
         tally.took(seconds)
@@ -36,6 +36,6 @@ def test_count_and_sum_are_of_all_that_a_server_and_its_http_endpoint_answered()
 
 
 def test_a_server_of_an_earlier_release_has_buckets_alone() -> None:
-    told = samples(NodeStatsAre("web-1", 30.0, 1.0, {}, [], [], LoadBook(30.0, 0.0).response))
+    told = samples(NodeStatsAre("web-1", 30.0, 1.0, {}, [], [], LoadStats(30.0, 0.0).response))
     assert "+Inf" in told
     assert "_sum" not in told
