@@ -39,8 +39,8 @@ def test_every_error_code_is_explained(code: str) -> None:
         f"at most {limits.BATCH_MAX_PAGES:,} pages and {limits.BATCH_MAX_BYTES // MIB} MiB",
         f"`fetched` carries at most {limits.FETCH_MAX_BYTES // MIB} MiB",
         f"for at most {limits.VERIFY_MAX_BYTES // MIB} MiB, or one page",
-        f"| servers of one catalog | {limits.SERVERS_MAX:,} |",
-        f"| processes of apps | {limits.APPS_MAX:,} |",
+        f"| Web servers in one catalog | {limits.SERVERS_MAX:,} |",
+        f"| App processes | {limits.APPS_MAX:,} |",
         f"epoch × 2{str(limits.COUNTER_BITS).translate(str.maketrans('0123456789', '⁰¹²³⁴⁵⁶⁷⁸⁹'))} + counter",
     ],
 )
