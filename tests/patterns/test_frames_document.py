@@ -72,7 +72,7 @@ def frames() -> dict[str, bytes]:
 
 
 def test_the_examples_are_what_the_machines_send() -> None:
-    [block] = re.findall(r"^```\n(.*?)^```$", section("To test yours with"), re.M | re.S)
+    [block] = re.findall(r"^```\n(.*?)^```$", section("Test vectors"), re.M | re.S)
     shown = {line.split()[0]: bytes.fromhex("".join(line.split()[1:])) for line in block.splitlines()}
     assert shown == frames()
 
