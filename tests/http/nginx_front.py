@@ -17,7 +17,7 @@ class Front(Nginx):
         both = directory / "both.pem"
         both.write_bytes(self.certificate.read_bytes() + (directory / "one.key").read_bytes())
         super().__init__(directory, directory, both)
-        for page in ("reference/http.md", "guides/releases.md"):
+        for page in ("guides/static-sites.md", "guides/releases.md"):
             text = (ROOT / "docs" / page).read_text("utf-8")
             locations = re.search(r"^    location .*?(?=^\}|^```)", text, re.M | re.S)[0]
             self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)
