@@ -24,6 +24,7 @@ from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = Page("guides/apps.md")
+SERVICE = "Run an app with systemd"
 ADDRESSES = {"front": "192.0.2.10", "web-1": "192.0.2.11", "web-2": "192.0.2.12", "web-3": "192.0.2.13"}
 HAVE_DISKS = True
 GUESTBOOK = ROOT / "examples" / "guestbook"
@@ -42,7 +43,7 @@ def set_up_front(front: Host, other: Host) -> None:
 
 def add_apps(hosts: list[Host]) -> None:
     first = hosts[0]
-    need, _, _ = PAGE.commands("As a service")
+    need, _, _ = PAGE.commands(SERVICE)
     for host in hosts:
         assert host.disk
         shutil.copytree(GUESTBOOK, host.disk / "srv" / "guestbook")
@@ -59,14 +60,14 @@ def add_apps(hosts: list[Host]) -> None:
               " runuser -u dws -- python manage.py $command; done")  # fmt: skip
     for host in hosts:
         serve(host, "guestbook", "guestbook:app --at /guestbook")
-        [more] = PAGE.files("As a service", "ini")
+        [more] = PAGE.files(SERVICE, "ini")
         unit = "/etc/systemd/system/dws-app@polls.service.d"
         host.run(f"mkdir -p {unit}; cat > {unit}/override.conf <<'END'\n{more}END\nsystemctl daemon-reload")
         serve(host, "polls", "mysite.wsgi --at /", "POLLS_DATA=/mnt/shared/polls\n")
 
 
 def serve(host: Host, name: str, app: str, variables: str = "") -> None:
-    _, settings, start = PAGE.commands("As a service")
+    _, settings, start = PAGE.commands(SERVICE)
     own = settings.replace("shop:app --at /shop --workers 4", f"{app} --workers 2").replace("shop", name)
     host.run(f"cat > /etc/dws/apps/{name}.env <<'END'\n{own}{variables}END")
     host.run(start.replace("shop", name))
