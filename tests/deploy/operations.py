@@ -1,4 +1,4 @@
-"""docs/operations/maintenance.md, followed word for word on three hosts that have a site.
+"""The pages on monitoring, backup and maintenance, followed word for word on three hosts that have a site.
 
 A third web server runs beside the balancer; every host finds the balancer by a name.
 """
@@ -13,12 +13,14 @@ from tests.deploy.pages import Page, configure
 from tests.waiting import until
 
 PAGE = Page("operations/maintenance.md")
+MONITORING = Page("operations/monitoring.md")
+BACKUP = Page("operations/backup.md")
 NAME = "balancer.example.org"
 NEW_SERVER = "dws-webserver@web-3"
 
 
 def is_healthy(host: Host) -> bool:
-    return host.attempt(PAGE.commands("Is all well?")[0]).returncode == 0
+    return host.attempt(MONITORING.commands("Check the cluster's health")[0]).returncode == 0
 
 
 def servers(host: Host) -> list[dict[str, Any]]:
@@ -47,9 +49,9 @@ def operate(balancer: Host, first: Host, second: Host, site: str) -> None:
 def back_up_and_restore(host: Host) -> None:
     before = host.run("dws ls /docs")
     assert before.strip()
-    host.run(PAGE.commands("Back up")[0])
+    host.run(BACKUP.commands("Back up")[0])
     host.run("dws rm -r --yes /docs")
-    everything, of_a_day = PAGE.commands("Restore")
+    everything, of_a_day = BACKUP.commands("Restore")
     host.run(everything)
     assert host.run("dws ls /docs") == before
     host.run("echo changed > start.html; dws put start.html --to /docs")
@@ -73,7 +75,7 @@ def add_one(host: Host) -> None:
 
 
 def take_away(host: Host, other: Host) -> None:
-    drain, stop, forget = PAGE.commands("Take a web server away")
+    drain, stop, forget = PAGE.commands("Remove a web server")
     other.run(drain)
     host.run(stop)
     until(lambda: other.attempt(forget).returncode == 0, f"{host.name} is forgotten")
@@ -83,7 +85,7 @@ def take_away(host: Host, other: Host) -> None:
 def lose_a_disk(host: Host) -> None:
     unit = f"dws-webserver@{host.name}"
     host.run(f"systemctl stop {unit}; rm -r /var/lib/dws/webserver/{host.name}; systemctl start {unit}")
-    [documented] = PAGE.commands("A web server's disk is lost")
+    [documented] = PAGE.commands("Replace a lost disk")
     forget = re.compile(re.sub(r"web-1|\d+$", r"\\S+", documented.strip()))
     until(lambda: has_live(host, 2), "it has joined as a new server")
     told = until(lambda: forget.search(host.attempt("dws doctor").stdout), "advice to forget the dead one")

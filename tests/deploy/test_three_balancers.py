@@ -82,7 +82,7 @@ def lose_etcds_data(hosts: Hosts) -> None:
     for host in hosts.values():
         host.run("systemctl stop dws-balancer")
     newest = hosts[max(found, key=lambda name: int(found[name][-1]))]
-    alone = PAGE.commands("When etcd's data are lost")[0]
+    alone = PAGE.commands("Recover from lost etcd data")[0]
     newest.run(f"cat > alone <<'END'\n{alone}END\nsystemd-run --unit=alone -E HOME=/root sh -e /root/alone")
     until(lambda: "balancer at " in newest.run("journalctl -u alone"), "it is the only balancer")
     newest.run("systemctl kill --signal=INT alone")

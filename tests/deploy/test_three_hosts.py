@@ -11,6 +11,7 @@ import pytest
 
 from tests.deploy.hosts import Host, Hosts
 from tests.deploy.installing import PAGE, give_keys, install
+from tests.deploy.operations import PAGE as MAINTENANCE
 from tests.deploy.operations import operate
 from tests.deploy.pages import configure
 from tests.waiting import until
@@ -53,7 +54,7 @@ def run_whole_cluster(host: Host) -> None:
 
 def rebuild(host: Host) -> None:
     """The catalog is gone with its directory. The page's commands come from a shell of root's."""
-    stop, *foreground = PAGE.commands("When the catalog is lost")[0].splitlines()
+    stop, *foreground = MAINTENANCE.commands("Rebuild a lost catalog")[0].splitlines()
     host.run("\n".join([stop, "rm -r /var/lib/dws/balancer", "cat > rebuild <<'END'", *foreground, "END"]))
     host.run("systemd-run --unit=rebuild --working-directory=/root -E HOME=/root sh -e rebuild")
     until(lambda: "the catalog is rebuilt" in host.run("journalctl -u rebuild"), "the catalog is rebuilt")

@@ -75,7 +75,7 @@ def test_each_rule_is_tested_documented_and_of_metrics_that_there_are() -> None:
     names = set(re.findall(r"alert: (\w+)", rules))
     assert names == {name for _, alerts in CASES for name in alerts}
     assert names == set(
-        re.findall(r"\| (Dws\w+)", (ROOT / "docs" / "operations/maintenance.md").read_text("utf-8"))
+        re.findall(r"\| (Dws\w+)", (ROOT / "docs" / "operations/monitoring.md").read_text("utf-8"))
     )
     exported = re.findall(r'"(dws_\w+)"', (ROOT / "dws/http/monitoring/prometheus.py").read_text("utf-8"))
     assert set(re.findall(r"\bdws_\w+", rules)) <= set(exported)
