@@ -119,6 +119,16 @@ def test_every_program_is_short_and_has_a_session() -> None:
     } == {}
 
 
+def test_no_program_shadows_a_standard_module() -> None:
+    """Python imports from a script's directory first, so such a file would break the programs beside it.
+
+    This checks every file name on the page, including the files that the example commands create.
+    """
+    modules = set(re.findall(r"(\w+)\.py\b", BOOK))
+    assert modules >= {name.removesuffix(".py") for name in PROGRAMS}
+    assert modules & sys.stdlib_module_names == set()
+
+
 @pytest.mark.slow
 def test_a_farm_survives_the_death_of_any_process(reader: Reader) -> None:
     noted = 'open("done", "a").write(f"{number}\\n")\n    return number * number'
@@ -157,8 +167,8 @@ def test_a_subscriber_misses_nothing_whoever_dies(reader: Reader) -> None:
 
 @pytest.mark.slow
 def test_no_count_is_lost_whoever_dies(reader: Reader) -> None:
-    noted = "[value, number]).rowcount and open('got', 'a').write(f'{value}\\n')"
-    reader.save("counter.py", ("range(10)", "range(10**9)"), ("[value, number])", noted))
+    noted = "[value, token]).rowcount and open('got', 'a').write(f'{value}\\n')"
+    reader.save("counter.py", ("range(10)", "range(10**9)"), ("[value, token])", noted))
     locks = reader.start("python counter.py locks")
     counting = [reader.start("python counter.py") for _ in range(3)]
     for killed in range(2):
@@ -199,8 +209,8 @@ def test_everybody_is_told_who_was_killed(reader: Reader) -> None:
     until(lambda: reader.lines("told") == 8, "ada and cleo know each other")
     ada.send_signal(signal.SIGINT)
     said, _ = ada.communicate(timeout=RUN_WITHIN_S)
-    assert sorted(said.splitlines()[:2]) == ["ada is there", "ben is there"]
-    assert said.splitlines()[2:] == ["ben is gone", "cleo is there"]
+    assert sorted(said.splitlines()[:2]) == ["ada is online", "ben is online"]
+    assert said.splitlines()[2:] == ["ben is offline", "cleo is online"]
 
 
 @pytest.mark.slow
@@ -230,9 +240,8 @@ def test_a_file_arrives_whole_whoever_dies(reader: Reader) -> None:
 
 @pytest.mark.slow
 def test_a_call_is_repeated_when_its_service_is_killed(reader: Reader) -> None:
-    reader.save(
-        "ask.py", ("return ", HELD + "return "), ("Client(HERE)", "Client(HERE, retries=3, timeout_s=120)")
-    )
+    retrying = ("Client(ENDPOINT)", "Client(ENDPOINT, retries=3, timeout_s=120)")
+    reader.save("ask.py", ("return ", HELD + "return "), retrying)
     service, client = reader.start("python ask.py serve"), reader.start("python ask.py")
     until(lambda: reader.lines("begun"), "the service has the call")
     reader.kill(service)
@@ -265,7 +274,7 @@ def test_a_nightly_job_is_done_once_whoever_dies(reader: Reader) -> None:
     until(lambda: reader.lines("begun"), "a host has begun")
     reader.kill(hosts.pop(int((reader.place / "begun").read_text("utf-8"))))
     (reader.place / "go").touch()
-    made = "the report of Monday is made\n"
+    made = "the report of Monday is ready\n"
     assert sorted(map(reader.finish, hosts.values())) == [f"making the report\n{made}", made]
     reader.kill(queue)
     reader.start("python nightly.py queue")
