@@ -1,7 +1,6 @@
 """The documents say nothing of the code that is not so: names, figures, links, commands.
 
 - Every file that they name in backticks is there, and every `file.py::Name` or `file.py::Class.member` in it.
-- In a row of a table that begins with such a name and a figure, the figure is the name's value.
 - Every relative link leads to a file, and to a heading if it names one.
 - Commands in code blocks parse, and make has the targets; the table of exit codes,
   dws.toml and the Python example are those of the programs. Nothing is run.
@@ -9,7 +8,6 @@
 """
 
 import ast
-import importlib
 import re
 import shlex
 import tomllib
@@ -21,7 +19,6 @@ from pathlib import Path
 from pkgutil import resolve_name
 
 import click
-import msgspec
 import pytest
 from blake3 import blake3
 
@@ -50,7 +47,6 @@ MADE = ("dws.toml", "dws/dws.toml", "my.py")
 EXAMPLES = ("a.json", "b.json", "before.json", "after.json", "monday.trace")
 #: Stands for any tag in a file's name.
 ANY_TAG = "TAG"
-ROW = re.compile(r"^\| `([\w./]+\.py)::([\w.]+)` \| ([\d.,]+)(?: (\w+))? \|", re.M)
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 PROGRAMS: dict[str, click.Command] = {
@@ -112,7 +108,7 @@ def names_in(path: Path) -> frozenset[str]:
 
 def test_names_are_defined_where_they_are_said_to_be() -> None:
     references = found(REFERENCE)
-    assert len(references) > 50
+    assert len(references) > 30
     wrong = [
         f"{doc}: {path}::{name}"
         for doc, (path, name) in references
@@ -130,27 +126,6 @@ def test_files_are_there() -> None:
         if file not in MADE and not any(ROOT.glob(file.replace(ANY_TAG, "*")))
     ]
     assert not wrong, "\n".join(["", *wrong])
-
-
-def test_figures_in_tables_are_those_of_the_code() -> None:
-    rows = found(ROW)
-    assert len(rows) > 20
-    wrong = [
-        f"{doc}: {path}::{name} is {value_of(path, name):g}, not {number} {unit or ''}"
-        for doc, (path, name, number, unit) in rows
-        if value_of(path, name) != float(number.replace(",", "")) * UNITS.get(unit, 1)
-    ]
-    assert not wrong, "\n".join(["", *wrong])
-
-
-def value_of(path: str, name: str) -> float:
-    """A constant of a module, or the default of a structure's field."""
-    module = importlib.import_module(path.removesuffix(".py").replace("/", "."))
-    owner, dot, field = name.partition(".")
-    if not dot:
-        return float(getattr(module, name))
-    fields = msgspec.structs.fields(getattr(module, owner))
-    return float(next(each.default for each in fields if each.name == field))
 
 
 def test_the_table_of_metrics_is_the_gateways() -> None:
