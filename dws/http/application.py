@@ -57,11 +57,12 @@ _TICK_S: Final = 1.0
 
 
 class Application:
-    """The base class of an HTTP process's application. Subclasses create `site` and add their own routes.
+    """The base class for request handling in gateways and web servers. Subclasses create the page handler
+    (`site`) and add their own routes.
 
     Args:
-        own_hosts: The host names and origins under which browsers may write to this process.
-        keyring: The cluster's keys, if it has any.
+        own_hosts: The host names and origins from which the CSRF check accepts browser writes.
+        keyring: The cluster's encryption and token-signing keys, if it has any.
         max_stale_s: The maximum staleness of the pages served.
     """
 
@@ -89,7 +90,7 @@ class Application:
         self._keyring = keyring
         self._max_stale_s = max_stale_s
         self.place = place
-        """The topology label of this process, as returned by `parse_place`."""
+        """The location label of this process, such as its zone and rack. Nearby replicas are preferred."""
         self._key_mismatches = KeyMismatchLog(keyring.key if keyring else None)
         self._expired = 0
 
@@ -161,7 +162,7 @@ class Application:
             self.calls.drop(self.calls.balancer)
 
     def begin(self, scope: Any, proto: Any) -> bool:
-        """Try to handle the request on the fast path, without a task. Return True if it was accepted."""
+        """Try to handle the request without creating an asyncio task. Return False if it needs one."""
         if self.response_cache.answer(scope):
             return True
         if not self.apps.are_known:
@@ -225,7 +226,7 @@ class Application:
         return route is not None
 
     async def _to_root_app(self, scope: Any, proto: Any, path: str) -> bool:
-        """Forward a request that matches no page to the site's root app. Return False if there is none."""
+        """Forward a request that matches no page to the app mounted at `/`. Return False if there is none."""
         site = self.site.root_of(scope)
         route = self.apps.root_route(site, path)
         if route is not None:

@@ -1,8 +1,8 @@
-"""Deploys over HTTP: `POST /_dws/deploy/SITE/` runs one step, and `PUT` with `?DIGEST` uploads a large file.
+"""The server side of `dws deploy` over HTTP.
 
-A request changes only the releases of the site in its path. It has already been authorized as a write to that
-path, which is all that a token from `dws token --deploy` allows. No state is kept between requests, so any
-process can continue a deploy.
+`POST /_dws/deploy/SITE/` runs one operation of a deploy, and `PUT` with `?DIGEST` uploads a large file. A
+request changes only the site in its path. It has already been authorized as a write to that path, which is
+all that a `dws token --deploy` token allows. No state is kept, so any process can continue a deploy.
 """
 
 import re

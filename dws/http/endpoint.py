@@ -1,4 +1,4 @@
-"""The HTTP process of a web server. It serves pages from that server's store and reports visits to it."""
+"""The HTTP process of a web server: it serves the pages on that server's disk and reports request counts."""
 
 import asyncio
 import logging
@@ -97,7 +97,7 @@ class Endpoint(Application):
         tally.took(seconds)
 
     def fetched(self, seconds: float) -> None:
-        """Do nothing: the server that supplied the page has counted the visit."""
+        """Do nothing for a page fetched from another server, because that server has counted the request."""
 
     def redirected(self, seconds: float) -> None:
         """Do nothing: a web server never redirects to another server."""
@@ -140,7 +140,7 @@ def _run(
     on_listening: Callable[[int], None] = lambda port: None,
     is_first: bool = True,
 ) -> None:
-    """Serve HTTP on `listener`. Only the first worker (`is_first`) records the certificate's expiry."""
+    """Serve HTTP on `listener`. Only the first worker writes the TLS certificate's expiry time to disk."""
 
     def on_certificate(expiry: datetime) -> None:
         if not is_first:

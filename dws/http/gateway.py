@@ -2,7 +2,7 @@
 
 redirect: A page request gets a 302 to the same path and query on the least loaded live server that stores the
 page, and the browser stays on that server. Redirects are not cacheable, because a cached one could send
-clients to a server that has since died. The target comes from the cluster's server table, never from a
+clients to a server that has since died. The target comes from the balancer's list of servers, never from a
 request header.
 
 proxy: The gateway serves all pages itself, so browsers do not need to reach the web servers.
@@ -188,8 +188,7 @@ class Gateway(Application):
     # -- MetricsRecorder ---------------------------------------------------------------------------------
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
-        """Record a cache hit as a visit to the selected replica. It does not count for hot-page detection,
-        because extra replicas would not reduce server load."""
+        """Count a page served from the gateway's cache as a request to the web server that stores it."""
         self._observe(seconds)
         reporter = self._reporters.get(holder)
         if reporter is None:
@@ -197,6 +196,7 @@ class Gateway(Application):
             if known is None:
                 return
             reporter = self._reporters[holder] = VisitReporter(self.calls, known.endpoint)
+        # It does not count for hot-page detection, because extra replicas would not reduce server load.
         reporter.tally.visit(name, 1, size_bytes)
 
     def fetched(self, seconds: float) -> None:

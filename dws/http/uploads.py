@@ -70,10 +70,10 @@ class UploadBounds(Struct, frozen=True, kw_only=True):
     """The maximum number of requests waiting for the cluster, including those of disconnected clients."""
 
     streams: int = 16
-    """The maximum number of concurrent streamed uploads, which are those larger than one chunk."""
+    """The maximum number of concurrent uploads that are too large to buffer, and are streamed instead."""
 
     wait_s: float = 5.0
-    """How long a streamed upload waits for a free slot, with its first chunk buffered."""
+    """How long a large upload waits for one of the limited streaming slots before it gets 503."""
 
     collected_bytes: int = 64 * MIB
     """The maximum body bytes buffered in memory, across all requests."""
@@ -241,7 +241,7 @@ class UploadHandler:
 
 
 async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIterator[bytes]:
-    """Yield `first` and then the rest of the body, adding the rest to `hasher`."""
+    """Yield the request body in chunks, starting with the already hashed `first`, and hash the others."""
     yield first
     while chunk := await reader.next():
         hasher.update(chunk)
@@ -322,9 +322,9 @@ def _page_type(field: str) -> str:
 
 
 def _condition(head: _UploadRequest, record: Record | None) -> int:
-    """Return the version condition with which the cluster verifies at commit that `record` is still current.
+    """Check a write's If-* headers (RFC 9110, 13.2.2) against the stored page. Raises HttpError if they fail.
 
-    Raises HttpError if the request's preconditions already fail. They are evaluated as in RFC 9110, 13.2.2.
+    Return the version that the page must still have at commit, so that a concurrent write is detected.
     """
     if head.if_match is not None:
         # Compare strong ETags only. A weak match could overwrite another client's write.

@@ -1,6 +1,7 @@
 """The access log: one line per response, in the combined format of Apache and nginx.
 
-Whatever a client sends, its entry is one line of printable ASCII with the same fields and no credentials.
+Client input is escaped and credentials are removed, so every entry is one well-formed line of printable
+ASCII.
 """
 
 import re

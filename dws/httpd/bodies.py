@@ -14,17 +14,17 @@ _DRAIN_BYTES: Final = 16 * MIB
 
 class BodyLimits(Struct, frozen=True, kw_only=True):
     idle_s: float = 20.0
-    """The longest wait for the next bytes of a body."""
+    """The longest wait for a client to send the next bytes of a request body."""
 
     small_s: float = 60.0
-    """The time limit for a small body, or for the first MiB of a larger one."""
+    """The time limit for receiving the first MiB of a request body."""
 
     mib_s: float = 25.0
-    """The time limit for each further MiB. It must be below `stage_idle_s`, after which a web server discards
-    an idle upload, because a stream cannot be sent again."""
+    """The time limit for receiving each further MiB of a request body. It must be below the web servers' idle
+    timeout for uploads (`stage_idle_s`), because a streamed upload that they discard cannot be sent again."""
 
     drain_s: float = 2.0
-    """How long the rest of a refused body is read and discarded before the response is sent."""
+    """How long the body of a rejected request is read and discarded before the error response is sent."""
 
     page_max_bytes: int = PAGE_MAX_BYTES
 
@@ -66,7 +66,7 @@ class BodyReader:
         return self.ended or self.received == self.length
 
     def interrupt(self, error: BodyFailed) -> None:
-        """Stop waiting for the client: the current wait and all later ones raise `error`."""
+        """Cancel reading the request body: the pending read and later ones that must wait raise `error`."""
         self._interrupted = error
         if self._limit is not None:
             self._limit.reschedule(0.0)
@@ -115,9 +115,9 @@ class BodyReader:
         return chunk
 
     async def drain(self) -> None:
-        """Read and discard a limited amount of the remaining body.
+        """Read and discard the rest of a rejected request's body, within limits.
 
-        A client that is disconnected while it is sending reports a write error instead of the response.
+        Otherwise a client that is still sending would report a write error instead of the error response.
         """
         if self.ended or self._interrupted is not None:
             return

@@ -1,4 +1,4 @@
-"""A limited resource, such as memory, that requests share. A request that exceeds it gets TryAgain."""
+"""Limits on a resource that requests share, such as memory. Exceeding a limit raises a retryable error."""
 
 from typing import Self
 

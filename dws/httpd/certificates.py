@@ -33,7 +33,7 @@ class Certificate(Struct, frozen=True):
     key: Path
 
     def stamp(self) -> _Stamp:
-        """Return a value that changes when either file is replaced. It is empty while a file is missing."""
+        """Return a fingerprint of the certificate and key files to detect renewal; empty if missing."""
         try:
             stats = [path.stat() for path in (self.cert, self.key)]
         except OSError:
@@ -49,7 +49,7 @@ class Certificate(Struct, frozen=True):
         return self.load()[1]
 
     def load(self) -> tuple[ssl.SSLContext, datetime]:
-        """Return an SSL context that no longer needs the files, and the expiry time. Raises like `check`."""
+        """Read the TLS files once. Return an SSL context and the expiry time, or raise ConfigError."""
         chain, key = _read(self.cert), _read(self.key)
         for path, text, wanted in (
             (self.cert, chain, "CERTIFICATE-----"),
@@ -90,7 +90,7 @@ class ExpiryReminder:
         self._last_logged: tuple[datetime, int] | None = None
 
     def due(self, expiry: datetime, now: datetime) -> tuple[int, str] | None:
-        """Return the log level and message that are due now, or None if there is nothing new to log."""
+        """Return the log level and text of the certificate expiry notice that is due now, or None."""
         left = min(expiry - now, _WARN_BEFORE)
         if self._last_logged == (expiry, left.days):
             return None
@@ -104,7 +104,7 @@ class ExpiryReminder:
 
 
 def _unsupported_key_type(key: str) -> str:
-    """Return the type of a PEM key if browsers do not support it, else "". OpenSSL reports corrupt keys."""
+    """Return the algorithm name of a PEM private key if browsers do not support it, otherwise ""."""
     try:
         der = binascii.a2b_base64(key.partition("PRIVATE KEY-----")[2].partition("-----END")[0])
     except binascii.Error:
@@ -135,7 +135,7 @@ def _read(path: Path) -> str:
 
 
 def _validity(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[datetime, datetime]:
-    """Return the certificate's validity period. Python only exposes it after a handshake, here in memory."""
+    """Return the certificate's validity period, read through an in-memory TLS handshake as `ssl` requires."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     peers = [
         client.wrap_bio(to_client, to_server),

@@ -45,7 +45,7 @@ class ResponseSource(Protocol):
 
 
 class Scheduler(ServerContext, Protocol):
-    """The interface that a connection needs from the service that schedules it."""
+    """The interface that a connection needs from the process-wide scheduler of HTTP connections."""
 
     now: float
     tls: ssl.SSLContext | None
@@ -59,8 +59,8 @@ class Scheduler(ServerContext, Protocol):
 class Connection(asyncio.Protocol):
     """The asyncio protocol for one client, given its socket descriptor and the client's host and port.
 
-    Transport callbacks only buffer input, except that they send cached responses immediately. The service
-    calls `advance` and `flush` to do the remaining work.
+    Transport callbacks only buffer input, except that they send cached responses immediately. The scheduler
+    in service.py calls `advance` and `flush` to do the remaining work.
     """
 
     writer: ResponseWriter
@@ -187,7 +187,7 @@ class Connection(asyncio.Protocol):
         return self._parser.switch(exchange)
 
     def wake(self) -> None:
-        """Schedule this connection for the service's next round."""
+        """Ask the scheduler to process this connection's input and output in its next batch."""
         if not self._is_due:
             self._is_due, self._is_idle = True, False
             self.service.schedule(self)

@@ -1,7 +1,7 @@
-"""A request and its response. The application receives the same object as both `scope` and `proto`.
+"""One HTTP request and its response. Applications get it as both arguments of RSGI, `scope` and `proto`.
 
-Only the first response given for a request is sent, framed so that the next response cannot be mistaken for a
-part of it. A truncated body never looks complete.
+If an application responds twice, only the first response is sent. Its end is always marked, so that the next
+response on the connection cannot be mistaken for a part of it. A truncated body never looks complete.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class ServerContext(Protocol):
-    """The per-process state that all responses use."""
+    """The per-process state that all HTTP responses use, such as the Date header and the access log."""
 
     access_log: AccessLog | None
 
@@ -37,7 +37,7 @@ class ServerContext(Protocol):
 
 
 class Channel(Protocol):
-    """The interface that an exchange needs from its connection."""
+    """The interface that a request handler needs from its HTTP connection."""
 
     host: str
     port: int
@@ -64,7 +64,7 @@ class Exchange:
     # Class-level defaults avoid assignments for each request.
     refusal: HttpProtocolError | None = None
     wire = b""
-    """The raw request bytes, set only for a cacheable GET that arrived complete and alone in one read."""
+    """The raw request bytes, used as a response cache key. Set only if one read held exactly this GET."""
     stream: "Stream | None" = None
     unread: bytes | bytearray = b""
     _is_broken = False
@@ -206,7 +206,7 @@ class Exchange:
     def _send_head(
         self, status: int, headers: Headers, length: int | None, body: bytes | memoryview = b""
     ) -> ResponseHead | None:
-        """Send the response head and `body`. Return None if another response was sent instead."""
+        """Send the status, headers and `body`. Return None if already answered or a header is invalid."""
         if self.stream is not None:
             self.stream.abort()
         if self.is_answered:

@@ -44,7 +44,7 @@ class HttpProtocolError(Exception):
 
 
 class HeaderFields(dict[str, str]):
-    """Request headers by lower-case name. Only `items` and `get_all` include repeated values."""
+    """Request headers by lower-case name. `items` and `get_all` also return repeated headers."""
 
     repeated: Sequence[tuple[str, str]] = ()
 

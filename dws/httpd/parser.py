@@ -34,7 +34,7 @@ class RequestParser:
 
     def __init__(self, make: Callable[[str, bytes, str, HeaderFields], Exchange]) -> None:
         self.requests: deque[Exchange] = deque()
-        """The requests whose headers are complete. The caller removes them."""
+        """The queue of parsed requests whose headers are complete. The connection removes those it starts."""
         self.is_between = True
         """True if the next byte is certain to start a new request."""
         self.is_switched = False
@@ -50,7 +50,7 @@ class RequestParser:
         self._has_ended = False
 
     def feed(self, data: bytes) -> None:
-        """Parse more input. Invalid input ends parsing and queues a final request whose `refusal` is set."""
+        """Parse more bytes from the client. Invalid input stops parsing and queues an error response."""
         if self.is_switched:
             if self._incoming is not None:
                 self._incoming.add_body(data)
@@ -65,7 +65,10 @@ class RequestParser:
                 request.wire = data
 
     def switch(self, exchange: Exchange) -> bool:
-        """Treat all further input as this request's body. Return False if input ended or was pipelined."""
+        """Stop parsing HTTP after a protocol upgrade, and pass all further input on as this request's body.
+
+        Return False, without switching, if the input has ended or another request has already arrived.
+        """
         if self._has_ended or self.requests:
             return False
         self._incoming = exchange
@@ -104,7 +107,7 @@ class RequestParser:
                 return
 
     def refuse(self, refusal: HttpProtocolError) -> None:
-        """Queue an error response and stop parsing. Inside a body, abort the body: its reader responds."""
+        """Stop parsing and queue an error response. In mid-body, mark the body as truncated instead."""
         if self._incoming is None and not self._has_ended:
             method = self._parser.get_method().decode() if self._target else "-"
             refused = self._make(method, self._target, "1.1", self._fields)
@@ -123,7 +126,7 @@ class RequestParser:
             self._incoming = None
 
     def _without_upgrade(self) -> bytes:
-        """Replace the parser, and return a synthetic head that makes the new one read the request body.
+        """Ignore a request's Upgrade header: restart the parser, and return a dummy head to feed it.
 
         httptools skips the body of a request with an Upgrade header, which `curl --http2` and Java send.
         """

@@ -116,7 +116,7 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
 
 
 def _connections_max() -> int:
-    """Return the connection limit. Each connection may need a second file descriptor for its page."""
+    """Return the maximum number of connections that fit the open file limit, with one page file each."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(1, (limit - _RESERVED_FILES) // 2)
 
@@ -225,7 +225,7 @@ class _Acceptor:
 
 
 class _CertificateReloader:
-    """A watcher that reloads the certificate when it changes. Raises ConfigError if the first is unusable."""
+    """A watcher that reloads the TLS certificate on change. Raises ConfigError if the initial load fails."""
 
     def __init__(
         self, certificate: Certificate, service: HttpService, on_expiry: Callable[[datetime], None]

@@ -42,7 +42,8 @@ class HttpService:
 
     @property
     def end_of_head(self) -> bytes:
-        """The Date header and the blank line. A date from the last tick could precede a Last-Modified."""
+        """The bytes that end a response's headers: a current Date header and the blank line."""
+        # Read the clock here, because the time of the last tick could precede a Last-Modified.
         if (second := time() // 1) != self._date_s:
             self._date_s = second
             self._end_of_head = f"date: {formatdate(second, usegmt=True)}\r\n\r\n".encode()
@@ -60,7 +61,7 @@ class HttpService:
         self._due.append(connection)
 
     def _round(self) -> None:
-        """Process all scheduled connections, then flush them all.
+        """Process the input of all connections with pending work, then send all their output.
 
         Python runs slower for a while after each system call, so reads, processing and writes are batched.
         """

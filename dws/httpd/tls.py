@@ -22,7 +22,10 @@ class Tls:
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
 
     def decrypt(self, data: bytes) -> bytes:
-        """Decrypt input and advance the handshake. Send `pending()` afterwards. Raises ssl.SSLError."""
+        """Decrypt received bytes and advance the TLS handshake. Raises ssl.SSLError.
+
+        This may produce TLS output, which the caller must take from `pending()` and send to the client.
+        """
         self.is_begun = True
         self._incoming.write(data)
         parts = []

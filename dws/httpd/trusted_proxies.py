@@ -24,9 +24,10 @@ class TrustedProxies:
         return bool(self._networks)
 
     def visitor(self, peer: str, fields: HeaderFields) -> str:
-        """Return the nearest address that is not a trusted proxy. Addresses before it may be forged.
+        """Return the client's IP address: the last one in X-Forwarded-For that is not a trusted proxy.
 
-        `peer` is the other end of the connection. The result has no port, and is "-" if `peer` is invalid.
+        The TCP peer, `peer`, counts as the last entry. Entries before the result may be forged. The result
+        has no port, and is "-" if `peer` is invalid.
         """
         forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._networks else ""
         return self._visitor(peer, forwarded[-_FIELD_MAX_CHARS:])

@@ -19,7 +19,7 @@ _log = logging.getLogger("dws.http.workers")
 
 
 class Worker(Struct, frozen=True):
-    """A worker's zero-based slot number, which its replacement reuses, and its inherited file descriptors."""
+    """An HTTP worker process's index, which is kept across restarts, and its inherited file descriptors."""
 
     number: int
     listener: int

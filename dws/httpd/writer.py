@@ -1,7 +1,7 @@
 """The output queue of a connection, which preserves order and applies backpressure.
 
-A slow client costs at most one copied piece, however large the page is: queued bytes are held by reference,
-and files are sent with sendfile unless the connection uses TLS.
+A slow client needs only one small buffer of its own, however large the response is: queued bytes are held by
+reference, and files are sent with sendfile unless the connection uses TLS.
 """
 
 import asyncio
@@ -67,7 +67,7 @@ class ResponseWriter:
         self.tls = tls
         self.waiting_bytes = 0
         self.is_blocked = False
-        """True while the transport buffers bytes that the kernel has not accepted. The protocol sets it."""
+        """True while the socket is full, so that the asyncio transport has to buffer output."""
         transport.set_write_buffer_limits(0)
         self._transport = transport
         self._socket = socket
@@ -89,7 +89,7 @@ class ResponseWriter:
         self._sent_bytes += self._write(piece)
 
     def flush(self) -> None:
-        """Send queued output until the socket is full or this round's quota is used. Raises OSError."""
+        """Send queued output until the socket is full or it is another connection's turn. Raises OSError."""
         waiting, until_bytes = self._waiting, self._sent_bytes + _TURN_BYTES
         while waiting and not self.is_blocked and self._sent_bytes < until_bytes:
             if self._transport.is_closing():
@@ -189,9 +189,9 @@ async def send_stream(
     part: bytes | memoryview,
     next_part: Callable[[], Awaitable[bytes | memoryview]],
 ) -> None:
-    """Stream a response: first `part`, then the results of `next_part` until one is empty.
+    """Stream a response body: first `part`, then each result of `next_part()` until one is empty.
 
-    Raises ClientGone. If `next_part` raises or ends early, the client sees an aborted response.
+    Raises ClientGone if the client disconnects. If `next_part` raises or ends early, the response is aborted.
     """
     stream = proto.response_stream(status, headers)
     try:

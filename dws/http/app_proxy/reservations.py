@@ -22,7 +22,7 @@ _TEXT: Final = b"This page reserves a prefix for an app. Remove it to serve the 
 
 
 class AppReservations:
-    """A background task that stores reservations one at a time. Use it only on the event loop's thread."""
+    """A background writer of the marker pages that reserve app URL prefixes. Event loop thread only."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, client: AsyncClient) -> None:
         self._loop = loop
@@ -30,7 +30,7 @@ class AppReservations:
         self._task: asyncio.Task[None] | None = None
 
     def reserve(self, prefixes: Collection[str]) -> None:
-        """Start to reserve these prefixes, unless busy. The caller repeats those that remain unreserved."""
+        """Start storing a marker page per prefix. Does nothing during an earlier run; the caller retries."""
         if prefixes and (self._task is None or self._task.done()):
             self._task = self._loop.create_task(self._store(prefixes))
 

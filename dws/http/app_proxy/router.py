@@ -3,10 +3,10 @@
 The balancer reports which apps exist, and each app has a pool of processes (patterns/pool.py).
 
 Guarantees:
-  - A retryable request without a response goes to another process if its process is lost. Any other request
-    is held by its process until AppGo: it may be moved before that message, but never after.
+  - If a process fails before it responds, a request with a safe method and no body goes to another process.
+  - Any other request starts only when the router confirms it (AppGo), and is never sent elsewhere after that.
   - Request and response bodies are streamed at the speed of the slower side.
-  - An open WebSocket does not use a request slot, and is closed when its process is gone.
+  - An open WebSocket does not count towards its process's request limit, and closes when the process is gone.
 """
 
 import asyncio
@@ -77,7 +77,7 @@ _BODY_LIMITS: Final = BodyLimits(small_s=3600.0, mib_s=3600.0, idle_s=60.0, page
 
 
 class _App:
-    """An app's prefix, such as `/shop/`, and its processes by endpoint."""
+    """A hosted web app: its URL prefix, such as `/shop/`, and the connections to its processes."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -149,7 +149,7 @@ class AppRouter:
         proxies: TrustedProxies | None = None,
     ) -> None:  # fmt: skip
         self.are_known = False
-        """True once the balancer has listed the apps. Until then, any page may be an app's data."""
+        """True once the balancer has listed the apps. Until then no page is served: an app may own it."""
         self._added = added
         self._reserve = reserve
         self._reserved: frozenset[str] = frozenset()
@@ -164,7 +164,7 @@ class AppRouter:
         self._is_refreshing = False
         self._routes: dict[tuple[str, str], tuple[_App, str, str] | None] = {}
         self._visits: dict[int, _AppCall] = {}
-        """The requests that have been sent to a process, by call number."""
+        """The requests in progress at app processes, keyed by the request ID used in app messages."""
         self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
         self._number = 0
         self._streams = 0
@@ -294,9 +294,10 @@ class AppRouter:
         return (app, "", path) if app is not None and app.is_expected(monotonic()) else None
 
     async def answer(self, scope: Any, proto: Any, route: tuple[_App, str, str]) -> None:
-        """Forward a request and wait for its response. Returning earlier would make the server send 500."""
+        """Forward a request to its app and wait until the response has been sent to the client."""
         answered = self._loop.create_future()
         self.serve(scope, proto, route, answered)
+        # The HTTP server sends 500 if this coroutine returns before the response exists.
         await answered
 
     def serve(
@@ -330,9 +331,10 @@ class AppRouter:
         self._submit(visit)
 
     async def _read_first_part(self, body: BodyReader) -> bytes:
-        """Read all of a small body, so that no app thread waits for a slow client, or else its first part."""
+        """Read the body bytes to forward with the request head: all of a small body, or the first part."""
         if body.is_complete:
             return b""
+        # Buffer a small body completely, so that no app thread waits for a slow client.
         if 0 < body.length <= _PART_BYTES:
             return b"".join(await body.up_to(body.length - 1, lambda _: None))
         return await body.next()
@@ -403,7 +405,7 @@ class AppRouter:
                 process.enqueue(AppLeave(item.call))
 
     def _on_failure(self, app: _App, endpoint: str, why: str) -> None:
-        """Drop a process after a failed exchange, because messages in either direction may have been lost."""
+        """Disconnect from an app process after a timeout or bad reply, as messages may have been lost."""
         process = app.processes.get(endpoint)
         if process is None:
             return
@@ -614,7 +616,7 @@ class AppRouter:
             _log.error("internal error while forwarding a request to an app", exc_info=error)
 
     def ending(self) -> None:
-        """Cancel responses after the shutdown grace period, because some never end on their own."""
+        """Begin shutdown: cancel app responses after a grace period, because some never end on their own."""
         self._loop.call_later(_SHUTDOWN_GRACE_S, self._cancel)
 
     def _cancel(self) -> None:

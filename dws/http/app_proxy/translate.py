@@ -26,7 +26,7 @@ _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 def app_request(
     scope: Any, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None = None
 ) -> AppRequest:
-    """Build the message that forwards an HTTP request to an app. Its call number is assigned later.
+    """Build the message that forwards an HTTP request to an app. The router sets its request ID later.
 
     Args:
         root: The app's prefix in the client's URL.
@@ -66,7 +66,7 @@ def app_request(
 
 
 def _client_behind(proxies: TrustedProxies, scope: Any) -> str:
-    """Return the visitor as `address:port`. The port is 0 behind a proxy, which does not report it."""
+    """Return the original client's `address:port`. The port is 0 if it came through a reverse proxy."""
     client: str = scope.client
     peer = client.rpartition(":")[0]
     visitor = proxies.visitor(peer, scope.headers)
@@ -91,7 +91,7 @@ def is_retryable(request: AppRequest) -> bool:
 
 
 def filter_response_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> Headers:
-    """Filter an app's response headers. Content-Length is dropped unless `keeps_length` is true."""
+    """Return an app's response headers without hop-by-hop ones, and with Content-Length only if requested."""
     connection = ""
     lengths: Headers = []
     kept: Headers = []

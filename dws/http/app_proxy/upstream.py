@@ -1,8 +1,8 @@
 """The connection from an HTTP process to one app process.
 
-All items queued in one event loop iteration are sent as one message. Each message gets one reply, which
-carries everything that the app process has ready, so higher load means fewer messages per request. While any
-request is in flight, at least one message is kept outstanding so that the app process can reply.
+Requests and body parts ("items") that are queued in one event loop iteration are sent as one message. Each
+message gets one reply, which carries all response data that is ready, so higher load means fewer messages per
+request. The app process can only send replies, so one message always awaits a reply while requests are open.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ _BATCH_MAX_ITEMS: Final = 64
 
 
 class AppConnection:
-    """A batching connection to one app process. If it calls `on_failure`, sent items may be lost."""
+    """A connection that batches messages to one app process. After `on_failure`, some may have been lost."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class AppConnection:
         self._is_closed = False
 
     def enqueue(self, item: Any) -> None:
-        """Queue an item for the batch that is sent in this event loop iteration."""
+        """Queue a request or control message for the app, to be sent with the current batch."""
         self._items.append(item)
         if len(self._items) < _BATCH_MAX_ITEMS:
             self._schedule()
@@ -58,14 +58,14 @@ class AppConnection:
             self._send()
 
     def enqueue_data(self, item: Any) -> None:
-        """Queue an item that carries body bytes, and send the batch immediately if it is full."""
+        """Queue a message with request body bytes for the app, and send the batch at once if it is full."""
         self._bytes += len(item.data)
         self.enqueue(item)
         if self._bytes >= _BATCH_MAX_BYTES:
             self._send()
 
     def probe(self) -> None:
-        """Make sure that a message is outstanding, so that the app process has to reply."""
+        """Check that the app process is alive: send it a message, unless one already awaits its reply."""
         if not self._outstanding:
             self._needs_probe = True
             self._schedule()

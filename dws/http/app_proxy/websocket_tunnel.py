@@ -20,7 +20,7 @@ _log = logging.getLogger("dws.http.apps")
 
 
 class Tunnel:
-    """One open WebSocket. It starts with `head`, the app's 101 response."""
+    """A relay for one WebSocket between a client and an app. It first sends the app's 101 response."""
 
     def __init__(self, client: Exchange, process: AppConnection, head: AppHead) -> None:
         self.process: Final = process

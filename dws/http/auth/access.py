@@ -1,9 +1,9 @@
 """Token authorization for HTTP reads and writes, as pure functions.
 
-In a cluster with keys, every write requires a token, and so does every read below a private prefix. A cluster
-without keys is open, except that nobody can read its private pages, because no valid token exists.
-
-Names passed to this module are page names or paths below /_dws/, decoded once and without dot segments.
+If the cluster has security keys, every write requires a token, and so does every read below a path prefix
+that the operator has made private. Without keys, all requests are allowed except reads of private pages,
+because no valid token exists. Names here are page names or paths below /_dws/, decoded once and without dot
+segments.
 """
 
 import base64

@@ -26,7 +26,7 @@ _CHALLENGE: Final = ("www-authenticate", 'Basic realm="site", charset="UTF-8"')
 
 
 class AuthRule(NamedTuple):
-    """The digests of the accepted `name:password` pairs, or a configuration error that denies all access."""
+    """A Basic-Auth rule: hashes of the accepted credentials, or a configuration error that denies access."""
 
     digests: frozenset[bytes] = frozenset()
     error: str = ""
@@ -42,7 +42,7 @@ class AuthRule(NamedTuple):
 
 
 class Passwords:
-    """The Basic-Auth rules of one `_headers` file, in file order. A rule of None makes a path public."""
+    """The Basic-Auth rules of one `_headers` file, in file order. A None rule means no password."""
 
     def __init__(self, rules: Sequence[tuple[Pattern, AuthRule | None]] = ()) -> None:
         self._rules = RuleIndex(
@@ -51,12 +51,13 @@ class Passwords:
 
     @classmethod
     def closed(cls, reason: str) -> "Passwords":
-        """Return rules that block all pages, for use when it is unclear which ones should be protected."""
+        """Return password rules that deny access to all pages, for an unreadable or ambiguous `_headers`."""
         return cls([(Pattern("/*"), AuthRule(error=reason))])
 
     def rule_for(self, path: str) -> AuthRule | None:
-        """Return the last rule of the deepest matching folder, so a later `/*` cannot expose `/admin/*`."""
+        """Return the Basic-Auth rule that applies to `path`, or None if the path needs no password."""
         found = [rule for each in _spellings(path) for rule, _ in self._rules.matching(each)]
+        # The deepest folder wins, and then the last rule, so that a later `/*` cannot expose `/admin/*`.
         return max(found)[2] if found else None
 
 
@@ -81,12 +82,12 @@ def headers_files_for(name: str) -> tuple[str, ...]:
 
 
 def states_above(name: str) -> tuple[str, ...]:
-    """Return the names of all possible release state pages above a page. A release has its own `_headers`."""
+    """Return, for each ancestor folder of a page, the name of the file that would list its releases."""
     return _states_from(_folder_of(name))
 
 
 def names_above(name: str) -> tuple[str, ...]:
-    """Return the `_headers` and release state names that must be looked up together with a page."""
+    """Return the names of the files in a page's ancestor folders that can set its password or release."""
     folder = _folder_of(name)
     return _files_from(folder) + _states_from(folder)
 
@@ -100,7 +101,7 @@ def digests_of(value: str) -> frozenset[bytes]:
 
 
 def _folder_of(name: str) -> str:
-    """Return the folder of `name`, cut to the longest page name because it becomes a cache key."""
+    """Return the folder of `name`, truncated to the page name length limit to keep cache keys small."""
     return name.rpartition("/")[0][:NAME_MAX_BYTES]
 
 

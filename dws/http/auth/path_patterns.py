@@ -25,7 +25,7 @@ _ENCODED_SLASH: Final = re.compile("%2f", re.IGNORECASE)
 
 
 class _Segment(NamedTuple):
-    """One path segment of a pattern. Without a placeholder, its whole text is in `start`."""
+    """One segment of a path pattern: literal text, an optional `:name` placeholder and a literal suffix."""
 
     start: str
     name: str = ""
@@ -43,7 +43,7 @@ class _Segment(NamedTuple):
 
 
 class Pattern:
-    """A compiled path pattern. Raises ValueError if invalid. Escapes are decoded, but %2A is no wildcard."""
+    """A compiled path pattern, such as `/news/*`. `%2A` is a literal `*`. Raises ValueError if invalid."""
 
     __slots__ = ("_after", "_before", "_chunks", "folder")
 
@@ -94,7 +94,7 @@ class Pattern:
 
 
 class RuleIndex(Generic[Rule]):
-    """An index of rules by the literal folder prefix of their patterns."""
+    """An index that finds the site rules matching a path quickly, by grouping their patterns by folder."""
 
     def __init__(self, rules: Iterable[tuple[Pattern, Rule]] = ()) -> None:
         self._by_folder: dict[str, list[tuple[int, Pattern, Rule]]] = defaultdict(list)

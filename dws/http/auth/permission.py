@@ -27,10 +27,10 @@ class HttpError(Exception):
 
 
 class Permission:
-    """The access checks of one HTTP process.
+    """The token and CSRF checks of one HTTP process.
 
-    `keyring` is None in a cluster without keys, and `own_hosts` holds the trusted host names and origins.
-    Raises ConfigError if the cluster has keys but the packages for verifying tokens are not installed.
+    `keyring` holds the cluster's security keys, if any, and `own_hosts` the trusted host names and origins.
+    Raises ConfigError if there are keys but the packages for verifying tokens are not installed.
     """
 
     def __init__(self, keyring: Keyring | None = None, own_hosts: frozenset[str] = frozenset()) -> None:
@@ -49,7 +49,7 @@ class Permission:
             self._check(False, scope, private, names)
 
     def check_write(self, scope: Any, name: str) -> None:
-        """Require a token with write access if the cluster has keys, and reject cross-site requests."""
+        """Raise HttpError for a cross-site write, or if a required write token is missing or invalid."""
         if self._keyring is not None:
             self._check(True, scope, (), (name,))
         self.check_origin(scope)
@@ -70,7 +70,7 @@ class Permission:
 
 
 def authorization(scope: Any) -> list[str]:
-    """Return all Authorization header values. If there are several, a proxy may have checked any of them."""
+    """Return the values of all the request's Authorization headers, since a proxy may check any of them."""
     headers = scope.headers
     if "authorization" not in headers:
         return []

@@ -65,7 +65,7 @@ class Representation(Struct, frozen=True):
     """The strong ETag, without quotes."""
 
     modified: float | None
-    """The modification time. None for a file of a release, because a rollback restores older files."""
+    """The Last-Modified time. None in a deployed site, where a rollback could move the time backwards."""
 
     content_type: str
     """The Content-Type header value, including any charset."""
@@ -98,19 +98,19 @@ def representation_of(
 
 
 def as_precompressed(rep: Representation, sibling: Record) -> Representation:
-    """Return the representation that a file such as `app.js.gz` provides.
+    """Return `rep` with the size, ETag and date for serving a precompressed file such as `app.js.gz`.
 
-    Its validators also depend on that file. Otherwise caches would keep its old bytes after it is replaced.
+    The ETag and date depend on both files, so that caches notice when either one is replaced.
     """
     tag = f"{rep.tag}-{sibling.digest[:8].hex()}"
     return replace(rep, size=sibling.size, tag=tag, modified=max(rep.modified or 0, sibling.modified))
 
 
 def as_released(rep: Representation, own: Mapping[str, str], removed: Collection[str]) -> Representation:
-    """Return the representation of a file in a release: it has no date, and an extended ETag.
+    """Adapt a representation for a file of a deployed site: drop Last-Modified and extend the ETag.
 
-    The ETag also covers the changes that a 304 cannot make in a cache: which of the site's headers (`own`,
-    `removed`) are present, and the values of those that describe the body.
+    A 304 cannot remove a cached header or update one that describes the body. So the ETag changes when the
+    site's added (`own`) or `removed` headers change in such a way, which forces a full response.
     """
     values = [f"{name}:{own[name] if name in _NOT_IN_304 else ''}" for name in own if name != "cache-control"]
     checksum = crc32("\n".join(sorted([*values, *removed])).encode())
@@ -125,9 +125,10 @@ def with_charset(content_type: str, is_utf8: bool) -> str:
 
 
 def is_utf8(head: bytes, whole: bool, content_type: str) -> bool:
-    """Return True if a page that starts with `head` can be labelled UTF-8. Set `whole` if that is all of it.
+    """Return True if a page can be served with `charset=utf-8`, judging by its first bytes, `head`.
 
-    Text that declares another charset returns False, because the header would override its declaration.
+    `whole` means that `head` is the entire page. Text that declares another charset returns False, because
+    the header would override its declaration.
     """
     # Text contains NUL bytes only in UTF-16 and UTF-32.
     if not is_text(content_type) or b"\0" in head:
@@ -207,9 +208,9 @@ def etag_matches_page(field: str, digest: str, *, weakly: bool) -> bool:
 
 
 def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:
-    """Return True if a slightly stale page with this digest may be served for a request.
+    """Return True if the request's headers allow serving a possibly outdated cached page with this digest.
 
-    That excludes reloads, and clients that have a different version, which may be the newer one.
+    Browser reloads do not allow it, and neither do clients that have another version, which may be newer.
     """
     if "cache-control" in fields:
         return False
@@ -219,7 +220,7 @@ def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:
 
 
 def etags_of(field: str) -> ETags:
-    """Parse If-Match or If-None-Match. A `*` also counts inside a list, which repeated lines can produce."""
+    """Parse If-Match or If-None-Match into ETags. A `*` anywhere in the list matches every ETag."""
     has_star = "*" in field and any(member.strip() == "*" for member in field.split(","))
     return ETags(star_tag=True) if has_star else parse_etags(field)
 
@@ -320,7 +321,7 @@ def page_headers(
 
 
 def fallback_headers(path_headers: Headers, target_headers: Headers, is_html: bool) -> Headers:
-    """Return the custom headers for a page that is served in place of the requested one.
+    """Return the `_headers` entries for a substitute page, such as 404.html or the target of a rewrite.
 
     These are the headers for the requested path, except those that allow caching or describe another body.
     """

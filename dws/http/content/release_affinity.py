@@ -1,7 +1,8 @@
-"""Choosing the release for a request, as pure functions of its headers, the site's state and the time.
+"""Choosing which release (deployed version) of a site serves a request, as pure functions.
 
-A navigation gets the active release and a cookie that identifies it. The page's assets follow that cookie
-during the release's grace period. A preview requires its secret, and no release's cookie can be guessed.
+A browser that opens an HTML page gets the active release and a cookie that identifies it. For a grace period
+after the next deploy, that cookie selects the same release for the page's scripts and images. Previewing an
+inactive release requires its secret, and no release's cookie can be guessed.
 """
 
 import re
@@ -28,7 +29,10 @@ _LOADING_S: Final = 5.0
 
 
 class Visitor(NamedTuple):
-    """The request properties that select a release. `navigates` is None if the headers do not reveal it."""
+    """The request properties that decide which release of a site to serve: its purpose and its cookies.
+
+    `navigates` is True for opening a document, False for loading an asset, and None if that is unknown.
+    """
 
     navigates: bool | None
     cookies: tuple[tuple[str, str], ...]
@@ -60,7 +64,7 @@ def is_navigation(visitor: Visitor, path: str) -> bool:
 
 
 def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: float) -> list[Release]:
-    """Return the visitor's release followed by fallbacks for missing files, or [] if no release is active."""
+    """Return the site's releases to search for the requested file, best first, or [] if none is active."""
     cookie = _cookie_of(visitor, site)
     opened = state.with_secret(cookie) if cookie else None
     if opened is not None and not opened.shown_at:
@@ -81,7 +85,7 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
 
 
 def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Release) -> str:
-    """Return the Set-Cookie value for a response from `release`, or "" if none is needed."""
+    """Return the Set-Cookie value that pins a browser to this release of a site, or "" if none is needed."""
     cookie_value = _short_hash(release.secret)
     is_needed = (
         release.shown_at and is_navigation(visitor, path) and _cookie_of(visitor, site) != cookie_value
@@ -90,7 +94,8 @@ def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Relea
 
 
 def set_cookie(site: str, root: str, value: str) -> str:
-    """Build a site's release cookie; an empty `value` deletes it. `root` is the prefix that URLs omit."""
+    """Return a Set-Cookie value that selects a release of `site`. An empty `value` deletes the cookie."""
+    # `root` is the page name prefix that the requested host maps to, so URLs do not contain it.
     folder = site[len(root) :]
     path = folder if _COOKIE_PATH.fullmatch(folder) else "/"
     return (

@@ -60,7 +60,7 @@ def normalize_path(path: str) -> str:
 def parse_version_path(path: str) -> VersionPath | None:
     """Parse `/_dws/version/CLUSTER/EPOCH.COUNTER/name`, or return None if the path is invalid.
 
-    Results are cached, so the caller must not pass a path longer than EXACT_MAX_CHARS.
+    Results are cached, so the caller must not pass a path longer than VERSION_PATH_MAX_CHARS.
     """
     cluster, _, rest = path.removeprefix(VERSIONS).partition("/")
     text, _, name = rest.partition("/")
@@ -72,7 +72,7 @@ def parse_version_path(path: str) -> VersionPath | None:
 
 
 def names_read_by(path: str) -> tuple[str, ...]:
-    """Return the names that a reserved path needs read access to: the path and any page that it refers to."""
+    """Return the names to check for read permission: the /_dws/ path itself, and any page named inside it."""
     if path.startswith(WHY):
         return path, path[len(WHY) - 1 :]
     if path.startswith(VERSIONS):
@@ -104,7 +104,7 @@ def uncompressed(name: str) -> str:
 
 
 def is_rules_file(name: str) -> bool:
-    """Return True for `_headers` and `_redirects`, which are never served. Any folder may be a site root."""
+    """Return True for a `_headers` or `_redirects` file in any folder. These files are never served."""
     return "/_" in name and uncompressed(name).endswith((f"/{HEADERS}", "/_redirects"))
 
 
@@ -133,7 +133,7 @@ def is_normalized(path: str) -> bool:
 
 @lru_cache(maxsize=_CACHE_SIZE)
 def parse_plain_path(path: str) -> PlainPath | None:
-    """Parse a normalized path to an ordinary page, or return None if the path needs the full handler.
+    """Map a URL path to its page name, or return None if it is reserved, invalid or not normalized.
 
     Results are cached, so the caller must not pass a path longer than NAME_MAX_BYTES characters.
     """

@@ -1,4 +1,4 @@
-"""Counters for HTTP processes: visits to report to a web server, and a gateway's response times."""
+"""Counters for HTTP processes: page requests to report to a web server, and a gateway's response times."""
 
 from bisect import bisect_left
 from collections import deque
@@ -22,7 +22,7 @@ ROW_BYTES: Final = 8 * _COLUMNS
 
 class VisitCounter:
     def __init__(self, endpoint: bytes) -> None:
-        """Create empty counters. `endpoint` is a 16-byte ID that is unique to this run of the process."""
+        """Create empty request counters. `endpoint` is a 16-byte ID, unique to this run of the process."""
         self.served = 0
         self.failed = 0
         self.bytes_sent = 0
@@ -30,7 +30,7 @@ class VisitCounter:
         self.response = [0] * (len(RESPONSE_BOUNDS_S) + 1)
         self.response_s = 0.0
         self.damaged: dict[tuple[str, int], None] = {}
-        """Corrupt pages to report. If more are found than fit in a report, later reads find them again."""
+        """The (name, version) of pages found corrupt on disk, to be reported to the web server."""
         self._endpoint = endpoint
         self._number = 0
         self._waiting: deque[Visits] = deque()
@@ -40,7 +40,7 @@ class VisitCounter:
         return not (self.served or self.failed or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
-        """Count visits to a page and their total bytes. `demand` of them count for hot-page detection."""
+        """Count requests for a page and the bytes sent. `demand` is how many count towards extra replicas."""
         self.served += visits
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
@@ -56,23 +56,24 @@ class VisitCounter:
         self.response_s += seconds
 
     def damage(self, name: str, version: int) -> None:
+        # Pages that do not fit in this report are found again by later reads.
         if len(self.damaged) < VISITS_MAX_PAGES:
             self.damaged[name, version] = None
 
     def report(self) -> Visits:
-        """Return the report to send: the oldest unacknowledged one, or else a new one from the counters."""
+        """Return the request counts to send to the web server: an unconfirmed report, or else a new one."""
         if not self._waiting:
             self._build_reports()
         return self._waiting[0]
 
     def counted(self, report: Visits) -> bool:
-        """Mark a report as acknowledged. Return True if more reports are queued."""
+        """Drop a request-count report that the web server has confirmed. Return True if more are queued."""
         if self._waiting and self._waiting[0] is report:
             self._waiting.popleft()
         return bool(self._waiting)
 
     def _build_reports(self) -> None:
-        """Move the counters into reports. The first has the totals, and pages are split over all of them."""
+        """Queue the request counts as size-limited reports, with the totals in the first, and reset them."""
         pages = iter(self.pages.items())
         for _ in range(_WAITING_MAX):
             part = list(islice(pages, VISITS_MAX_PAGES))

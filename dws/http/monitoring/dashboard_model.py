@@ -61,7 +61,7 @@ class _AppCounts:
 
 
 class _Interval:
-    """The counter increases between two polls."""
+    """The traffic between two consecutive polls of the cluster: request counts and response times."""
 
     def __init__(self, span_s: float) -> None:
         self.span_s = span_s
@@ -72,14 +72,14 @@ class _Interval:
         self.response: Counts = [0] * BUCKETS
         self.redirect_times: Counts = [0] * BUCKETS
         self.apps: dict[tuple[str, str], _AppCounts] = {}
-        """Response counts by app prefix and name."""
+        """The response counts of each hosted app, keyed by (URL prefix, name)."""
 
 
 class DashboardModel:
     def __init__(self, gateway: str) -> None:
         self.gateway = gateway
         self.points: deque[list[Any]] = deque(maxlen=HISTORY)
-        """The history, oldest first. Each point lists its values in the order of FIELDS."""
+        """The chart history, oldest first: one list of metric values per poll, in the order of FIELDS."""
         self.status: ClusterStatus | None = None
         self.taken_at = 0.0
         self.error = ""
@@ -99,7 +99,7 @@ class DashboardModel:
         failed_redirects: int,
         now: float,
     ) -> None:
-        """Add the results of one poll. `stats` may cover only some of the servers."""
+        """Add the cluster status from one poll to the dashboard history. `stats` may omit some servers."""
         step = _Interval(max(1e-3, now - self.taken_at) if self.status else 0.0)
         self._count_servers(status, step)
         self._count_apps(status, step)
@@ -123,7 +123,7 @@ class DashboardModel:
             self.points.append(self._point(now))
 
     def add_failure(self, error: str, now: float) -> None:
-        """Record a failed poll as a gap in the history."""
+        """Record a failed poll of the cluster as a gap in the dashboard's charts."""
         self.error = error[:_TEXT_MAX]
         self._steps.clear()
         self.points.append([round(now, 1), *[None] * (len(FIELDS) - 1)])
@@ -168,7 +168,7 @@ class DashboardModel:
 
     @staticmethod
     def _rates(steps: Sequence[_Interval]) -> list[float]:
-        """Return the per-second rates of pages served, names looked up, redirects and failures."""
+        """Return per-second rates: pages served, page lookups at the balancer, redirects and failures."""
         span_s = sum(step.span_s for step in steps) or 1.0
         totals = (
             sum(sum(step.served.values()) for step in steps),
@@ -179,7 +179,7 @@ class DashboardModel:
         return [round(total / span_s, 2) for total in totals]
 
     def feed(self, now: float, servers_max: int = _SERVERS_MAX, rows_max: int = _HOT_MAX) -> dict[str, Any]:
-        """Return the data for one dashboard event. Long texts are truncated."""
+        """Return the JSON-ready cluster summary for one live update of the dashboard, with long texts cut."""
         status = self.status
         base = {
             "gateway": _truncate(self.gateway),
@@ -244,7 +244,7 @@ class DashboardModel:
         }  # fmt: skip
 
     def _servers(self, status: ClusterStatus, servers_max: int) -> list[dict[str, Any]]:
-        """Return the server rows. If there are too many, prefer unhealthy servers, then the busiest."""
+        """Return the dashboard's server table. If too long, keep unhealthy servers, then the busiest."""
         steps = list(self._steps)
         short = steps[-_WINDOW:]
         span_s = sum(step.span_s for step in short) or 1.0
@@ -276,7 +276,7 @@ class DashboardModel:
         ]
 
     def _app_rows(self, status: ClusterStatus, apps_max: int) -> dict[str, Any]:
-        """Return the app rows. If there are too many, prefer unhealthy apps, then the busiest."""
+        """Return the dashboard's app table. If it is too long, keep unhealthy apps, then the busiest."""
         apps = summarize_apps(status.apps)
         shown = apps
         if len(apps) > apps_max:
@@ -304,9 +304,10 @@ class DashboardModel:
         }
 
     def hot(self) -> list[dict[str, Any]]:
-        """Return the most visited pages in the current and previous statistics period, across all servers.
+        """Return the most requested pages of the last two statistics periods, summed over all servers.
 
-        Pages that get extra copies come first, with their current and target number of copies.
+        Pages that get extra replicas because of their traffic come first, with current and target copy
+        counts.
         """
         copies = {page.name: (page.copies, page.wanted) for page in self.status.hot} if self.status else {}
         merged = {name: [0, 0, 0] for name in copies}

@@ -114,7 +114,7 @@ def exposition(
     redirects: "GatewayStats",
     certificate_end_s: float | None = None,
 ) -> bytes:
-    """Render all metrics as text. `status` is None if the balancer did not reply, which is also exported."""
+    """Render all metrics as Prometheus text. `status` is None if the balancer did not reply."""
     registry = CollectorRegistry()
     registry.register(_Families(status, stats, gateway, redirects, certificate_end_s))
     registry.register(ProcessCollector(registry=None) if redirects.workers == 1 else _AllWorkers())
@@ -232,7 +232,7 @@ def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:
 
 
 def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> Iterator[Metric]:
-    """Yield the high-availability metrics. Balancer states are unknown while the shared log is failing."""
+    """Yield the state of each balancer in a high-availability cluster, or only a flag if etcd is failing."""
     text = "1 if the balancers' shared log (etcd) rejects writes, so that no balancer can lead."
     yield GaugeMetricFamily("dws_shared_log_trouble", text, float(bool(log_error)))
     if log_error:
@@ -289,7 +289,7 @@ def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAr
 
 
 def _pair_metric(pairs: Sequence[SilentPair]) -> Metric:
-    """Return the metric for partitioned server pairs. Healthy pairs are omitted, as there are n² of them."""
+    """Return the metric for pairs of servers that cannot reach each other. Healthy pairs (n²) are omitted."""
     text = "Time since the server got a reply from the other server, although the balancer reaches both."
     silence = GaugeMetricFamily("dws_pair_silence_seconds", text, labels=["server", "other"])
     for names, age_s in {(pair.server, pair.other): pair.age_s for pair in pairs}.items():
@@ -341,7 +341,7 @@ def _node_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
 
 
 def _buckets(counts: Sequence[int]) -> list[tuple[str, float]]:
-    """Convert per-bucket counts to the cumulative buckets that Prometheus expects."""
+    """Convert per-bucket counts to the cumulative histogram buckets that Prometheus expects."""
     total, buckets = 0, []
     for bound, count in zip((*RESPONSE_BOUNDS_S, inf), counts, strict=True):
         total += count

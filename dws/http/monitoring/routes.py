@@ -34,7 +34,7 @@ SUBSCRIBERS_MAX: Final = 64
 EVENT_MAX_BYTES: Final = 64 * KIB
 STREAM_MAX_BYTES: Final = 2 * MIB
 STREAM_MAX_S: Final = 120.0
-"""The two stream limits cap the memory and time that a slow reader can use. It reconnects afterwards."""
+"""The time limit of a dashboard event stream, to cap a slow reader's cost. The browser then reconnects."""
 
 _POLL_S: Final = 1.0
 _KEEP_POLLING_S: Final = 60.0
@@ -67,7 +67,7 @@ class StatsSnapshot(Struct):
 
 
 class MonitoringRoutes:
-    """The handler of the monitoring routes. It omits pages and apps whose name `is_private` matches."""
+    """The handler of the status, metrics and dashboard URLs. Private pages and apps are left out."""
 
     def __init__(
         self,
@@ -291,7 +291,7 @@ def encode_event(event: str, number: int, data: bytes) -> bytes:
 
 
 def _encode_feed(model: DashboardModel) -> bytes:
-    """Encode the dashboard feed, dropping rows if long names would make it exceed EVENT_MAX_BYTES."""
+    """Encode one live update of the dashboard as JSON, dropping table rows until it fits the size limit."""
     servers, rows = 100, 10
     while True:
         data = _json.encode(model.feed(time.monotonic(), servers, rows))
@@ -306,7 +306,7 @@ def _reachable(status: ClusterStatus) -> list[ServerStatus]:
 
 
 def _since(query: str) -> float:
-    """Return the time of the last history point that the dashboard already has, or -1 if it has none."""
+    """Parse `since=TIME`, the time of the newest chart point that the browser has. Return -1 if absent."""
     found = re.fullmatch(r"since=(\d{1,12}(?:\.\d{1,3})?)", query)
     return float(found[1]) if found else -1.0
 

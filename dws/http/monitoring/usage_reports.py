@@ -1,4 +1,4 @@
-"""Reporting HTTP visits to a web server once a second. Each counts exactly once in its load statistics."""
+"""Sending HTTP request counts to a web server once a second. Its load statistics count each request once."""
 
 import logging
 import secrets
@@ -16,7 +16,7 @@ _TIMEOUT_S: Final = 2.0
 
 
 class VisitReporter:
-    """A sender of visit reports to one web server. `number` is that server's ID, or -1 until it replies."""
+    """A sender of HTTP request counts to one web server. `number` is the server's ID, -1 until it replies."""
 
     def __init__(self, calls: LoopCalls, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -27,7 +27,7 @@ class VisitReporter:
         self._is_reporting = False
 
     def report(self) -> None:
-        """Send the visits counted since the last report, unless a report is still in flight."""
+        """Send the latest request counts to the web server, unless an earlier report awaits its reply."""
         if self._is_reporting:
             return
         report = self.tally.report()

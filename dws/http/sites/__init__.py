@@ -1,1 +1,1 @@
-"""Site behaviour: `_redirects`, `_headers`, folder listings and the choice of a release."""
+"""Static site features: `_redirects`, `_headers`, folder listings and choosing the deployed version."""

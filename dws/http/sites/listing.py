@@ -68,7 +68,7 @@ async def list_folder(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Fold
 
 
 def list_release_folder(files: Mapping[str, File], prefix: str, modified: float) -> Folder:
-    """List a folder of a release, given all the release's files below `prefix` by name."""
+    """Build a directory listing of `prefix` from the files that a deployed site has below it."""
     rests = (name[len(prefix) :].partition("/") for name in files)
     entries = sorted({(first, slash) for first, slash, _ in rests})
     found = Folder([], [], is_truncated=len(entries) > _ENTRIES_MAX)
@@ -82,7 +82,7 @@ def list_release_folder(files: Mapping[str, File], prefix: str, modified: float)
 
 
 def hide_protected(folder: Folder, name: str, auth: AuthFiles) -> None:
-    """Remove rules files from a listing, and entries that need a different password than its index page."""
+    """Remove `_headers`, `_redirects` and entries with a password other than the folder's from a listing."""
     above = name.rstrip("/")
     allowed = (None, auth_rule_for(f"{above}/{INDEX}", auth))
     folder.files = [

@@ -1,4 +1,4 @@
-"""The result of looking up the candidate names for a request, whether ordinary pages or files of releases."""
+"""The result of asking the balancer for the pages that could serve a URL, such as `/a` and `/a.html`."""
 
 from typing import Self
 
@@ -11,7 +11,7 @@ from dws.messages import Later, Located
 
 
 class NotInSync(Unavailable):
-    """A page's replicas are still synchronizing with the balancer. Retry after `retry_s` seconds."""
+    """A temporary error: the servers that may store a page have not synchronized with the balancer yet."""
 
     def __init__(self, retry_s: float) -> None:
         super().__init__("the servers that may hold this page are not in sync yet")
@@ -19,19 +19,19 @@ class NotInSync(Unavailable):
 
 
 class ReleasedFile(Struct, frozen=True, gc=False):
-    """The details needed to serve a page in a site that has releases."""
+    """The URL name, cache keys and cookies for serving a page of a site that uses `dws deploy`."""
 
     name: str
     """The name under which clients request the file."""
     key: str
-    """The page cache key. It is stable across releases while the file and its precompressed versions are."""
+    """The file's key in the page cache. It changes only if the file or its precompressed variants change."""
     siblings: dict[str, str] | None
-    """The blob names of the precompressed versions, by encoding. None for an ordinary page."""
+    """The storage names of a deployed file's .br, .zst and .gz variants by encoding. None if not deployed."""
     variant: str
-    """A cache key suffix that distinguishes responses with the same body but different headers."""
+    """A part of the response cache key that separates responses with the same body but different headers."""
     cookies: tuple[str, ...]
     is_in_release: bool
-    """False for an ordinary page that no release covers."""
+    """False for a page outside every folder that is managed by `dws deploy`."""
 
 
 class LookupResult(Struct):

@@ -1,7 +1,7 @@
-"""A cache of the sites' current Basic-Auth rules.
+"""A cache of the sites' current Basic-Auth rules, which come from their `_headers` files.
 
-The `_headers` files above a page are looked up in the same Locate request as the page, so a page is never
-newer than its passwords. While one of those files is unknown or unreadable, the page is not public.
+The `_headers` files in a page's ancestor folders are looked up in the same balancer request as the page, so a
+page is never newer than its passwords. While one of them is unknown or unreadable, the page is not public.
 """
 
 from collections.abc import Sequence
@@ -45,7 +45,7 @@ class PasswordCache:
         self._checked_at: dict[str, float] = {}
 
     def learn(self, files: Sequence[str], found: Sequence[Any]) -> None:
-        """Record the versions that a lookup found for these `_headers` and release state files."""
+        """Record the versions that the balancer reported for files that set passwords or list releases."""
         if len(self._seen) > _SEEN_MAX:
             self._seen.clear()
             self._versions.clear()
@@ -61,7 +61,7 @@ class PasswordCache:
             self._seen[file] = NO_PASSWORDS if each is None else self._known(file, version)
 
     def is_open(self, name: str, files: Sequence[str]) -> bool:
-        """Return True if no password or release applies to a page. `files` is the result of `names_above`."""
+        """Return True if a page is known to have no password and to be outside every deployed site."""
         seen = self._seen
         for file in files:
             if seen.get(file) is not NO_PASSWORDS:
@@ -70,7 +70,7 @@ class PasswordCache:
         return True
 
     def are_recent(self, files: Sequence[str]) -> bool:
-        """Return True if `files`, a result of `names_above`, were looked up a moment ago."""
+        """Return True if a page's password files (from `names_above`) were looked up very recently."""
         # The nearest file is never looked up without the ones above it.
         return monotonic() - self._checked_at.get(files[0], 0.0) < _RECENT_S
 
@@ -79,18 +79,21 @@ class PasswordCache:
         return self.are_recent(files) and self.is_open(name, files)
 
     def is_locked(self, name: str) -> bool:
-        """Return True if a password protects the page, according to the files looked up so far."""
+        """Return True if a password protects the page, according to the cached `_headers` files."""
         return auth_rule_for(name, self._seen) is not None
 
     def has_releases(self, name: str) -> bool:
-        """Return True if the page is in a site with releases, according to the states looked up so far."""
+        """Return True if cached lookups show that the page is in a site managed by `dws deploy`."""
         return any(map(self._versions.get, states_above(name)))
 
     def cached_auth(self, name: str) -> AuthFiles:
         return {file: self._seen.get(file, _UNREADABLE) for file in headers_files_for(name)}
 
     async def locate(self, names: list[str]) -> LookupResult:
-        """Look up stored pages together with their passwords and release states. Raises DwsError."""
+        """Ask the balancer for these pages and the files that set their passwords and releases.
+
+        Raises DwsError if the lookup fails or a `_headers` file cannot be read.
+        """
         above = list(dict.fromkeys(each for name in names for each in names_above(name)))
         requested = names + [each for each in above if each not in names]
         located = await self._lookups.locate_together(requested)

@@ -1,7 +1,7 @@
-"""On-demand loading of release states, manifests and rules, with a size-limited cache.
+"""Loading and caching the metadata of deployed sites: release histories, file manifests and rules.
 
-Entries are keyed by digest, so they are never stale, and releases share identical parts. Every method raises
-DwsError if a page is unavailable or cannot be decoded.
+Cache entries are keyed by content hash, so they are never stale, and identical data is shared between
+releases. Every method raises DwsError if a page is unavailable or cannot be decoded.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ _Read = TypeVar("_Read")
 
 
 class ReleaseReader:
-    """A caching reader of release metadata. Use it only on the event loop's thread."""
+    """A caching reader of deployed sites' manifests and rules. Use it only on the event loop's thread."""
 
     def __init__(self, lookups: LookupBatcher, fetching: PageFetcher) -> None:
         self._lookups = lookups
@@ -42,14 +42,14 @@ class ReleaseReader:
         return state or self._put(page.digest, read_state(await self._fetch(lookup, page)), page.size)
 
     async def blob_of(self, site: str, release: Release, name: str) -> str | None:
-        """Return the name of the blob that stores the file `name` in a release, or None if it is absent."""
+        """Return the content-addressed storage name of a file in a site release, or None if absent."""
         path = name[len(site) :]
         manifest = await self._read(site, release.manifest, read_manifest)
         file = (await self._read(site, manifest.part_of(path), read_part)).get(path)
         return None if file is None else blob_name(site, file.digest)
 
     async def files_below(self, site: str, release: Release, prefix: str) -> dict[str, File]:
-        """Return all files of a release below `prefix`, by full name."""
+        """Return all files below `prefix` in one release of a site, keyed by their full page names."""
         parts = (await self._read(site, release.manifest, read_manifest)).parts
         folder, files = prefix[len(site) :], {}
         for start in range(0, len(parts), _PARTS_AT_ONCE):

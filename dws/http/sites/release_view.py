@@ -1,6 +1,6 @@
-"""The cluster's pages as one request sees them: inside a site with releases, the files of one release.
+"""Resolving a request's page names to the files of one release (deployed version) of a site.
 
-Release states are looked up in the same Locate request as the page and its passwords. A request uses one
+The active release is looked up in the same balancer request as the page and its passwords. A request uses one
 release for rules, rewrites, `404.html` and listings. A file of an earlier release requires the current
 password, or its original password if there is none now. Sites without releases cost no extra requests.
 """
@@ -25,7 +25,7 @@ from dws.releases import PREVIEW, Release, state_name
 
 
 class _Choice(NamedTuple):
-    """The release selected for a request. `current` is the active release, or the visitor's preview."""
+    """The site release chosen for a request, and the `current` one: the active release, or one in preview."""
 
     site: str
     release: Release
@@ -33,7 +33,10 @@ class _Choice(NamedTuple):
 
 
 class ReleaseView:
-    """The view of one request for the page `name` in the site `root`. Methods raise DwsError."""
+    """A resolver of page names for one HTTP request, which keeps to one release of each deployed site.
+
+    `name` is the requested page and `root` is the prefix of the host's pages. Methods raise DwsError.
+    """
 
     def __init__(
         self, passwords: PasswordCache, reader: ReleaseReader, fields: Mapping[str, str], root: str, name: str
@@ -44,10 +47,10 @@ class ReleaseView:
         self._root = root
         self._name = name
         self._choices: dict[str, _Choice | None] = {}
-        """The selected release for each site, keyed by the name of the site's state page."""
+        """The release chosen for each site, keyed by the name of the file that lists the site's releases."""
         self.basis: dict[str, int] = {}
-        """The versions of the state and rules pages that affect the result (0: absent). Empty without
-        releases."""
+        """The version (0 if absent) of each release or rules file that this request depends on, for
+        validating cached results. Empty outside deployed sites."""
 
     @property
     def is_private(self) -> bool:
@@ -57,11 +60,11 @@ class ReleaseView:
 
     @property
     def is_deployed(self) -> bool:
-        """True if a deployed release, rather than ordinary pages, serves the requested name."""
+        """True if the requested page belongs to a site version published with `dws deploy`."""
         return self._choice(self._name) is not None
 
     async def locate(self, names: list[str]) -> LookupResult:
-        """Look up candidate pages (best first) together with their passwords and the site's rules files."""
+        """Look up a request's candidate pages, with their passwords, `_redirects` and `_headers`."""
         rules_files = RulesCache.names(self._root)
         stored = await self._passwords.locate(names + rules_files)
         for name in stored.pages:
@@ -84,7 +87,7 @@ class ReleaseView:
         return lookup
 
     async def rules(self, lookup: LookupResult) -> Rules:
-        """Return the site's rules, combined with those of a release deployed into the requested folder."""
+        """Return the site's redirect and header rules, plus those of a subsite that contains the URL."""
 
         async def rules_in(folder: str) -> Rules:
             return await self._reader.rules(folder, [lookup.pages.get(it) for it in RulesCache.names(folder)])
@@ -95,7 +98,7 @@ class ReleaseView:
         return rules
 
     async def folder(self, prefix: str) -> Folder | None:
-        """Return the release's listing of the folder `prefix`, or None if ordinary pages are served there."""
+        """Return the directory listing of `prefix` in a deployed site, or None outside such sites."""
         choice = self._choice(prefix)
         if choice is None:
             return None
@@ -103,7 +106,7 @@ class ReleaseView:
         return list_release_folder(files, prefix, choice.release.made_at)
 
     async def preview(self) -> Headers | None:
-        """Return redirect headers if the request enters or leaves a preview, otherwise None."""
+        """Return redirect headers for a URL that starts or ends previewing an inactive release, else None."""
         root = self._root
         requested, is_address, secret = self._name.partition(PREVIEW)
         # A preview URL contains the site's full prefix, and host mapping has prepended the root again.
@@ -147,14 +150,14 @@ class ReleaseView:
         return _Choice(site, releases[0], current)
 
     def _choice(self, name: str) -> _Choice | None:
-        """Return the nearest deployed release that covers `name`, or None for an ordinary page."""
+        """Return the chosen release of the innermost deployed site that contains `name`, or None."""
         return next((each for each in self._above(name) if each.release.manifest), None)
 
     def _above(self, name: str) -> Iterator[_Choice]:
         return filter(None, map(self._choices.get, states_above(name)))
 
     def _released_folder(self) -> str:
-        """Return the requested page's site if it was deployed into a folder below the root, otherwise ""."""
+        """Return the folder of the deployed subsite that contains the requested page, or "" if none does."""
         choice = self._choice(self._name)
         return choice.site if choice and len(choice.site) > len(self._root) else ""
 

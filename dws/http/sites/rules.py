@@ -86,7 +86,7 @@ class Rewrite(NamedTuple):
 
 
 class _Target(NamedTuple):
-    """A rule's URL-encoded target, with placeholders. `origin` is empty for a page of the same site."""
+    """The URL-encoded destination of a `_redirects` rule. `origin` is empty for a page of the same site."""
 
     origin: str
     path: str
@@ -102,7 +102,7 @@ class _RedirectRule(NamedTuple):
     forced: bool
 
     def captures(self, query: dict[str, str]) -> dict[str, str] | None:
-        """Return the values of the rule's query placeholders, or None if the query does not match."""
+        """Match a query against this redirect rule's `name=:value` parameters. Return the values, or None."""
         if query.keys() != self.parameters.keys():
             return None
         found = {}
@@ -136,7 +136,7 @@ class _RedirectRule(NamedTuple):
         return Redirect(self.status, location)
 
     def _would_loop(self, path: str, page: str, captures: dict[str, str], page_exists: bool) -> bool:
-        """Return True if the rule would match its own target again, such as `/* /en/:splat` under /en/."""
+        """Return True if this rule would redirect forever, as `/* /en/:splat` would for a path in /en/."""
         if page == path:
             return not self.parameters  # the redirect drops the parameters, so the rule would not match again
         if page_exists and page.rstrip("/") == path.rstrip("/"):
@@ -223,9 +223,9 @@ class Rules:
 
 
 class FolderRules(Rules):
-    """A site's rules combined with those of a release deployed into one of its folders.
+    """The `_redirects` and `_headers` rules of a site, combined with those of a subsite in a folder.
 
-    The release's rules take precedence. Their paths, like those of its passwords, are relative to the folder.
+    The subsite's rules take precedence. Their paths, like those of its passwords, are relative to the folder.
     """
 
     def __init__(self, outer: Rules, folder: str, inner: Rules) -> None:
@@ -236,7 +236,7 @@ class FolderRules(Rules):
         self.has_forced = outer.has_forced or inner.has_forced
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
-        """Return the redirect or rewrite for `path`, which must be inside the release's folder."""
+        """Return the redirect or rewrite for `path`, which must be inside the subsite's folder."""
         target = self._inner.target(path.removeprefix(self._folder), query, page_exists=page_exists)
         if isinstance(target, Rewrite):
             return Rewrite(target.status, self._folder + target.path)

@@ -1,8 +1,8 @@
 """A cache of each site's parsed `_redirects` and `_headers`, reloaded when their versions change.
 
-Requests that miss the fast path look up these files together with the page. For other requests they are
-refreshed once a second in the background, so a change to `_headers` takes one or two seconds to apply.
-Passwords have their own cache, without this delay.
+Requests that go through the full handler look up these files together with the page. For cached responses
+they are refreshed once a second in the background, so a change to `_headers` takes one or two seconds to
+apply. Passwords have their own cache, without this delay.
 """
 
 import logging
@@ -34,7 +34,7 @@ class _CachedRules(Struct):
 
 
 class RulesCache:
-    """The rules of each site, by prefix. It calls `changed` when cached responses must be invalidated."""
+    """A cache of each site's `_redirects` and `_headers` rules. It calls `changed` after it reloads any."""
 
     def __init__(
         self,
@@ -51,11 +51,11 @@ class RulesCache:
 
     @staticmethod
     def names(root: str) -> list[str]:
-        """Return the page names of a site's rules files."""
+        """Return the page names of a site's `_redirects` and `_headers` files."""
         return [f"{root}/_redirects", f"{root}/_headers"]
 
     def fresh(self, root: str) -> Rules | None:
-        """Return a site's cached rules without waiting, or None if they are missing or too old."""
+        """Return a site's cached redirect and header rules without waiting, or None if absent or too old."""
         cached = self._cache.get(root)
         if cached is None:
             return None
@@ -77,7 +77,8 @@ class RulesCache:
             self._cache.pop(root, None)
 
     async def located(self, root: str, lookup: LookupResult) -> Rules:
-        """Return a site's rules according to `lookup`, which must include the names of its rules files."""
+        """Return a site's redirect and header rules, reloading them if `lookup` found other file versions."""
+        # The lookup must have included both file names, or the files count as deleted.
         pages = [lookup.pages.get(name) for name in self.names(root)]
         versions = tuple(page.version if page else 0 for page in pages)
         cached = self._cache.get(root)
