@@ -51,12 +51,12 @@ class Certificate(Struct, frozen=True):
     def load(self) -> tuple[ssl.SSLContext, datetime]:
         """Read the TLS files once. Return an SSL context and the expiry time, or raise ConfigError."""
         chain, key = _read(self.cert), _read(self.key)
-        for path, text, wanted in (
+        for path, text, marker in (
             (self.cert, chain, "CERTIFICATE-----"),
             (self.key, key, "PRIVATE KEY-----"),
         ):
-            if wanted not in text:
-                raise ConfigError(f"{path} contains no PEM {wanted.rstrip('-').lower()}, which HTTPS needs")
+            if marker not in text:
+                raise ConfigError(f"{path} contains no PEM {marker.rstrip('-').lower()}, which HTTPS needs")
         if "ENCRYPTED" in key:
             raise ConfigError(f"the private key in {self.key} is encrypted; remove its passphrase")
         if kind := _unsupported_key_type(key):
@@ -108,7 +108,7 @@ def _unsupported_key_type(key: str) -> str:
     try:
         der = binascii.a2b_base64(key.partition("PRIVATE KEY-----")[2].partition("-----END")[0])
     except binascii.Error:
-        return ""
+        return ""  # OpenSSL reports a corrupt key
     return next((kind for oid, kind in _UNSUPPORTED_KEYS.items() if oid in der), "")
 
 

@@ -78,11 +78,11 @@ class Pattern:
         if end < len(self._before) or (end > len(self._before) and not self._chunks):
             return None
         found: dict[str, str] = {}
-        for wanted, segment in zip(self._before, segments, strict=False):
-            if not wanted.match_into(segment, found):
+        for expected, segment in zip(self._before, segments, strict=False):
+            if not expected.match_into(segment, found):
                 return None
-        for wanted, segment in zip(self._after, segments[end:], strict=True):
-            if not wanted.match_into(segment, found):
+        for expected, segment in zip(self._after, segments[end:], strict=True):
+            if not expected.match_into(segment, found):
                 return None
         if self._chunks:
             middle = "/".join(segments[len(self._before) : end])

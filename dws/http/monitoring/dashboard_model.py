@@ -278,10 +278,10 @@ class DashboardModel:
     def _app_rows(self, status: ClusterStatus, apps_max: int) -> dict[str, Any]:
         """Return the dashboard's app table. If it is too long, keep unhealthy apps, then the busiest."""
         apps = summarize_apps(status.apps)
-        shown = apps
+        listed = apps
         if len(apps) > apps_max:
-            shown = sorted(apps, key=lambda app: (list(app.states) == [ALIVE], -app.busy))[:apps_max]
-        return {"apps": [self._app(app) for app in shown], "apps_total": len(apps)}
+            listed = sorted(apps, key=lambda app: (list(app.states) == [ALIVE], -app.busy))[:apps_max]
+        return {"apps": [self._app(app) for app in listed], "apps_total": len(apps)}
 
     def _app(self, app: AppSummary) -> dict[str, Any]:
         nothing = _AppCounts()

@@ -54,12 +54,12 @@ _EVENTS_MAX: Final = 200
 
 #: Metric name, help text, field of ClusterStatus.
 _CLUSTER_GAUGES: Final = (
-    ("dws_epoch", "The balancer's epoch, a fencing number that increases at each start.", "epoch"),
+    ("dws_epoch", "The balancer's generation number, which increases at each start.", "epoch"),
     ("dws_pages", "Number of visible pages.", "pages"),
     ("dws_visible_bytes", "Total size of all visible pages, not counting replicas.", "bytes_visible"),
     ("dws_copies_wanted", "Default number of copies of each page.", "copies"),
     ("dws_open_batches", "Uploads and deletions that are not yet committed or aborted.", "open_batches"),
-    ("dws_garbage_records", "Records on servers that the catalog no longer references.", "garbage"),
+    ("dws_garbage_records", "Obsolete page copies that servers have yet to delete.", "garbage"),
     ("dws_balancer_uptime_seconds", "Time since the balancer started.", "uptime_s"),
 )
 _SERVER_GAUGES: Final = (
@@ -71,7 +71,7 @@ _SERVER_GAUGES: Final = (
     ("dws_server_waiting_requests", "Queued requests at the last heartbeat.", "waiting"),
     ("dws_server_service_seconds", "Time that the server needs to serve one page.", "service_s"),
     ("dws_server_probe_rtt_seconds", "Round-trip time of the balancer's probes.", "rtt_s"),
-    ("dws_server_download_load_seconds", "Read load score; reads go to the lowest.", "download_load_s"),
+    ("dws_server_download_load_seconds", "Load score; reads prefer the lowest server.", "download_load_s"),
     ("dws_server_upload_load_ratio", "Load score for upload placement, relative to the mean.", "upload_load"),
     ("dws_server_cpu_ratio", "CPU usage as a fraction of one core.", "cpu_share"),
     ("dws_server_last_heartbeat_age_seconds", "Time since the last heartbeat.", "last_beat_age_s"),
@@ -209,7 +209,8 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     yield InfoMetricFamily("dws_cluster", "The cluster's ID and load balancing policy.", about)
     for name, text, field in _CLUSTER_GAUGES:
         yield GaugeMetricFamily(name, text, getattr(status, field))
-    copies = GaugeMetricFamily("dws_pages_by_copies", "Visible pages by live copies.", labels=["copies"])
+    text = "Number of pages, grouped by how many copies they have on live servers."
+    copies = GaugeMetricFamily("dws_pages_by_copies", text, labels=["copies"])
     for label, count in zip(_COPIES, status.page_copies, strict=True):
         copies.add_metric([label], count)
     yield copies
@@ -222,13 +223,14 @@ def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:
     apart = status.separation
     lacking = sum(max(0, page.wanted - page.copies) for page in status.hot)
     for name, text, value in (
-        ("dws_too_near_pages", "Pages whose copies could be in more distant places.", apart.too_near),
-        ("dws_too_near_bytes", "Size of the pages whose copies are too close.", apart.too_near_bytes),
+        ("dws_too_near_pages", "Pages whose copies should be spread over failure domains.", apart.too_near),
+        ("dws_too_near_bytes", "Total size of the pages in dws_too_near_pages.", apart.too_near_bytes),
         ("dws_hot_pages", "Hot (heavily requested) pages, excluding private ones.", len(status.hot)),
         ("dws_hot_missing_copies", "Extra copies of hot pages that are not created yet.", lacking),
     ):
         yield GaugeMetricFamily(name, text, value)
-    yield CounterMetricFamily("dws_separated_bytes", "Bytes copied to spread replicas.", apart.copied_bytes)
+    text = "Bytes copied to spread replicas over failure domains."
+    yield CounterMetricFamily("dws_separated_bytes", text, apart.copied_bytes)
 
 
 def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> Iterator[Metric]:
@@ -239,9 +241,9 @@ def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> It
         return
     text = "1 for the balancer's current state, 0 for the other states."
     states = GaugeMetricFamily("dws_balancer_state", text, labels=["balancer", "state"])
-    text = "Shared log entries that the balancer has not applied yet."
+    text = "Metadata changes in etcd that this balancer has not applied yet."
     behind = GaugeMetricFamily("dws_balancer_behind_entries", text, labels=["balancer"])
-    text = "Time since the leader last heard from the balancer."
+    text = "Time since the leading balancer last heard from this balancer."
     silence = GaugeMetricFamily("dws_balancer_last_heard_age_seconds", text, labels=["balancer"])
     # If two balancers have the same name, the reachable one gets the label without a suffix.
     balancers = sorted(balancers, key=lambda each: each.state == AWAY)

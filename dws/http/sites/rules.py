@@ -106,10 +106,10 @@ class _RedirectRule(NamedTuple):
         if query.keys() != self.parameters.keys():
             return None
         found = {}
-        for name, wanted in self.parameters.items():
-            if placeholder := PLACEHOLDER.fullmatch(wanted):
+        for name, expected in self.parameters.items():
+            if placeholder := PLACEHOLDER.fullmatch(expected):
                 found[placeholder[1]] = query[name]
-            elif query[name] != wanted:
+            elif query[name] != expected:
                 return None
         return found
 
@@ -285,7 +285,7 @@ def _parse_redirect(line: str) -> _RedirectRule:
     target, *rest = words[index:]
     for word in rest:
         if "=" in word:
-            raise ValueError(f"{_quoted(word)}: conditions on the visitor are not supported")
+            raise ValueError(f"{_quoted(word)}: conditions such as Country= or Role= are not supported")
     status = _STATUS.fullmatch(rest[0] if rest else "301")
     if status is None or len(rest) > 1:
         raise ValueError(f"{_quoted(' '.join(rest))} is not a status; write a space in a path as %20")
@@ -340,7 +340,8 @@ class _HeadersFile:
             except ValueError as error:
                 errors.append(f"{where}: {error}")
         if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, _decode(data).splitlines()))):
-            self._blocked = unread[0] = f"{unread[0]}; a password could be missed, so all pages are blocked"
+            reason = "a Basic-Auth rule may be in the unread part, so all pages are blocked"
+            self._blocked = unread[0] = f"{unread[0]}; {reason}"
         elif _WIDE_TEXT.search(_decode(data)):
             # This happens when PowerShell appends UTF-16 to a file, for example.
             self._blocked = "_headers: the file mixes text encodings, so all pages are blocked"
