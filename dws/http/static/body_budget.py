@@ -26,7 +26,7 @@ class BodyBudget:
 
 
 class Allocation:
-    """A share of the body budget, which is returned when this object is garbage collected."""
+    """One response body's share of the memory budget, freed when this object is garbage collected."""
 
     def __init__(self, budget: BodyBudget, size_bytes: int) -> None:
         self._budget = budget
@@ -37,7 +37,7 @@ class Allocation:
         self._budget.used_bytes -= self._size_bytes
 
     def attach(self, body: bytes) -> bytes:
-        """Return the same bytes as an object that keeps this allocation for as long as it exists."""
+        """Return a copy of `body` that counts against the memory budget until it is garbage collected."""
         if not self._size_bytes:
             return body
         counted = _CountedBody(body)
@@ -46,6 +46,6 @@ class Allocation:
 
 
 class _CountedBody(bytes):
-    """A body that holds its allocation. Plain `bytes` supports neither attributes nor weak references."""
+    """A response body that keeps its memory budget share alive. Plain `bytes` cannot have attributes."""
 
     allocation: Allocation

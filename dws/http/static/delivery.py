@@ -55,20 +55,26 @@ _log = logging.getLogger("dws.http.delivery")
 
 #: Concurrent streams of large pages from other servers; more get 503. Each buffers a few MiB.
 _STREAMS_MAX: Final = 512
-#: Up to here an answer is fetched whole before its head is sent, so that a failure can be told.
+#: A body up to this size is fetched whole before responding, so that a failure can get an error status.
 _SHORT_BYTES: Final = MIB
-#: Large pages whose records are remembered.
+#: The maximum number of large pages whose metadata is cached.
 _LARGE_MAX: Final = 4096
 _REFUSALS: Final = {412: "precondition failed: the page has changed\n", 416: "range not satisfiable\n"}
-#: Of the page that was asked for, and so not of one that tells that it is missing.
+#: Headers that describe the requested page, and are therefore omitted from error pages such as 404.html.
 _VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
 
 
 class PageRequest(Struct, frozen=True):
-    """A GET or HEAD. path: without dot segments. root: the prefix of the site that it is for. rules: that
-    site's own. status: of the answer where all is well. is_exact: the URL names this very version.
-    is_private: the answer is for nobody else. guard: the passwords above its page. file: what that page is
-    shown as, in a site with releases."""
+    """A GET or HEAD request for a page, with the site rules and passwords that apply to it.
+
+    Attributes:
+        path: The URL path, without dot segments.
+        root: The page name prefix of the requested site.
+        status: The status to send on success, such as 404 when the page is a custom 404.html.
+        is_exact: True if the URL names one specific version of the page.
+        is_private: True if the response must not be shared with other clients.
+        file: The page's URL name and cache keys, if it is in a site that uses `dws deploy`.
+    """
 
     scope: Any
     proto: Any
@@ -83,13 +89,16 @@ class PageRequest(Struct, frozen=True):
     file: ReleasedFile | None = None
 
     def name_of(self, page: Page | Record) -> str:
-        """As visitors know its page."""
+        """Return the page's name in URLs, which differs from its storage name for a deployed file."""
         return self.file.name if self.file else page.name
 
 
 class SendResult(Struct, frozen=True):
-    """is_fetched: the bytes came from another server for this request, which has counted it. is_first: they
-    begin with the page's first byte, so that a download in many ranges is one true visit."""
+    """The outcome of sending a page, for request statistics.
+
+    `is_fetched` means that another server supplied the bytes and has counted the request. `is_first` means
+    that the body starts at byte 0, so that a download in many ranges counts once for hot-page detection.
+    """
 
     size_bytes: int
     is_fetched: bool = False
@@ -101,7 +110,7 @@ def cache_key(scope: Any, variant: str = "") -> CacheKey:
 
 
 class Delivery:
-    """local: the store beside this process, if there is one."""
+    """A sender of page responses from memory, from the local disk store (if any) or from another server."""
 
     def __init__(
         self,
@@ -123,7 +132,7 @@ class Delivery:
         self._large: dict[tuple[str, int], tuple[Record, bool]] = {}
 
     def at_once(self, scope: Any, proto: Any, name: str, version: int, variant: str = "") -> int:
-        """Send a page whole that somebody has asked for in the same way; its bytes, or -1 if it cannot."""
+        """Send the cached response to a plain GET of this page. Return the body size, or -1 on a miss."""
         if scope.method != "GET" or not CONDITIONS.isdisjoint(scope.headers):
             return -1
         answer = self.prepared(name, version, cache_key(scope, variant), scope.headers)
@@ -136,10 +145,11 @@ class Delivery:
     def prepared(
         self, name: str, version: int, way: CacheKey, fields: Mapping[str, str] | None = None
     ) -> tuple[ResponseHead, bytes] | None:
-        """Return what `at_once` would send. Without the request's `fields`, nothing stale is returned."""
+        """Return the cached head and body of a 200 response for this page version, or None."""
         if (held := self.memory.get(name, version)) is not None:
             answer = held.answers.get(way)
             if held.siblings and answer is not None and answer[1] is not held.bodies[""]:
+                # Without the request's headers (`fields`), a possibly stale precompressed file is never used.
                 return answer if self._are_siblings_current(held, fields) else None
             return answer
         stored = self.memory.stored(name, version)
@@ -149,7 +159,7 @@ class Delivery:
         return None if body is None else (head, body)
 
     async def send(self, request: PageRequest, page: Page) -> SendResult:
-        """Raises Unavailable, with nothing sent, if it was replaced meanwhile or no holder delivers it."""
+        """Send a page. Raises Unavailable, with nothing sent, if it was replaced or no server supplies it."""
         file = request.file
         key = file.key if file else page.name
         record = await self._record(page, key)
@@ -161,7 +171,7 @@ class Delivery:
         return await self._send_large(request, page, record, key)
 
     def _can_hold(self, record: Record, key: str) -> bool:
-        """Return False if the page has to be streamed because slow clients keep too many others in memory."""
+        """Return False if the memory budget for response bodies is used up, so the page must be streamed."""
         is_counted = self.memory.get(key, record.version) or (key, record.version) in self._loading
         return bool(is_counted) or self._budget.has_room(record.size)
 
@@ -180,8 +190,10 @@ class Delivery:
         return stat.record
 
     async def _siblings(self, request: PageRequest, record: Record) -> dict[str, tuple[Page, Record]]:
-        """`app.js.br` and its like, by encoding. Not those that are left from an earlier `app.js`, nor those
-        that are for fewer readers."""
+        """Look up a page's precompressed files, such as `app.js.br`, and return them by encoding.
+
+        Files that are older than the page, or that have different access rules, are ignored.
+        """
         own, blobs = request.name_of(record), request.file.siblings if request.file else None
         beside = {each: own + end for each, end in SUFFIXES.items() if not page_name_error(own + end)}
         names = beside if blobs is None else blobs
@@ -231,11 +243,11 @@ class Delivery:
         return SendResult(len(part), is_fetched, is_first=not verdict.start)
 
     async def _held(self, page: Page, record: Record, key: str) -> tuple[CachedPage, bool]:
-        """The page in memory; whether it was fetched for this request."""
+        """Load a page into the cache if needed. Return it, and True if this call fetched it remotely."""
         if held := self.memory.get(key, page.version):
             return held, False
         if self._local is not None and record.size <= PAGE_MAX and (body := self._local.read(record)):
-            # Nothing is waited for, so it takes no task.
+            # This read is synchronous, so it needs no task.
             self.memory.keep(held := CachedPage(record, body, key))
             return held, False
         loading = self._loading.get(which := (key, page.version))
@@ -244,7 +256,7 @@ class Delivery:
             load = self._load(page, record, key, Allocation(self._budget, record.size))
             loading = self._loading[which] = self._loop.create_task(load)
             loading.add_done_callback(lambda _: self._loading.pop(which, None))
-        # A client that hangs up must not take the page from the others.
+        # A client that disconnects must not cancel the load for the other requests.
         loaded, is_fetched = await asyncio.shield(loading)
         return loaded, is_fetched and is_first
 
@@ -260,7 +272,7 @@ class Delivery:
         return held, is_fetched
 
     async def _held_siblings(self, request: PageRequest, held: CachedPage) -> dict[str, Precompressed]:
-        """Return the page's precompressed files by encoding.
+        """Return a page's precompressed files, such as `app.js.br`, by encoding, and cache them.
 
         A page that has none is not checked again, so it costs no further lookup.
         """
@@ -287,7 +299,7 @@ class Delivery:
         )
 
     async def _encoded(self, held: CachedPage, encoding: str) -> str:
-        """This encoding, once the page is held in it; none if that is no shorter."""
+        """Compress a cached page, once. Return `encoding`, or "" if the result is not smaller."""
         if encoding not in held.bodies:
             async with held.encoding:
                 if encoding not in held.bodies:
@@ -332,7 +344,7 @@ class Delivery:
     async def _stream(
         self, request: PageRequest, page: Page, status: int, headers: Headers, start: int, end: int
     ) -> SendResult:
-        """From another server."""
+        """Send a byte range of a page while fetching it from another server."""
         reader = self.fetching.open(page, start, end)
         part = await reader.next()
         if end - start <= _SHORT_BYTES and self._budget.has_room(end - start):
@@ -344,7 +356,7 @@ class Delivery:
         try:
             await send_stream(request.proto, status, headers, part, reader.next)
         except DwsError as error:
-            # Its head is sent: that it breaks off is all that the client can be told.
+            # The headers are already sent, so aborting the response is the only way to signal the error.
             _log.warning("aborted the response for %s: %s", ascii(page.name[:200]), error)
             self._broken_off()
         # It counts as a stream until the client has taken the last chunks, which stay in memory until then.
@@ -352,7 +364,7 @@ class Delivery:
         return SendResult(end - start, is_fetched=True, is_first=not start)
 
     async def _is_utf8(self, page: Page, record: Record, key: str) -> bool:
-        """By its first chunk, once for each version."""
+        """Return True if a large page is UTF-8 text, judging by its first chunk. Cached per page version."""
         which = (key, page.version)
         if which not in self._large:
             kind = page_type(record)
@@ -371,11 +383,11 @@ class Delivery:
 
 
 class _PageResponse:
-    """What a request makes of a page. is_text: its bytes are UTF-8."""
+    """A builder of the status and headers for one page request. `is_text` means that the page is UTF-8."""
 
     def __init__(self, request: PageRequest, record: Record, is_text: bool) -> None:
         get = request.scope.headers.get
-        # Conditions are about the page that was asked for, not about one that tells that it is missing.
+        # Conditional headers apply to the requested page, not to an error page such as 404.html.
         self.asked = RequestConditions() if request.status != 200 else RequestConditions(
             get("range"), get("if-none-match"), get("if-modified-since"), get("if-match"),
             get("if-unmodified-since"), get("if-range"),
@@ -383,10 +395,10 @@ class _PageResponse:
         self._request = request
         name = request.name_of(record)
         self._method = request.scope.method
-        # One that is served in place of others has no end of paths.
+        # A substitute page, such as a rewrite target, can have unlimited paths, so it is not cached.
         is_named = request.status == 200 and name in candidates(request.root + request.path)
         self.is_plain = is_named and not request.is_private and self.asked == RequestConditions()
-        """Whether all who ask for this path get the same."""
+        """True if the response can be cached, because it is public, unconditional and not a rewrite."""
         kind, own = page_type(record), request.rules.headers(request.path)
         self._removed = request.rules.removed(request.path)
         if not is_named:
@@ -395,14 +407,14 @@ class _PageResponse:
             self._removed -= {"cache-control"}
         self._own = dict(own)
         if is_text:
-            # It is not compressed, whatever a rule for its whole folder says.
+            # UTF-8 text is not compressed data, even if a rule sets Content-Encoding for its whole folder.
             self._own.pop("content-encoding", None)
         is_encoded = "content-encoding" in self._own
         if is_encoded and kind == content_type(name):
             self._own.setdefault("content-type", content_type(uncompressed(name)))
         may_encode = not is_encoded and self.asked.range is None and is_compressible(kind)
         self.encodings = accepted_encodings(get("accept-encoding")) if may_encode else ()
-        """Those that the page may be sent in, the best first."""
+        """The content encodings that this response may use, best first."""
 
     def head(self, shown: Representation) -> tuple[ConditionResult, Headers]:
         request = self._request
@@ -418,7 +430,8 @@ class _PageResponse:
         else:
             headers = page_headers(shown, verdict, list(self._own.items()), self._removed)
         if is_released and bare_type(shown.content_type) == "text/html":
-            # Or a cache hands a new page, without Set-Cookie, to a browser whose cookie names the old parts.
+            # Otherwise a cache could serve new HTML without Set-Cookie to a browser whose cookie still
+            # selects the old release's assets.
             headers = add_vary("cookie", headers)
         if request.file:
             headers += [("set-cookie", each) for each in request.file.cookies]

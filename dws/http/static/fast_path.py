@@ -1,7 +1,7 @@
-"""The fast path for page requests: most are served without a task, and later from the response cache.
+"""The fast path for page requests, which serves most of them from caches without an asyncio task.
 
-It never gives a response that the full handler would not give. Requests that depend on a rule, password or
-token, or on data that is not cached yet, are passed to the full handler, `answer`.
+It never gives a response that the full handler would not give. Requests that depend on a redirect rule, a
+password or token, or on data that is not cached yet, are passed to the full handler, `answer`.
 """
 
 import asyncio
@@ -42,33 +42,33 @@ from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 
-#: However old pages may be here, a rollback is seen within a second.
+#: The staleness limit in deployed sites, whatever the configured one, so a rollback applies within a second.
 _STALE_RELEASE_S: Final = 0.5
 
 Response = tuple[ResponseHead, bytes]
-#: (path as it stands in a URL, query, holders) → a redirect's headers; None: it is served here.
+#: Maps (encoded URL path, query, IDs of servers with the page) to redirect headers. None: serve it here.
 Redirector = Callable[[str, str, list[int]], "Headers | None"]
 
 
 class MetricsRecorder(Protocol):
-    """Counts what was answered. seconds: from the request to the answer's first byte, or its end."""
+    """The interface for counting page responses. `seconds` is the time until a response starts or ends."""
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
-        """A page, from memory or the store beside. holder: of the copy that the balancer chose for it.
-        is_first: as of SendResult."""
+        """Count a page served from memory or local disk. `holder` is the server that the balancer chose for
+        it, and `is_first` is False for a range that starts after the first byte."""
 
     def fetched(self, seconds: float) -> None:
-        """A page that came from another server, which has counted it."""
+        """Count the response time of a page fetched from another server, which counts the request itself."""
 
     def redirected(self, seconds: float) -> None:
-        """A visitor was sent to a web server."""
+        """Count a request that was redirected to a web server."""
 
     def failed(self) -> None:
-        """There was no answer, or only a part, for a reason that is not the client's."""
+        """Count a request that failed or was aborted for a reason other than a client error."""
 
 
 class FastPath(ABC):
-    """What a `SiteHandler` does without waiting; the arguments are described there."""
+    """The part of the page handler that needs no asyncio task. `SiteHandler` documents the arguments."""
 
     def __init__(
         self,
@@ -100,14 +100,14 @@ class FastPath(ABC):
 
     @abstractmethod
     async def answer(self, scope: Any, proto: Any, found: tuple[PageRequest, Page] | None = None) -> None:
-        """The long way."""
+        """Handle a page request with all checks and lookups, when it cannot be served from the caches."""
 
     @abstractmethod
     def not_now(self, proto: Any, error: DwsError) -> None:
-        """Answer 503."""
+        """Respond with 503 Service Unavailable because of `error`."""
 
     def root_of(self, scope: Any) -> str:
-        """The prefix below which the pages of the site lie that the request is for."""
+        """Return the page name prefix that the request's Host header maps to, or "" if it has none."""
         return self._sites.get(host_name(scope.headers.get("host", "")), "") if self._sites else ""
 
     def begin(self, scope: Any, proto: Any) -> bool:
@@ -124,7 +124,7 @@ class FastPath(ABC):
             else:
                 self._begin_plain(root, asked, scope, proto, began)
             return True
-        # With keys it may have become private, and here the balancer is not asked.
+        # If the cluster uses tokens, the page may have become private, and no balancer lookup is made.
         can_be_private = self._permission.has_keys
         return path.startswith(VERSIONS) and not can_be_private and self._exact_at_once(path, scope, proto)
 
@@ -141,7 +141,7 @@ class FastPath(ABC):
             return
         found = leased[0]
         if self._leads is not None and found is not None and found[1] > PAGE_MAX:
-            # A long download is worth the balancer's choice, which knows the servers' loads.
+            # For a long download, let the balancer choose the server, because it knows their loads.
             self.lookups.locate(name, asker, files)
             return
         self._passwords.learn(files, leased[1:])
@@ -153,7 +153,7 @@ class FastPath(ABC):
     def _begin_released(
         self, root: str, shortcut: CachedRoute, asked: PlainPath, scope: Any, proto: Any, began: float
     ) -> None:
-        """The same in a site with releases, for a request like one that has gone the long way."""
+        """Start serving a file of a deployed site, using the route cached by an earlier request."""
         asker, file = (root, shortcut, asked, scope, proto, began), shortcut.file
         leased = self.holding.find((shortcut.page, *shortcut.basis))
         if leased is None:
@@ -166,7 +166,7 @@ class FastPath(ABC):
         elif self._leads is not None and leased[0] is not None and leased[0][1] > PAGE_MAX:
             self.lookups.locate(shortcut.page, asker, shortcut.basis)
         elif self._by_shortcut(leased[0], leased[1:], *asker):
-            # This prolongs the replays of ordinary pages too, so their rules have to be looked at.
+            # This also extends the cached responses of undeployed pages, so their rules must be refreshed.
             self._rules.fresh(root)
             self._replays.expect_releases()
             self._keep_replay(scope, asked, shortcut.page, leased[0], file.key, file.variant)
@@ -190,12 +190,13 @@ class FastPath(ABC):
     def _lead_again(
         self, names: tuple[str], path: str, query: str, heads: dict[tuple[int, ...], ResponseHead]
     ) -> Response | None:
-        """heads: those made so far, by the table of servers and the holders that they name."""
+        """Return a 302 to a web server for a repeated request, or None if the page needs a new lookup."""
         began = monotonic()
         leased = self.holding.find(names)
         if leased is None or leased[0] is None or self._leads is None:
             return None
         holders = leased[0][4]
+        # `heads` caches the serialized redirects, by server list version and the page's servers.
         if (head := heads.get(key := (self.lookups.directory.table, *holders))) is None:
             if (headers := self._leads(path, query, holders)) is None:
                 return None
@@ -214,7 +215,7 @@ class FastPath(ABC):
         self._replays.clear()
 
     def _exact_at_once(self, path: str, scope: Any, proto: Any) -> bool:
-        """Nobody has to be asked what a version is that was sent before."""
+        """Serve a /_dws/version/ URL from the cache, with no lookup as it never changes. False on a miss."""
         began = monotonic()
         asked = parse_version_path(path) if len(path) <= VERSION_PATH_MAX_CHARS else None
         if asked is None or asked.cluster != self._cluster:
@@ -228,7 +229,7 @@ class FastPath(ABC):
         return True
 
     def _located(self, askers: list[Any], files: list[str], answer: Located | DwsError) -> None:
-        """What `begin` has begun is told here."""
+        """Continue the page requests that were waiting for this lookup reply from the balancer."""
         if isinstance(answer, DwsError):
             for asker in askers:
                 self.not_now(asker[4], answer)
@@ -245,7 +246,7 @@ class FastPath(ABC):
         self, found: Any, root: str, name: str, asked: PlainPath, scope: Any, proto: Any, began: float,
         files: tuple[str, ...],
     ) -> bool:  # fmt: skip
-        """Whether the page is there, and no rule has a say; then it is sent, or will be."""
+        """Serve or redirect a public page that no rule overrides. Return False if it needs full handling."""
         rules = self._rules.fresh(root)
         if rules is None or rules.has_forced or not found[4]:
             return False
@@ -267,9 +268,10 @@ class FastPath(ABC):
         self, found: Any, basis: list[Any] | None, root: str, shortcut: CachedRoute, asked: PlainPath,
         scope: Any, proto: Any, began: float,
     ) -> bool:  # fmt: skip
-        """Whether it holds; the request is answered either way. basis: as it is now, if it was looked up."""
+        """Respond using a cached route. If it is outdated, use the full handler instead and return False."""
         file = shortcut.file
         is_closed = self.lookups.private and any(map(self._takes_token, (file.name, root + asked.name)))
+        # `basis` holds the current versions of the files that the route depends on, if they were looked up.
         if found is None or not found[4] or is_closed or not (basis is None or shortcut.holds(basis)):
             self._shortcuts.forget(root, scope)
             self._begin_task(self.answer(scope, proto))
@@ -289,7 +291,7 @@ class FastPath(ABC):
         return True
 
     def _led(self, quoted: str, holders: list[int], scope: Any, proto: Any, began: float) -> bool:
-        """Whether the visitor was sent to a web server."""
+        """Redirect the client to a web server that stores the page. Return False if not redirected."""
         if self._leads is None or (headers := self._leads(quoted, scope.query_string, holders)) is None:
             return False
         proto.response_empty(302, headers)
@@ -298,7 +300,7 @@ class FastPath(ABC):
 
     def _begin_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
-        # The loop itself holds its tasks weakly.
+        # The event loop holds only weak references to tasks.
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

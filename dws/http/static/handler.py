@@ -3,8 +3,8 @@
 It resolves a path by the conventions of static sites: index.html, 404.html, _redirects and passwords. The
 query string belongs to the site, and has no special meaning to dws.
 
-Each request gets the currently visible version of a page or an error, based on a lease or a lookup at the
-balancer. The exception is a gateway that allows stale pages, if the request permits that (see `may_be_old`).
+Each request gets the current version of a page or an error. The version comes from the balancer, or from a
+cache that a balancer lease keeps valid. Only a gateway configured to allow stale pages may serve older ones.
 """
 
 import asyncio
@@ -55,20 +55,26 @@ from dws.sdk.transport.leader_rpc import LeaderCalls
 
 _log = logging.getLogger("dws.http.site")
 
-#: Lookups of a page that is replaced again and again while it is read.
+#: The maximum attempts to serve a page that keeps being replaced while it is read.
 _TRIES: Final = 3
 _AGAIN_WITHIN_S: Final = 2.0
-#: While the balancer is away every request fails for the same reason.
+#: Warnings are rate-limited, because every request fails for the same reason while the balancer is down.
 _WARN_EVERY_S: Final = 1.0
 #: Versions that a web server remembers having served without a password or token.
 _PUBLIC_VERSIONS_MAX: Final = 16_384
 
 
 class SiteHandler(FastPath):
-    """balancer: its clients' endpoint. local: the store beside this process, if there is one. leads: where a
-    visitor is sent instead. sites: host name → prefix below which its pages lie. listings: whether a folder
-    without an index shows what is in it. url: where it is found. permission: says who may
-    read what is private."""
+    """The handler of GET and HEAD requests for pages, with redirects, passwords and directory listings.
+
+    Args:
+        balancer: The balancer's endpoint for clients.
+        local: The disk store of the web server that this process belongs to, if any.
+        leads: A function that builds redirects to web servers. If None, pages are served here.
+        sites: Maps a host name to the name prefix of its pages.
+        listings: If True, a folder without an index page gets a directory listing.
+        url: The public URL of this process.
+    """
 
     def __init__(
         self,
@@ -93,14 +99,14 @@ class SiteHandler(FastPath):
         self._calls = calls
         self._reader = ReleaseReader(self.lookups, self._delivery.fetching)
         self.rest: Callable[[Any, Any, str], Awaitable[bool]] = _nobody
-        """Answers what there is no page for, if it can."""
+        """The fallback handler for a path that has no page. It returns True if it has responded."""
         self.is_hidden: Callable[[str, str], bool] = lambda site, path: False
-        """Returns True for a path below an app's prefix, whose pages only the app may show."""
+        """A predicate that is True for paths that belong to a hosted app, whose pages must not be served."""
         self._warned_at = -_WARN_EVERY_S
         self._served_publicly: OrderedDict[tuple[str, int], None] = OrderedDict()
 
     async def answer(self, scope: Any, proto: Any, found: tuple[PageRequest, Page] | None = None) -> None:
-        """GET or HEAD of any path that is not reserved. found: its page, by a lookup of this moment."""
+        """Handle a GET or HEAD of a path outside /_dws/. `found` is the page, if it was just looked up."""
         began = monotonic() if found is None else found[0].began
         left = _TRIES
         try:
@@ -112,15 +118,15 @@ class SiteHandler(FastPath):
                         await self._answer(scope, proto, began)
                     return
                 except NotInSync as error:
-                    # As for a moment after another balancer took the lead.
+                    # This happens briefly after a balancer failover.
                     if monotonic() - began > self._calls.patience_s:
                         raise
                     await asyncio.sleep(error.retry_s)
                 except Unavailable:
                     found = None
                     left -= 1
-                    # Replaced while it was read, say: the next lookup knows better. One that was waited for
-                    # is not to be had now.
+                    # If the page was replaced while it was read, a new lookup finds the new version. After a
+                    # slow failure, a retry is unlikely to help.
                     if not left or monotonic() - began > _AGAIN_WITHIN_S:
                         raise
         except ClientGone:
@@ -149,11 +155,11 @@ class SiteHandler(FastPath):
             send_page(proto, scope.method, name_error_status(name), builtin_pages.bad_name(fault))
             return
         own = candidates(root + path)
-        # Then the index of a directory that was asked for without its slash.
+        # For a directory that was requested without its trailing slash, also try its index page.
         names = own if is_directory else own + candidates(f"{name}/")
         lookup = await view.locate(names)
         first = lookup.first(names)
-        # Before anything is told of it, if only that there is none.
+        # Check access before revealing anything about the page, even that it does not exist.
         self._check(scope, name)
         is_closed = self._admit(scope, first or name, lookup.auth) or view.is_private
         rules = await (view.rules(lookup) if view.basis else self._rules.located(root, lookup))
@@ -168,7 +174,7 @@ class SiteHandler(FastPath):
             await self._missing(request, view)
         elif first in own:
             stored = lookup.pages[first].name
-            # An ordinary `about.html` gives way to an `about` that is put later.
+            # Do not cache a route to an undeployed `about.html`: a later upload of `about` takes precedence.
             is_settled = view.basis and not rules.has_forced and (first == name or stored != first)
             if is_settled and not (is_closed or self._stays_here(scope)):
                 self._shortcuts.keep(request, stored, lookup.files[first], view.basis)
@@ -177,7 +183,7 @@ class SiteHandler(FastPath):
             self._to_directory(scope, proto, path)
 
     async def _found(self, request: PageRequest, lookup: LookupResult, name: str) -> None:
-        """A page there is: here, or where the visitor is sent."""
+        """Serve an existing page, or redirect the client to a web server that stores it."""
         page = lookup.pages[name]
         if not page.holders:
             lookup.check_in_sync(page)
@@ -186,20 +192,23 @@ class SiteHandler(FastPath):
             self._unavailable(request.proto, f"No live server holds this page; it was last on {last}.")
             return
         is_closed = self._admit(request.scope, name, request.auth) or request.is_private
-        # A token, password or cookie is for where it was sent to: no client brings it to another server.
+        # Clients do not send a token, password or cookie to another host, so never redirect those.
         scope, proto = request.scope, request.proto
         may_lead = request.status == 200 and not is_closed and not (request.file and self._stays_here(scope))
         if not (may_lead and self._led(url_path(request.path), page.holders, scope, proto, request.began)):
             await self._send(request, page)
 
     def _stays_here(self, scope: Any) -> bool:
-        """Whether a gateway that redirects is asked for a part by its own cookie. A web server may know
-        another one, and Chromium drops a script that it got here when it is redirected to a 304."""
+        """Return True if a redirecting gateway must serve an asset itself, because of a release cookie.
+
+        The browser may have a different cookie for the web server, and Chromium discards a script that it
+        cached from the gateway if a redirect leads to a 304.
+        """
         visitor = visitor_of(scope.headers)
         return self._leads is not None and visitor.navigates is False and bool(visitor.cookies)
 
     async def _rewritten(self, request: PageRequest, view: ReleaseView, path: str, status: int) -> None:
-        """Another page instead. No rule is looked for again, so there is no loop."""
+        """Serve the target page of a rewrite rule. Rules are not applied to the target, so none can loop."""
         path = normalize_path(path)
         names = [] if self.is_hidden(request.root, path) else candidates(request.root + path)
         lookup = await view.locate(names)
@@ -209,9 +218,9 @@ class SiteHandler(FastPath):
             await self._missing(request, view)
 
     async def _missing(self, request: PageRequest, view: ReleaseView) -> None:
-        """What is in a folder, or 404 with the site's own page for it: the nearest one."""
+        """Handle a path without a page: try the app at `/`, a folder listing, then the nearest 404.html."""
         if view.basis and request.is_private and is_websocket_upgrade(request.scope):
-            # `is_private`, by which an app's callers are checked, knows no passwords of releases.
+            # Requests to apps are checked with `is_private`, which does not know the passwords in releases.
             self._permission.check_origin(request.scope)
         if request.status == 200 and await self.rest(request.scope, request.proto, request.path):
             return
@@ -234,7 +243,7 @@ class SiteHandler(FastPath):
             send_page(proto, method, 200, builtin_pages.empty(self._url))
 
     async def _listed(self, request: PageRequest, view: ReleaseView) -> bool:
-        """Whether the path is a folder, and so was answered."""
+        """Send a directory listing, or redirect to add the slash. Return False if the path is no folder."""
         path, proto = request.path, request.proto
         is_directory = path.endswith("/")
         prefix = request.root + path + ("" if is_directory else "/")
@@ -250,19 +259,19 @@ class SiteHandler(FastPath):
         return True
 
     def _leave_out_private(self, folder: Folder, name: str) -> None:
-        """What is private is named below private folders alone."""
+        """Remove entries that require a token from a listing, unless its folder requires one too."""
         if self.lookups.private and not self._takes_token(name):
             folder.files = [each for each in folder.files if not self._takes_token(each.name)]
             above = name.rstrip("/")
             folder.folders = [each for each in folder.folders if not self._takes_token(f"{above}/{each}/")]
 
     def _to_directory(self, scope: Any, proto: Any, path: str) -> None:
-        """Relative links start from the slash."""
+        """Redirect to the same path with a trailing slash, so that relative links in the folder work."""
         query = f"?{scope.query_string}" if scope.query_string else ""
         proto.response_empty(302, [("location", f"{url_path(path)}/{query}"), NO_STORE, ANY_ORIGIN])
 
     async def _send(self, request: PageRequest, page: Page) -> None:
-        # Also where a rule led to it, from a path that is open.
+        # Check the page itself too, because a rewrite may have led to it from a public path.
         if self._admit(request.scope, request.name_of(page), request.auth):
             request = replace(request, is_private=True)
         if self._local is not None and not request.is_private:
@@ -274,7 +283,7 @@ class SiteHandler(FastPath):
         except Unavailable:
             self.holding.forget(page.name)
             raise
-        # Rules that changed while the page came have not voided the answer that was kept just now.
+        # If the rules changed while the page was loading, the response that was just cached is outdated.
         has_roots_rules = not request.is_exact and request.file is None
         is_outdated = has_roots_rules and not self._rules.are_current(request.root, request.rules)
         if is_outdated and (held := self._delivery.memory.get(page.name, page.version)):
@@ -288,20 +297,20 @@ class SiteHandler(FastPath):
 
     @property
     def is_open(self) -> bool:
-        """Whether it is sure that nothing is private."""
+        """True if no page can require a token: the cluster has no security keys and no private paths."""
         return self.lookups.private == () and not self._permission.has_keys
 
     def learn_private(self) -> None:
-        """Have it known what is private, for requests that ask the balancer for no page."""
+        """Refresh the list of private path prefixes in the background, for requests that look up no page."""
         self._begin_task(self._learn_private())
 
     async def _learn_private(self) -> None:
         with suppress(DwsError):
-            # A request that needs it asks again, and reports the error.
+            # A request that needs the list repeats the lookup and reports the error.
             await self.lookups.learn_private()
 
     async def check_read(self, scope: Any, *names: str) -> None:
-        """Raises HttpError, or DwsError where nobody says what is private."""
+        """Raise HttpError unless the request may read `names`, or DwsError if the balancer cannot tell."""
         if self._permission.has_keys:
             await self.lookups.learn_private()
         self._check(scope, *names)
@@ -324,7 +333,7 @@ class SiteHandler(FastPath):
         self._admit(scope, name, auth)
 
     async def as_shown(self, name: str) -> tuple[str | None, AuthFiles]:
-        """The page that new visitors get for this name, None if a release has none; and its passwords."""
+        """Return a page's storage name (None if its site's active release lacks it) and its passwords."""
         auth = await self._passwords.auth(name)
         if not self._passwords.has_releases(name):
             return name, auth
@@ -332,8 +341,8 @@ class SiteHandler(FastPath):
         return lookup.pages[name].name if name in lookup.pages else None, lookup.auth
 
     def _admit(self, scope: Any, name: str, auth: AuthFiles) -> bool:
-        """Whether the page is for some readers only. Raises HttpError if this is none of them."""
-        # A request has one Authorization: the operator's token goes before the site's password.
+        """Check a page's token or password, and return True if it has one. Raises HttpError if denied."""
+        # A request has only one Authorization header, so the operator's token overrides the site's password.
         if self._takes_token(name):
             self._check(scope, name)
             return True
@@ -346,17 +355,17 @@ class SiteHandler(FastPath):
         self._permission.check_read(scope, self.lookups.private or (), *names)
 
     def is_private(self, name: str) -> bool:
-        """Whether it is known that not everybody may read it."""
+        """Return True if the page is known to need a token or password, or is internal deploy data."""
         return is_in_releases(name) or self._takes_token(name) or self._passwords.is_locked(name)
 
     async def version(self, scope: Any, proto: Any, path: str) -> None:
-        """Send exactly this version of a page, if it is visible or this process has served it publicly."""
+        """Serve a /_dws/version/ URL, if that page version is current or was served publicly here before."""
         began = monotonic()
         asked = parse_version_path(path) if len(path) <= VERSION_PATH_MAX_CHARS else None
         if asked is not None and not is_rules_file(asked.name):
             name = asked.name
             page = await self._exact(*asked)
-            # After the page was found, so that the passwords are not older than it.
+            # Look up the passwords after the page, so that they are not older than the page.
             stored, auth = await self.as_shown(name)
             self._admit(scope, name, auth)
             if page is not None and stored == name:
@@ -401,7 +410,7 @@ async def _nobody(scope: Any, proto: Any, path: str) -> bool:
 
 
 def send_page(proto: Any, method: str, status: int, text: str) -> None:
-    """A page of HTTP's own, or only its head."""
+    """Send an HTML page generated by dws, such as an error page. A HEAD request gets only the headers."""
     if method == "HEAD":
         length = ("content-length", str(len(text.encode())))
         proto.response_empty(status, [*PAGE_HEADERS, length])

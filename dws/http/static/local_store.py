@@ -31,7 +31,7 @@ _CHECKED_FILES_MAX: Final = 4_096
 
 
 class _VerifiedChunks:
-    """Which chunks of a file were right, until when that is believed."""
+    """A record of which chunks of a file passed their checksum test, and when that result expires."""
 
     __slots__ = ("chunks", "until")
 
@@ -41,7 +41,10 @@ class _VerifiedChunks:
 
 
 class LocalStore:
-    """damaged: told of each page whose bytes are wrong here. Belongs to the loop's thread."""
+    """A checksum-verifying reader of the pages on this web server's disk. Event loop thread only.
+
+    It calls `damaged` with the name and version of each corrupt page that it finds.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, reader: PageReader, damaged: Callable[[str, int], None]
@@ -58,13 +61,13 @@ class LocalStore:
         self._threads.shutdown(cancel_futures=True)
 
     def tick(self, now: float) -> None:
-        """About once a second."""
+        """Free the LMDB reader slots of dead processes once a minute. Call this about once a second."""
         if now >= self._readers_at:
             self._readers_at = now + _READERS_EVERY_S
             self._reader.check_readers()
 
     def record(self, name: str, version: int) -> Record | None:
-        """None: not held here, or the disk fails: another holder may do better."""
+        """Return the metadata of a page version, or None if it is not on this disk or cannot be read."""
         try:
             return self._reader.record(name, version)
         except (OSError, lmdb.Error) as error:
@@ -72,7 +75,7 @@ class LocalStore:
             return None
 
     async def body(self, record: Record) -> bytes | None:
-        """A whole page, of at most GET_MAX_BYTES; None if it is not to be had here as it should be."""
+        """Return a whole page of up to GET_MAX_BYTES, or None if it is missing or corrupt on this disk."""
         if record.size <= CHUNK_BYTES:
             body = self.read(record)
         else:
@@ -82,21 +85,21 @@ class LocalStore:
         return body
 
     async def file(self, record: Record, start: int, end: int) -> Path | None:
-        """The file that holds these bytes at their offsets, as of a minute ago at most; None as above."""
+        """Return the path of a large page's file, or None if the byte range is missing or corrupt."""
         if await self._check(record, start, end):
             return self._reader.page_file(record)
         self._tell_damaged(record)
         return None
 
     async def head(self, record: Record) -> bytes | None:
-        """The first bytes of a large page, as they are."""
+        """Return the first 64 KiB of a large page, without verifying its checksum."""
         read = self._reader.read
         return await self._loop.run_in_executor(
             self._threads, read, record.name, record.version, 0, _HEAD_BYTES
         )
 
     def read(self, record: Record) -> bytes | None:
-        """As `body`, in the caller's thread; damage is left for that to report."""
+        """Read and verify a whole page synchronously. Return None, silently, if it is missing or corrupt."""
         try:
             body = self._reader.get(record.name, record.version)
         except (OSError, lmdb.Error) as error:
@@ -106,18 +109,18 @@ class LocalStore:
         return body if is_right else None
 
     def read_again(self, page: EvictedPage) -> bytes | None:
-        """As `read`, from where it lay the last time."""
+        """Read and verify a page that was evicted from memory, reusing its cached location on disk."""
         record = page.record
         try:
             if page.get is None:
                 page.get = self._reader.getter(record.name, record.version)
             body = page.get()
         except (OSError, lmdb.Error):
-            return self.read(record)  # which tells what is wrong
+            return self.read(record)  # this logs the error
         return body if body is not None and blake3(body).digest() == record.digest else None
 
     def _tell_damaged(self, record: Record) -> None:
-        # One that was dropped meanwhile is none.
+        # A page that was deleted in the meantime is not corrupt.
         if self.record(record.name, record.version) is not None:
             _log.error("%s (version %s) is corrupt on this disk", record.name, format_version(record.version))
             self._damaged(record.name, record.version)
@@ -127,7 +130,7 @@ class LocalStore:
         first, last = start // CHUNK_BYTES, (end - 1) // CHUNK_BYTES + 1
         if self._is_checked(key, first, last):
             return True
-        # A request for the same page meanwhile waits, and then finds its chunks checked.
+        # Concurrent requests for the same page wait here, and then find its chunks already verified.
         lock = self._checking.setdefault(key, asyncio.Lock())
         try:
             async with lock:
@@ -157,6 +160,6 @@ class LocalStore:
         return checked.chunks.count(1, first, last) == last - first
 
     def _check_now(self, record: Record, chunks: list[int]) -> bool:
-        """In a thread."""
+        """Return True if these chunks of a page match their checksums. This blocks, so run it in a thread."""
         digests = self._reader.digest_list(record.name, record.version)
         return digests is not None and self._reader.check_chunks(record, digests, chunks)

@@ -1,8 +1,7 @@
-"""A size-limited in-memory cache of small pages and their prepared responses, by page version.
+"""A size-limited in-memory cache of small pages and their serialized responses, by page version.
 
-The caller must know which version is visible, from the balancer or from its lease. On a web server, an
-evicted page's response heads stay cached, because building a head costs more than reading the page from the
-store.
+The cache does not know which version of a page is current; the caller must. On a web server, an evicted
+page's response headers stay cached, because building them costs more than reading the page from disk.
 """
 
 import asyncio
@@ -23,44 +22,44 @@ from dws.messages import Record
 
 #: The cache size per process, including response heads and keys. Least recently used pages are evicted.
 _HELD_BYTES_MAX: Final = 64 * MIB
-#: A page of any kind up to here, and text up to there, since it is sent encoded.
+#: The size limits for cached pages: of any type, and of text, which must be in memory to be compressed.
 PAGE_MAX: Final = 256 * KIB
 TEXT_MAX: Final = 8 * MIB
-#: What a page takes besides its bytes.
+#: The memory that a cached page uses besides its content.
 _OVERHEAD_BYTES: Final = 2 * KIB
-#: Ways in which one page is asked for: paths and Accept-Encoding fields.
+#: The maximum cached responses per page. There is one for each combination of path and Accept-Encoding.
 _ANSWERS_MAX: Final = 32
 #: On a web server, the limit for the response heads of evicted pages. The oldest are dropped first.
 _HEADS_BYTES_MAX: Final = 64 * MIB
 _HEAD_OVERHEAD_BYTES: Final = KIB
-#: After so many reads from the store a page is worth its memory again.
+#: After this many reads from disk, an evicted page is cached in memory again.
 _READS_MAX: Final = 100
 
-#: How a page is asked for: the path, after a released file's variant; and Accept-Encoding.
+#: The key of a cached response: the URL path (after `ReleasedFile.variant`, if any) and Accept-Encoding.
 CacheKey = tuple[str, str | None]
 
 
 def is_small(record: Record) -> bool:
-    """Whether it is held as a whole."""
+    """Return True if a page is small enough to be cached whole in memory."""
     if record.size <= PAGE_MAX:
         return True
     return record.size <= TEXT_MAX and is_compressible(page_type(record), record.size)
 
 
 class Precompressed(NamedTuple):
-    """A precompressed file, such as `app.js.gz`, that is sent for the page beside it."""
+    """A precompressed file, such as `app.js.gz`, that is sent in place of the original, `app.js`."""
 
     record: Record
     body: bytes
 
 
 class CachedPage:
-    """One version of a page, its bytes checked.
+    """One version of a page in memory, with a verified checksum.
 
-    key: by which it is held; its name, unless it is a released file.
-    answers: head and body of a plain 200, for the same request again.
-    bodies: by encoding, "" for none; empty where it was no shorter.
-    siblings: by encoding, as the site has compressed it; None: they were not looked for yet.
+    key: The cache key. It is the page name, except for a file of a deployed site.
+    answers: Serialized 200 responses, for repeated requests.
+    bodies: The content by encoding ("" for uncompressed). Empty if compression did not make it smaller.
+    siblings: The site's own precompressed files by encoding, or None if they were not looked up yet.
     """
 
     __slots__ = ("answers", "bodies", "encoding", "is_utf8", "key", "record", "siblings", "size_bytes")
@@ -73,11 +72,11 @@ class CachedPage:
         self.is_utf8 = is_utf8(body[:CHUNK_BYTES], len(body) <= CHUNK_BYTES, page_type(record))
         self.answers: dict[CacheKey, tuple[ResponseHead, bytes]] = {}
         self.encoding = asyncio.Lock()
-        """Held while an encoding is made: other requests for it wait."""
+        """The lock held while the page is compressed, so that concurrent requests do not repeat the work."""
         self.size_bytes = 0
 
     def encodings(self, accept: str | None) -> tuple[str, ...]:
-        """Those that it may be sent in, the best first."""
+        """Return the content encodings in which this page may be sent to the client, best first."""
         record = self.record
         return accepted_encodings(accept) if is_compressible(page_type(record), record.size) else ()
 
@@ -85,13 +84,13 @@ class CachedPage:
         """Cache a response. Call `PageCache.keep` afterwards, so that its size is counted."""
         if len(self.answers) >= _ANSWERS_MAX:
             self.answers.clear()
-        # A head that HTTP cannot carry was reported when it was to be sent.
+        # An invalid header has already been reported, when the response was sent.
         with suppress(ValueError):
             self.answers[path, accept] = response_head(200, tuple(headers), len(body)), body
 
 
 class EvictedPage(Struct, gc=False):
-    """What is left of a CachedPage. heads: of those of its answers that have the bytes as they are stored."""
+    """The metadata and cached headers (for uncompressed responses) of a page whose body was evicted."""
 
     record: Record
     heads: dict[CacheKey, ResponseHead]
@@ -101,7 +100,7 @@ class EvictedPage(Struct, gc=False):
 
 
 class PageCache:
-    """Pages by name or key, the newest version that was asked for; the one least recently sent goes first."""
+    """An LRU cache of small pages, which keeps the most recently requested version of each."""
 
     def __init__(self, most_bytes: int = _HELD_BYTES_MAX, *, has_store: bool = False) -> None:
         self._has_store = has_store
@@ -119,7 +118,7 @@ class PageCache:
         return page
 
     def stored(self, name: str, version: int) -> EvictedPage | None:
-        """For one more read from the store."""
+        """Return an evicted page's cached headers, or None if absent or the page is due to be reloaded."""
         page = self._stored.get(name)
         if page is None or page.record.version != version or page.reads >= _READS_MAX:
             return None
@@ -127,7 +126,7 @@ class PageCache:
         return page
 
     def keep(self, page: CachedPage) -> None:
-        """Add a page, or count it again after it has gained an encoding or a cached response."""
+        """Add a page to the cache, or update its size after it gained a compressed body or a response."""
         self._drop(page.key)
         self._pages[page.key] = page
         bodies = [*page.bodies.values(), *(each.body for each in (page.siblings or {}).values())]
@@ -151,7 +150,7 @@ class PageCache:
             self._drop(next(iter(self._stored)))
 
     def forget_answers(self) -> None:
-        """What the site says of its headers has changed."""
+        """Drop all cached responses, but not the page contents, because a site's `_headers` have changed."""
         self._stored.clear()
         self._stored_bytes = 0
         for page in self._pages.values():
@@ -167,5 +166,5 @@ class PageCache:
 
 
 def _head_bytes(way: CacheKey, head: ResponseHead) -> int:
-    """Return the memory that a cached head takes. Its key counts too, because the client chooses that."""
+    """Return the memory size of cached response headers, including their key, whose size clients control."""
     return _HEAD_OVERHEAD_BYTES + sum(map(getsizeof, way)) + len(head.lines)

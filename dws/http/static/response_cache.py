@@ -4,8 +4,8 @@ A request is split into its request line and its header block. Many clients send
 client repeats the same block. If both parts have passed the parser and the site's checks before, so does
 their combination.
 
-No response is served after the lease under which it was last checked, or after `forget` for its page. Once
-per lease, a request takes the uncached path, which renews the lease and refreshes the site's rules.
+Entries are valid under a lease, during which the balancer reports page changes (see `forget`). After it
+expires, one request takes the uncached path, which renews the lease and refreshes the site's rules.
 """
 
 from collections.abc import Callable, Iterable
@@ -26,7 +26,7 @@ BLOCKS_MAX_BYTES: Final = 8 * MIB
 _OVERHEAD_BYTES: Final = KIB
 _FIELD_OVERHEAD_BYTES: Final = 200
 
-#: Gives an answer, and counts the visit. None: the request has to go the long way.
+#: Returns a cached response and counts the request, or returns None if the full handler is needed.
 Responder = Callable[[], tuple[ResponseHead, bytes] | None]
 
 
@@ -38,14 +38,14 @@ class _CachedResponse(Struct, gc=False):
 
 
 class _Audience(Struct, eq=False):
-    """Visitors who get the same answers: those with one Host, one Accept-Encoding and the same releases."""
+    """The cached responses for clients that have the same Host, Accept-Encoding and site release cookies."""
 
     replays: dict[bytes, _CachedResponse] = {}
     until: float = 0.0
 
 
 class _LoggedRequest(Struct, gc=False):
-    """What an access log reads of a request."""
+    """The request fields that the access log needs, for a request that was served without being parsed."""
 
     path: str
     query_string: str
@@ -55,7 +55,7 @@ class _LoggedRequest(Struct, gc=False):
 
 
 class ResponseCache:
-    """now: the lease's clock."""
+    """A cache of HTTP responses by raw request bytes. `now` is the clock by which entries expire."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -66,7 +66,7 @@ class ResponseCache:
         self._lines_bytes = self._blocks_bytes = 0
 
     def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[ResponseHead, bytes] | None:
-        """The answer, if these bytes are one whole request that has one here."""
+        """Return the cached response if `data` is exactly one complete, cached request, otherwise None."""
         line, _, block = data.partition(b"\n")
         known = self._blocks.get(block)
         if known is None:
@@ -81,7 +81,7 @@ class ResponseCache:
         return answer
 
     def answer(self, request: Exchange) -> bool:
-        """The same for one that was parsed, since its block is new. Whether it was answered."""
+        """Send a cached response to a parsed request with unseen headers. Return False on a cache miss."""
         line, _, block = request.wire.partition(b"\n")
         fields = request.headers
         audience = self._audiences.get(self._audience_of(fields))
@@ -96,7 +96,7 @@ class ResponseCache:
         return True
 
     def keep(self, request: Exchange, name: str, status: int, answering: Responder, until: float) -> None:
-        """It has passed all checks, and leads to this page. until: the end of the lease."""
+        """Cache the response to a request for page `name` that passed all checks. It expires at `until`."""
         fields = request.headers
         if not request.wire or not CONDITIONS.isdisjoint(fields):
             return
@@ -116,7 +116,8 @@ class ResponseCache:
             self._keep_block(block, audience, fields)
 
     def expect_releases(self) -> None:
-        """Before an answer from a release is kept. Until then no request pays for telling visitors apart."""
+        """Make release cookies part of the cache key. Call this before caching a deployed site's response."""
+        # Until then, requests avoid the cost of parsing these cookies.
         if not self._has_releases:
             self._has_releases = True
             self.clear()
@@ -133,13 +134,13 @@ class ResponseCache:
         self._blocks_bytes += _OVERHEAD_BYTES + 2 * len(block) + _FIELD_OVERHEAD_BYTES * block.count(b"\n")
 
     def forget(self, names: Iterable[str]) -> None:
-        """These pages change."""
+        """Drop the cached responses for these pages, because they are being replaced or deleted."""
         for name in names:
             for audience, line in self._lines_of.pop(name, ()):
                 del audience.replays[line]
 
     def clear(self) -> None:
-        """Any path may lead elsewhere from now on."""
+        """Drop all cached responses, because any URL may now map to a different page."""
         self._audiences.clear()
         self._blocks.clear()
         self._lines_of.clear()

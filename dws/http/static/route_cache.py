@@ -1,6 +1,6 @@
-"""A cache that maps requests to the files of site releases, so a repeated request needs at most one lookup.
+"""A cache that maps requests to the files of deployed sites, so a repeated request needs at most one lookup.
 
-An entry is valid only while the release states and rules files that it depends on keep their versions.
+An entry is valid only until the site's active release, `_redirects` or `_headers` changes.
 """
 
 from collections import OrderedDict
@@ -24,7 +24,10 @@ _Key = tuple[str, str, Visitor]
 
 
 class CachedRoute(Struct, gc=False):
-    """page: the name by which the file is stored. basis, versions: the pages that had a say; 0 for none."""
+    """The file that a URL of a deployed site resolved to. `page` is the file's storage name.
+
+    `basis` and `versions` list the release and rules files that the result depends on (version 0: absent).
+    """
 
     page: str
     file: ReleasedFile
@@ -35,7 +38,7 @@ class CachedRoute(Struct, gc=False):
     checked_at: float
 
     def holds(self, found: Iterable[PageLocation | None]) -> bool:
-        """found: the pages of its basis, as they are now."""
+        """Return True if this route is still valid, given a new lookup of the files that it depends on."""
         return self.versions == tuple(each[0] if each else 0 for each in found)
 
 
