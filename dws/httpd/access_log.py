@@ -1,7 +1,6 @@
 """The access log: one line per response, in the combined format of Apache and nginx.
 
-Client input is escaped and credentials are removed, so every entry is one well-formed line of printable
-ASCII.
+Client input is escaped and credentials are removed, so every entry is one valid line of printable ASCII.
 """
 
 import re

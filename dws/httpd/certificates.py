@@ -135,7 +135,7 @@ def _read(path: Path) -> str:
 
 
 def _validity(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[datetime, datetime]:
-    """Return the certificate's validity period, read through an in-memory TLS handshake as `ssl` requires."""
+    """Return the certificate's validity period. Python exposes it only after a TLS handshake, run here."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     peers = [
         client.wrap_bio(to_client, to_server),

@@ -2,8 +2,7 @@
 
 If the cluster has security keys, every write requires a token, and so does every read below a path prefix
 that the operator has made private. Without keys, all requests are allowed except reads of private pages,
-because no valid token exists. Names here are page names or paths below /_dws/, decoded once and without dot
-segments.
+because no valid token exists. Names are page names or /_dws/ paths, decoded once and without dot segments.
 """
 
 import base64

@@ -306,8 +306,7 @@ class DashboardModel:
     def hot(self) -> list[dict[str, Any]]:
         """Return the most requested pages of the last two statistics periods, summed over all servers.
 
-        Pages that get extra replicas because of their traffic come first, with current and target copy
-        counts.
+        Pages whose traffic earns them extra replicas come first, with current and target copy counts.
         """
         copies = {page.name: (page.copies, page.wanted) for page in self.status.hot} if self.status else {}
         merged = {name: [0, 0, 0] for name in copies}

@@ -195,9 +195,9 @@ def test_rules_neither_touch_nor_lead_to_the_clusters_own_pages():
     [
         ("/api/* https://api.example.com/:splat 200", "requires a target on this site"),
         ("/x http://169.254.169.254/ 404", "requires a target on this site"),
-        ("/ /anz 302 Country=au,nz", "conditions on the visitor are not supported"),
-        ("/ /de Language=de", "conditions on the visitor are not supported"),
-        ("/admin/* 200! Role=admin", "conditions on the visitor are not supported"),
+        ("/ /anz 302 Country=au,nz", "conditions such as Country= or Role= are not supported"),
+        ("/ /de Language=de", "conditions such as Country= or Role= are not supported"),
+        ("/admin/* 200! Role=admin", "conditions such as Country= or Role= are not supported"),
         ("http://blog.example.com/* https://example.com/blog/:splat 301!", "rules apply to every host"),
         ("/alone", "missing target"),
         ("/a b.html", "missing target"),
