@@ -37,7 +37,7 @@ _RETRY_MAX_S: Final = 300.0
 
 
 class Give(NamedTuple):
-    """Effect: reply to one of the worker's pending job requests with this job."""
+    """An instruction to the job queue's I/O layer: send this job to this worker, which has requested one."""
 
     worker: bytes
     job: bytes
@@ -45,13 +45,13 @@ class Give(NamedTuple):
 
 
 class Dismiss(NamedTuple):
-    """Effect: cancel a lost worker's pending job requests. If it is still alive, it sends new ones."""
+    """An instruction to the I/O layer: cancel a lost worker's job requests. A live worker resends them."""
 
     worker: bytes
 
 
 class Retry(NamedTuple):
-    """Effect: report that an attempt raised an exception and that the job will be retried."""
+    """An instruction to the I/O layer: notify waiting producers that a job raised and will be retried."""
 
     job: bytes
     outcome: bytes
@@ -63,13 +63,13 @@ class End(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """Effect: delete the job's stored outcome."""
+    """An instruction to the job queue's I/O layer: delete a finished job's result from the SQLite file."""
 
     job: bytes
 
 
 class Refuse(NamedTuple):
-    """Effect: fail and forget a job, because no worker supports its task."""
+    """An instruction to the I/O layer: fail and delete a job, because no worker supports its task."""
 
     job: bytes
     task: str
@@ -80,7 +80,7 @@ Effect = Give | Dismiss | Retry | End | Forget | Refuse
 
 
 def _heartbeat_id(worker: bytes) -> bytes:
-    """Hash a worker name of any length to the 16-byte id that the heartbeat watcher requires."""
+    """Hash a worker's name of any length to the 16-byte id under which its heartbeats are tracked."""
     return blake2b(worker, digest_size=16).digest()
 
 
@@ -103,6 +103,7 @@ class _Worker:
     __slots__ = ("jobs", "requests", "room", "tasks", "turn")
 
     def __init__(self) -> None:
+        # The task names that the worker supports. None means any task.
         self.tasks: frozenset[str] | None = None
         self.room = 1
         self.requests = 0
@@ -115,8 +116,7 @@ class _Worker:
 
 
 class Backlog:
-    """Tracks jobs and workers without doing I/O. A worker is identified by its connection, and counts as new
-    after a `Dismiss`. `tasks` are the task names that it supports; None means any task."""
+    """The job queue's state machine: tracks jobs and workers, and returns instructions for the I/O layer."""
 
     def __init__(
         self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float
@@ -133,6 +133,7 @@ class Backlog:
         # Jobs waiting for a worker, by task name, in queue order.
         self._waiting: dict[str, OrderedDict[bytes, _Job]] = {}
         self._turns = count(1)
+        # Workers by connection id. A worker that returns after it was declared lost counts as new.
         self._workers: dict[bytes, _Worker] = {}
         self._watcher = heartbeat.Watcher(lost_after_s / 2, lost_after_s, lost_after_s, lost_after_s / 5)
         # Heartbeat id → worker name.
@@ -146,7 +147,7 @@ class Backlog:
         return len(self._jobs)
 
     def __contains__(self, job: bytes) -> bool:
-        """Return True if the job is unfinished or its outcome is still stored."""
+        """Return True if the job is unfinished, or if its result or error is still stored."""
         return job in self._jobs or job in self._outcomes
 
     def has_room(self) -> bool:
@@ -156,12 +157,12 @@ class Backlog:
         return self._outcomes.get(job)
 
     def tries(self, job: bytes) -> int | None:
-        """Return the `tries` that a job was submitted with; None if it has none, or has ended."""
+        """Return the job's own limit on attempts, or None if it uses the default or has finished."""
         return self._jobs[job].tries if job in self._jobs else None
 
     def add(self, job: bytes, call: bytes, now: float, tries: int | None = None) -> list[Effect]:
-        """Add a job, unless its id is already known. `tries` overrides `tries_max` for this job. Raises
-        LocalError if the queue is full, and RemoteError if `call` is malformed."""
+        """Queue a job, unless its id is already known. `tries` overrides the default limit on attempts.
+        Raises LocalError if the queue is full, and RemoteError if the encoded function call is malformed."""
         if job in self:
             return []
         if not self.has_room():
@@ -182,14 +183,16 @@ class Backlog:
             self._outcomes[job] = outcome
 
     def asks(self, worker: bytes, room: int, now: float, tasks: frozenset[str] | None = None) -> list[Effect]:
-        """Record a job request from a worker with `room` slots. One `Give` or `Dismiss` will follow."""
+        """Record that a worker, which can run `room` jobs at once, requests one more job. The request stays
+        pending until a job is assigned to the worker or the worker is declared lost."""
         each = self._workers.setdefault(worker, _Worker())
         each.room = room
         each.requests += 1
         return self.heard(worker, now, tasks)
 
     def heard(self, worker: bytes, now: float, tasks: frozenset[str] | None = None) -> list[Effect]:
-        """Record a worker's heartbeat. A worker still busy from before a queue restart may be new here."""
+        """Record a worker's heartbeat, and register the worker if it is unknown."""
+        # After a queue restart, a busy worker sends heartbeats before its first job request.
         self._workers.setdefault(worker, _Worker()).tasks = tasks
         if tasks and len(self._once_known) < _TASKS_MAX:
             self._once_known |= tasks
@@ -236,7 +239,8 @@ class Backlog:
         return effects + self._serve(now)
 
     def tick(self, now: float, awaited: Container[bytes] = ()) -> list[Effect]:
-        """Run timers, after handling all pending messages. `awaited` are jobs with a waiting producer."""
+        """Detect dead workers, requeue jobs that are due for a retry, and fail jobs that no worker can run.
+        Call this after handling all pending messages. `awaited` holds the jobs that a producer waits for."""
         effects: list[Effect] = []
         for watched, state in self._watcher.poll(now):
             if state == heartbeat.DEAD:
@@ -263,7 +267,6 @@ class Backlog:
         waiting.move_to_end(job, last=not in_front)
 
     def _withdraw(self, job: bytes) -> None:
-        """Remove a job from its worker, from the queue, or from the retry schedule."""
         each = self._jobs[job]
         if each.worker is not None:
             self._workers[each.worker].jobs.remove(job)
@@ -276,7 +279,7 @@ class Backlog:
             self._retry_at.pop(job, None)
 
     def _next_match(self) -> tuple[bytes, bytes] | None:
-        """Return the first job that a waiting worker supports, and the least loaded such worker."""
+        """Return the oldest queued job that an available worker can run, and the least loaded such worker."""
         matches = []
         for name, worker in self._workers.items():
             if worker.requests:
@@ -337,7 +340,8 @@ class Backlog:
         return ended
 
     def check(self) -> None:
-        """Assert that each job is in one place, limits hold, and no assignable job is left waiting."""
+        """Assert that each job is either running, queued or awaiting a retry, that the size limits hold, and
+        that no job is queued while a worker could take it."""
         self._watcher.check()
         assert not self._jobs.keys() & self._outcomes.keys()
         assert len(self._jobs) <= self._jobs_max

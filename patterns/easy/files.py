@@ -111,7 +111,7 @@ async def fetch_async(
 
 
 def _try_lock(file: BinaryIO, path: Path) -> bool:
-    """Lock the partial file. Return False if another download holds it or has just renamed it."""
+    """Lock a partly downloaded file. Return False if another download holds it or has just finished it."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return os.path.samestat(path.stat(), os.fstat(file.fileno()))

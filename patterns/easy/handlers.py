@@ -30,7 +30,7 @@ _BY_KEYWORD: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter
 
 
 class Handlers:
-    """A registry of handlers by name. `what` is the word for a handler in messages, such as "method"."""
+    """Remotely callable functions by name. `what` is their label in messages: "method" or "task"."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -55,14 +55,14 @@ class Handlers:
         return self._by_name[call.method]
 
     def outcome(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
-        """Run a call and return its encoded result or exception. KeyboardInterrupt propagates."""
+        """Run an encoded RPC or job; return its encoded result or error. KeyboardInterrupt propagates."""
         try:
             return pack_value(self._invoke(frame, optional))
         except (Exception, SystemExit) as error:
             return self._failed(error)
 
     async def awaited(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
-        """Run a call, awaiting it if necessary, and return its encoded result or exception."""
+        """Run an encoded RPC or job, which may be async, and return its encoded result or error."""
         try:
             value = self._invoke(frame, optional)
             return pack_value(await value if inspect.isawaitable(value) else value)
@@ -89,7 +89,7 @@ class Handlers:
 
 
 def _accepts(handler: Callable[..., object], call: Call, name: str) -> bool:
-    """Return True if the handler has a keyword parameter of this name that the call does not fill."""
+    """Return True if `handler` has a parameter `name` that the call's positional arguments leave unset."""
     try:
         signature = inspect.signature(handler)
         bound = signature.bind_partial(*call.arguments, **{name: None})
@@ -101,7 +101,7 @@ def _accepts(handler: Callable[..., object], call: Call, name: str) -> bool:
 
 
 class Crew(Protocol):
-    """An executor that runs up to `room` calls at once, and passes each outcome to `done` in the loop."""
+    """An executor that runs up to `room` RPCs or jobs at once and passes each result to the socket loop."""
 
     room: int
 
@@ -115,7 +115,7 @@ def _deliver(loop: Loop | None, done: Done, outcome: bytes) -> None:
 
 
 class _Threads:
-    """A pool of daemon threads. Another thread can join by calling `work`, for thread-bound handlers."""
+    """A pool of daemon threads that run RPCs or jobs."""
 
     def __init__(self, handlers: Handlers, room: int) -> None:
         self.room = room
@@ -132,12 +132,13 @@ class _Threads:
             Thread(target=self.work, name=f"handler-{number}", daemon=True).start()
 
     def work(self) -> None:
+        # `ThreadHost.run` also calls this, for handlers that must run in the caller's thread.
         while (todo := self._todo.get()) is not None and not self._stopped:
             frame, done, optional = todo
             _deliver(self.loop, done, self._handlers.outcome(frame, optional))
 
     def stop(self) -> None:
-        """Stop the threads. Running calls continue, but their outcomes are discarded."""
+        """Stop the threads. Handlers that are already running continue, but their results are discarded."""
         self._stopped = True
         for _ in range(self.room):
             self._todo.put(None)
@@ -167,7 +168,8 @@ class _Tasks:
 
 
 class ThreadHost(Threaded):
-    """A base class that runs handlers in threads. `run` also uses the caller's thread; `with` does not."""
+    """The base class of Service and Worker: runs the registered functions in a thread pool. `run` makes the
+    calling thread one of the pool's threads, whereas a `with` block uses only background threads."""
 
     def __init__(
         self, handlers: Handlers, threads: int, work: Callable[[Crew], Work], key: Key = None
@@ -191,7 +193,7 @@ class ThreadHost(Threaded):
             self.close()
 
     def close(self) -> None:
-        """Stop serving and abandon running calls. Safe to call more than once."""
+        """Stop serving, without waiting for running handlers or sending their results. Idempotent."""
         loop, self._loop = self._loop, None
         if loop is not None:
             loop.close()
@@ -214,7 +216,7 @@ class ThreadHost(Threaded):
 
 
 class TaskHost:
-    """A base class that runs handlers, which may be coroutine functions, as asyncio tasks."""
+    """The base class of AsyncService and AsyncWorker: runs the registered functions as asyncio tasks."""
 
     def __init__(self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work], key: Key = None) -> None:
         self._keys = keys_of(key)

@@ -1,11 +1,12 @@
 """A publisher's state: the latest value of each topic, and a log of recent numbered updates.
 
-Updates are numbered consecutively. If the log no longer has all the updates that a subscriber missed, the
-subscriber compares per-partition digests and reloads the partitions ("parts") that differ. The log holds at
-most `bytes_max`, but always the latest update. The latest value of every topic stays in memory.
+Updates are numbered consecutively. Topics are hashed into partitions ("parts"), each with a digest of its
+values. If the log no longer has all the updates that a subscriber missed, the subscriber reloads the
+partitions whose digests differ from its own. The log holds at most `bytes_max`, but always the latest update.
+The latest value of every topic stays in memory.
 
-An update's frame is `pack([topic, value])`, and the value None deletes the topic. The subscriber's side is
-`Follower` in `patterns/snapshot.py`.
+An update is encoded as the frame `pack([topic, value])`, and the value None deletes the topic. The
+subscriber's side is `Follower` in `patterns/snapshot.py`.
 """
 
 from collections import deque
@@ -35,7 +36,7 @@ def part_of(topic: str) -> int:
 
 
 class Digests:
-    """One digest for each partition of the topics. Equal digests mean equal topics and values."""
+    """Digests of pub/sub topics and their values, one per hash partition, to find outdated partitions."""
 
     def __init__(self) -> None:
         self.parts = [NOTHING] * PARTS
@@ -61,9 +62,10 @@ class Digests:
 
 
 class History:
-    """The latest value of each topic and a log of recent updates. `number` is that of the last update."""
+    """A publisher's latest value of each topic, and its log of recent updates."""
 
     def __init__(self, bytes_max: int) -> None:
+        # The sequence number of the latest update.
         self.number = 0
         self.digests = Digests()
         self._bytes_max = bytes_max
@@ -73,11 +75,11 @@ class History:
 
     @property
     def first(self) -> int:
-        """The number of the oldest update that is kept."""
+        """The sequence number of the oldest update that is still in the publisher's log."""
         return self.number - len(self._updates) + 1
 
     def restore(self, topics: Iterable[tuple[str, bytes]], updates: Iterable[tuple[int, bytes]]) -> None:
-        """Reload saved state: each topic's latest frame, and recent updates as (number, frame)."""
+        """Reload a publisher's saved state: the latest value of each topic, and the recent updates."""
         for topic, frame in topics:
             self._newest[topic] = frame
             self.digests.put(topic, frame)
@@ -95,8 +97,8 @@ class History:
         self.digests.put(topic, None if is_end else frame)
 
     def since(self, number: int, bytes_max: int) -> list[bytes] | None:
-        """Return the updates after `number`, up to `bytes_max` but at least one if there are any. Return None
-        if some are no longer in the log, or if `number` is in the future."""
+        """Return the encoded updates after the sequence number `number`: up to `bytes_max`, but at least one
+        if there are any. Return None if some have left the log, or if `number` has not been published yet."""
         if not self.first - 1 <= number <= self.number:
             return None
         found: list[bytes] = []
@@ -109,8 +111,8 @@ class History:
         return found
 
     def page(self, part: int, after: str, bytes_max: int) -> tuple[list[bytes], bool]:
-        """Return the latest frames of a partition's topics that sort after `after`, and True if no more
-        follow. Raises RemoteError if the partition does not exist."""
+        """Return one batch of the latest values in a hash partition of the topics, and True if it is the
+        last. The batch starts after the topic `after`. Raises RemoteError if the partition does not exist."""
         if not 0 <= part < PARTS:
             raise RemoteError(f"invalid partition number {part}")
         found: list[bytes] = []
@@ -124,7 +126,6 @@ class History:
         return found, True
 
     def _append(self, frame: bytes) -> None:
-        """Append an update to the log, and evict old ones beyond the size limit."""
         self.number += 1
         self._updates.append(frame)
         self._bytes += len(frame)
@@ -132,7 +133,7 @@ class History:
             self._bytes -= len(self._updates.popleft())
 
     def check(self) -> None:
-        """Assert that the digests match the latest values and that the size limit holds."""
+        """Assert that the digests match the topics' latest values, and the update log fits its limit."""
         made = Digests()
         for topic, frame in self._newest.items():
             made.put(topic, frame)

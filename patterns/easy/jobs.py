@@ -65,20 +65,21 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: Request types: the first byte of a request.
 _SUBMIT: Final = b"s"
-"""Payload: job id, call. Reply: _YES if the job was stored, _NO if the queue is full."""
+"""A producer's request to queue a job. Payload: job id, call. Reply: _YES, or _NO if the queue is full."""
 _SUBMIT_TRIES: Final = b"S"
-"""Payload: job id, u16 tries, call. Reply: _KEPT or _NO. Older queues do not know it and reply _YES."""
+"""A producer's request to queue a job that has its own limit on attempts. Payload: job id, u16 limit, call.
+Reply: _KEPT if stored, _NO if the queue is full. Older queues ignore this request type and reply _YES."""
 _RESULT: Final = b"r"
-"""Payload: job id. Reply: the outcome once available, _TRIED plus the outcome of a failed attempt, or _NO if
-the job is unknown."""
+"""A producer's request for a job's result. Payload: job id. Reply: the result or error once the job has
+finished, _TRIED plus the error if an attempt failed and will be retried, or _NO if the job is unknown."""
 _ASK: Final = b"a"
-"""Payload: u16 worker concurrency, task names, _WANTS_TRIES. Reply: job id and call once available, or _NO to
-request again. For a job submitted with `tries`, _WITH_TRIES and u16 tries precede the call. Older workers
-omit _WANTS_TRIES and do not receive `tries`."""
+"""A worker's request for a job. Payload: u16 worker concurrency, task names, _WANTS_TRIES. Reply: job id and
+call once available, or _NO to request again. If the job has its own limit on attempts, _WITH_TRIES and the
+u16 limit precede the call. Older workers omit _WANTS_TRIES and do not receive the limit."""
 _DONE: Final = b"d"
-"""Payload: job id, outcome. Reply: _YES."""
+"""A worker's report that it has run a job. Payload: job id, encoded result or error. Reply: _YES."""
 _BEAT: Final = b"b"
-"""Payload: a packed list of the worker's task names, which older workers omit. Reply: _YES."""
+"""A worker's heartbeat. Payload: the worker's task names, which older workers omit. Reply: _YES."""
 
 _YES: Final = b"y"
 _KEPT: Final = b"Y"
@@ -114,7 +115,7 @@ def _tasks_in(frame: memoryview) -> frozenset[str] | None:
 
 
 class _QueueIO:
-    """The I/O layer of a JobQueue: its socket and its journal file."""
+    """The I/O layer of a JobQueue: its socket, and the optional SQLite file that persists its jobs."""
 
     def __init__(self, endpoint: str, path: "str | Path | None", backlog: Backlog) -> None:
         self.endpoint = endpoint
@@ -245,7 +246,7 @@ class _QueueIO:
         self._outbox.append(partial(self._absences.send, peer, frame))
 
     def _forget(self, peer: bytes) -> None:
-        """Clean up after a disconnected peer. If it reconnects, it is a new peer."""
+        """Clean up after a disconnected worker or producer. If it reconnects, it counts as a new one."""
         for job, waiting in list(self._waiting.items()):
             if peer in waiting:
                 self._router.replier.resolve(waiting.pop(peer), _NO)
@@ -318,7 +319,7 @@ class _WorkerIO:
         return earliest(self._links.wake_at(), self._beat_at)
 
     def end(self) -> None:
-        """Do nothing: the queue reassigns this worker's jobs."""
+        """Do nothing at shutdown: the job queue reassigns this worker's jobs to other workers."""
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
         self._pending = 0
@@ -432,7 +433,7 @@ class _ProducerIO:
         self._links.connect(self._endpoint)
 
     def submit(self, job: bytes, call: bytes, tries: int | None, accepted: Promise, outcome: Promise) -> None:
-        """Submit a job. `accepted` resolves when the queue has stored it, `outcome` when it has finished."""
+        """Submit a job. The future `accepted` resolves once it is queued, `outcome` once it finishes."""
         each = self._jobs.get(job) or _Submitted(job, call, tries)
         each.accepted.append(accepted)
         each.outcomes.append(outcome)
@@ -628,7 +629,7 @@ class AsyncProducer:
     async def submit(
         self, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> AsyncJob:
-        """Submit a job and return once the queue has it. See `Producer.submit`."""
+        """Submit a job and return its handle once the queue has accepted it. See `Producer.submit`."""
         return await self._submit(
             secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords), _checked(tries)
         )

@@ -13,8 +13,9 @@ FEED_BYTES: Final = 8
 
 
 class _File:
-    """A SQLite journal file, used by one thread at a time. The constructor raises OSError if the file cannot
-    be opened, and ValueError if it is another kind of file."""
+    """The base class of the SQLite files that persist jobs or published updates. Use it from one thread at a
+    time. The constructor raises OSError if the file cannot be opened, and ValueError if it holds other data.
+    """
 
     whose: str
     schema: str
@@ -72,7 +73,7 @@ class JobsFile(_File):
             self._database.execute("ALTER TABLE jobs ADD COLUMN tries INTEGER")
 
     def jobs(self) -> Iterator[tuple[bytes, bytes, bytes | None, int | None]]:
-        """Yield (job, call, outcome, tries) for all jobs, in the order in which they were added."""
+        """Yield (id, encoded call, result or None, attempt limit) for each stored job, oldest first."""
         yield from self._database.execute("SELECT id, call, outcome, tries FROM jobs ORDER BY rowid")
 
     def add(self, job: bytes, call: bytes, tries: int | None = None) -> None:
@@ -87,7 +88,7 @@ class JobsFile(_File):
 
 
 class UpdatesFile(_File):
-    """A publisher's journal. `feed` is a random id, created with the file, that scopes update numbers."""
+    """The SQLite file that persists a publisher's recent updates and the latest value of each topic."""
 
     whose = "a publisher"
     schema = """
@@ -99,21 +100,22 @@ class UpdatesFile(_File):
 
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
+        # The feed id is random, so subscribers can distinguish this file's update numbers from another's.
         if self._database.execute("SELECT id FROM feeds").fetchone() is None:
             self._execute("INSERT INTO feeds VALUES (?)", secrets.token_bytes(FEED_BYTES))
             self.commit()
         (self.feed,) = self._database.execute("SELECT id FROM feeds").fetchone()
 
     def updates(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (number, frame) for each stored update, in order."""
+        """Yield (sequence number, encoded update) for each stored update of the publisher, in order."""
         yield from self._database.execute("SELECT number, frame FROM updates ORDER BY number")
 
     def topics(self) -> Iterator[tuple[str, bytes]]:
-        """Yield (topic, frame) for the latest value of each topic."""
+        """Yield (topic, encoded update) for the latest value of each topic."""
         yield from self._database.execute("SELECT topic, frame FROM topics")
 
     def add(self, number: int, topic: str, frame: bytes, first: int, *, is_end: bool) -> None:
-        """Store an update, and delete all updates numbered below `first`."""
+        """Store a published update, and delete all updates whose sequence number is below `first`."""
         self._execute("INSERT INTO updates VALUES (?, ?)", number, frame)
         self._execute("DELETE FROM updates WHERE number < ?", first)
         if is_end:

@@ -35,12 +35,13 @@ class Keys(NamedTuple):
         curve.dial(socket, self.server.public, self.client)
 
     def admit(self, _domain: str, public: bytes, _address: str) -> str:
-        """Authenticate a client's public key for a ZapHandler. Return its user id, or "" to reject it."""
+        """Return a user id if `public` is the expected CURVE client key, or "" to reject the client."""
         return "client" if hmac.compare_digest(public, self.client.public) else ""
 
 
 def keys_of(key: Key) -> Keys | None:
-    """Derive the key pairs. Raises ValueError for an invalid secret, OSError for an unreadable file."""
+    """Derive the server's and the client's CURVE key pairs from their shared secret, if there is one. Raises
+    ValueError for an invalid secret, and OSError for an unreadable secret file."""
     if key is None:
         return None
     secret = _content(key)

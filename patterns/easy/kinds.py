@@ -8,7 +8,7 @@ from typing import Final
 
 
 class WrongServer(ConnectionError):
-    """The endpoint has a different kind of server, or one with a different key. No request was sent."""
+    """The endpoint has the wrong type of server, or one with another encryption key. No request was sent."""
 
 
 class Kind(StrEnum):
@@ -36,12 +36,12 @@ _QUOTED_BYTES: Final = 40
 
 
 def introduction(kind: Kind) -> bytes:
-    """Return the reply with which a server of this kind identifies itself."""
+    """Return the bytes with which a server announces its type, such as JobQueue, to a new client."""
     return f"patterns.easy.{kind}".encode()
 
 
 def judge_answer(answer: bytes, wanted: Kind) -> str | None:
-    """Describe the server that sent this identification reply, or return None if it is the wanted kind."""
+    """Return None if a server announced the expected type, else a description of it for an error message."""
     named = tuple(kind for kind in Kind if answer == introduction(kind))
     kinds = named or _EARLIER.get(answer) or _EARLIER.get(len(answer), ())
     # A FileServer is a Service, and can be given further methods.
@@ -55,9 +55,11 @@ def judge_answer(answer: bytes, wanted: Kind) -> str | None:
 
 
 def judge_greeting(said: bytes, mechanism: str, hang_ups: int, *, has_key: bool) -> str | None:
-    """Describe a peer whose handshake failed from its first bytes, or return None if it may be the right one.
+    """Describe, for an error message, a peer whose ZeroMQ handshake failed, such as "an HTTP server". Return
+    None if it may still be the right server.
 
-    `mechanism` is the security mechanism that the peer named, if any. `has_key` refers to the client.
+    `said` is the first bytes that the peer sent, `mechanism` is the security mechanism that it named, if any,
+    and `has_key` is True if the client uses encryption.
     """
     if said.startswith(b"HTTP/"):
         return "an HTTP server"

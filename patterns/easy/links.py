@@ -58,8 +58,8 @@ Reply = Callable[[memoryview | None], object]
 
 
 def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind) -> Service:
-    """Bind a ROUTER socket that passes requests to `answer`, or raise OSError. `owed_max` limits the total
-    number of deferred replies; beyond it, `defer` raises RemoteError."""
+    """Bind a ROUTER socket that passes requests to the callback `answer`, or raise OSError. At most
+    `owed_max` requests may await a later reply; deferring one more raises RemoteError."""
     socket = make_socket(loop.context, zmq.ROUTER, frame_max_bytes=_FRAME_MAX_BYTES, hwm=_HWM)
     if loop.keys is not None:
         handler = ZapHandler(loop.context, loop.keys.admit)
@@ -152,17 +152,17 @@ class _Link:
 
     endpoint: str
     log_at: float
-    """The time at which to log that the connection is still down."""
+    """The time at which to log a warning if the connection is still down."""
     handshake_s: float
-    """The timeout for the next handshake, after which the peer is probed."""
+    """The timeout for the next ZeroMQ handshake. After it, a raw connection checks what the peer is."""
     stands: bool = False
     is_reached: bool = False
-    """True if some peer has accepted a connection at this endpoint."""
+    """True if a connection to this endpoint was accepted, even if the handshake did not complete."""
     found: str | None = None
-    """A description of the wrong server at this endpoint, if one was found."""
+    """A description, such as "an HTTP server", if an unexpected server was found at this endpoint."""
     hang_ups: int = 0
     hang_up_until: float = 0.0
-    """A disconnect before this time counts as the peer aborting the handshake."""
+    """Until this time, a disconnect means that the peer aborted the handshake, not that it timed out."""
     probe: Probe | None = None
     probe_at: float = inf
     dial_at: float = inf
@@ -171,9 +171,10 @@ class _Link:
 class Links:
     """A client's connections to its servers, with automatic reconnection.
 
-    `told(endpoint, is_up)` is called when a connection comes up or goes down. By then, the pending requests
-    of a lost connection have received None. If every endpoint has the wrong server and no connection was ever
-    up, the loop ends with WrongServer, stored in `failure`. Otherwise a wrong server is logged and retried.
+    The callback `told(endpoint, is_up)` runs when a connection comes up or goes down. By then, the reply
+    callbacks of a lost connection have received None. An endpoint with the wrong server type or key is logged
+    and retried. But if all endpoints are wrong and no connection was ever up, the socket loop ends with a
+    WrongServer error, which is stored in `failure`.
     """
 
     def __init__(self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind) -> None:

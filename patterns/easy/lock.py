@@ -73,7 +73,7 @@ def _number(fence: int) -> int:
 
 
 class _LockServerIO:
-    """The I/O layer of a LockServer, with one coordinator for each lock that is held or requested."""
+    """The I/O layer of a LockServer, with one state machine for each lock that is held or requested."""
 
     def __init__(self, endpoint: str, lease_s: float, held_max_s: float) -> None:
         self.endpoint = endpoint
@@ -105,7 +105,7 @@ class _LockServerIO:
         return earliest(*(lock.wake_at() for lock in self._locks.values()))
 
     def end(self) -> None:
-        """Do nothing: holders keep their locks until their leases expire."""
+        """Do nothing at server shutdown: clients keep their locks until their leases expire."""
 
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         now = time.monotonic()
@@ -203,12 +203,12 @@ class _LockIO:
         self._links.connect(self._endpoint)
 
     def request(self, entered: Promise) -> None:
-        """Request the lock. `entered` resolves to the fencing token when the lock is granted."""
+        """Request the lock. The future `entered` resolves to the fencing token once it is granted."""
         self._entered = entered
         self._apply(self._member.request(time.monotonic()))
 
     def release(self, released: Promise) -> None:
-        """Release the lock. After the server's reply, `released` is True if the lock was still held."""
+        """Release the lock. The future `released` resolves to False if the lock had already been lost."""
         is_held = self.is_held()
         self._entered = self._unsent = None
         effects = self._member.release(time.monotonic()) if self._member.state != IDLE else []

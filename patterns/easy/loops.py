@@ -1,8 +1,8 @@
-"""Event loops that drive an object's sockets, in a dedicated thread or in the caller's asyncio loop.
+"""Event loops that run a client's or server's sockets, in a dedicated thread or in the caller's asyncio loop.
 
-One thread owns the sockets and calls all `Work` methods. Other threads submit actions with `do`. If a `Work`
-raises, its loop ends, all waiting calls fail, and `close` re-raises the exception. WrongServer is different:
-every later use raises it, but `close` does not.
+One thread owns the sockets and calls the protocol logic (a `Work`). Other threads submit actions with `do`.
+If that logic raises, the loop ends, all waiting calls fail, and `close` re-raises the exception. The
+exception WrongServer (wrong server type or key) is raised by every later call instead, and not by `close`.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ Socket = zmq.Socket[bytes]
 class Loop(Protocol):
     context: "zmq.Context[Socket]"
     keys: Keys | None
-    """The keys for all of the loop's connections, because a ZeroMQ context has one authentication handler."""
+    """The CURVE keys, if any. All connections share them: a ZeroMQ context has one authentication handler."""
 
     def add(self, socket: Socket, handler: Handler) -> None:
         """Call `handler(max_messages)` whenever the socket is readable."""
@@ -40,14 +40,15 @@ class Loop(Protocol):
         """Stop watching a socket. Call this before closing the socket."""
 
     def do(self, action: Callable[[], object]) -> None:
-        """Run `action` in the loop. If the loop has ended, raise RuntimeError or the WrongServer error."""
+        """Run `action` in the loop. If the loop has ended, raise RuntimeError, or WrongServer if it ended
+        because the endpoint had the wrong server type or key."""
 
 
 class Work(Protocol):
-    """The sockets and protocol logic that a loop drives."""
+    """The interface through which an event loop runs a client's or server's sockets and timers."""
 
     def open(self, loop: Loop) -> None:
-        """Create the sockets. Exceptions propagate from the loop's constructor."""
+        """Create the sockets when the loop is constructed. An exception makes that constructor fail."""
 
     def tick(self, now: float) -> None:
         """Run timers and deferred work. Called after each loop iteration."""
@@ -67,7 +68,7 @@ def _closed(failure: BaseException | None) -> Exception:
 
 
 class ThreadLoop:
-    """A socket loop in a daemon thread, so it never delays exit. The thread calls `on_end` when it ends."""
+    """An event loop for sockets, in a daemon thread so that it never delays exit. Calls `on_end` last."""
 
     def __init__(
         self, work: Work, name: str, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None

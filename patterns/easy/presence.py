@@ -56,7 +56,7 @@ _HISTORY_BYTES: Final = 1 << 20
 
 
 class Change(NamedTuple):
-    """A member joined, left or changed its value. `value` is None if the member has left."""
+    """An event: a group member joined, left or changed its value. `value` is None if the member has left."""
 
     name: str
     is_there: bool
@@ -137,7 +137,8 @@ class PresenceServer(Server):
 
 
 class _PresenceIO(Subscribing):
-    """The I/O layer of a presence client. Calls `changed` on each change, and `knows` once it is in sync."""
+    """The I/O layer of a presence client: sends heartbeats and subscribes to the member list. It calls
+    `changed` on each membership change, and `knows` once it has the complete list."""
 
     _WANTED = Kind.PRESENCE
 
@@ -156,7 +157,7 @@ class _PresenceIO(Subscribing):
         self._missing_until = inf
 
     def check(self) -> None:
-        """Raise WrongServer if a wrong server ended the loop."""
+        """Raise WrongServer if the client stopped because the server has the wrong type or key."""
         if self._links.failure is not None:
             raise WrongServer(*self._links.failure.args)
 
@@ -236,7 +237,7 @@ class _Roster:
 
 
 class Presence:
-    """Joins the group as `name` and publishes `value`. Without a name, it only observes the members."""
+    """A group membership client that joins as `name` and shares `value`. Without a name, it only watches."""
 
     def __init__(
         self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None

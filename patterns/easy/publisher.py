@@ -58,11 +58,15 @@ _PART: Final = struct.Struct(">B")
 
 #: Request types: the first byte of a request.
 _NEXT: Final = b"n"
-"""Payload: feed id, number. Reply: later updates once there are any, or empty to demand a comparison."""
+"""A subscriber's request for the updates after its position (payload: the publisher's random id and an update
+number). The reply waits for updates. An empty reply means that the subscriber must resynchronize."""
 _COMPARE: Final = b"c"
-"""No payload. Reply: feed id, latest update number, and one digest for each partition."""
+"""A subscriber's request to start resynchronizing. Reply: the publisher's random id, its latest update
+number, and a digest of each hash partition of the topics, so that only differing partitions need reloading.
+"""
 _LOAD: Final = b"l"
-"""Payload: u8 partition, topic. Reply: a "last batch" flag, and the latest updates of the later topics."""
+"""A subscriber's request for the latest values in one hash partition of the topics. Payload: u8 partition,
+last topic received. Reply: a "last batch" flag, and the values of the next topics in sort order."""
 
 #: The size limit of one reply. A single larger update is still sent whole.
 _BATCH_BYTES: Final = 1 << 20
@@ -70,12 +74,12 @@ _BATCH_BYTES: Final = 1 << 20
 _BATCHES: Final = 2
 _DEFERRED_MAX: Final = 1 << 20
 
-#: A subscriber's progress: the publisher's feed id and an update number.
+#: A subscriber's progress: the feed id (a random id of the publisher's update log) and an update number.
 Position = tuple[bytes, int]
 
 
 class Publishing:
-    """The I/O layer of a publisher: its socket and its journal file."""
+    """The I/O layer of a publisher: its socket, and the optional SQLite file that persists its updates."""
 
     _KIND = Kind.PUBLISHER
 
@@ -164,7 +168,7 @@ class Publishing:
             self.router.reply(peer, frame, bytes([are_all]) + b"".join(frames))
 
     def _send_updates(self, peer: bytes, token: int, number: int) -> None:
-        """Reply with the updates after `number`, or defer the reply until there are some."""
+        """Send a subscriber the updates after update `number`, or defer the reply until there are some."""
         frames = self._history.since(number, _BATCH_BYTES)
         if frames == []:
             self._waiting[peer] = token, number
@@ -266,23 +270,23 @@ def frame_of(topic: object, value: object) -> bytes:
 
 
 class Step(NamedTuple):
-    """An update to deliver to the program, and the subscriber's position once it has been processed."""
+    """An update queued for a subscriber's application, and the position to save once it is processed."""
 
     update: Update | None
     position: Position | None
 
 
 class Whole(NamedTuple):
-    """A marker that the steps delivered so far form a consistent snapshot, which contains `topics`."""
+    """A marker that the updates a subscriber has received so far form a consistent snapshot of `topics`."""
 
     topics: list[str]
 
 
 class Subscribing:
-    """The I/O layer of a subscriber, with digests of the topics that it has received.
+    """The I/O layer of a subscriber: fetches updates from the publisher and passes batches to `deliver`.
 
-    If `wants_all` is True, it starts at the publisher's first update instead of the latest values. `whole` is
-    called once, when a consistent snapshot is complete, and that call counts as a delivery.
+    If `wants_all` is True, it starts at the publisher's first update instead of the latest values. The
+    callback `whole` runs once, when the delivered updates form a consistent snapshot.
     """
 
     _WANTED = Kind.PUBLISHER
@@ -315,6 +319,7 @@ class Subscribing:
         # The last loaded step is held back, so that it can carry the position when loading is complete.
         self._held: list[Step] = []
         self._is_pending = False
+        # How many more batches may be delivered. The snapshot marker counts as one.
         self._credit = _BATCHES
         self._links: Links
 
@@ -323,7 +328,7 @@ class Subscribing:
         self._links.connect(self._endpoint)
 
     def taken(self) -> None:
-        """Record that the program consumed a delivery, and request more."""
+        """Record that the application consumed a batch of updates, and request more from the publisher."""
         self._credit += 1
         self._request_more()
 
@@ -334,7 +339,7 @@ class Subscribing:
         return self._links.wake_at()
 
     def end(self) -> None:
-        """Do nothing: the loop's `on_end` callback notifies the program."""
+        """Do nothing at shutdown: the loop's `on_end` callback wakes the subscriber's waiting reader."""
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
         self._is_pending = False
@@ -430,9 +435,10 @@ class Subscribing:
         return self._deliverable(steps)
 
     def _deliverable(self, steps: list[Step]) -> list[Step]:
-        """Return the loaded steps that can be delivered. The last one is held until loading is complete."""
+        """Return the updates that the application may receive while the subscriber resynchronizes."""
         steps = self._held + steps
         if self._follower.state != snapshot.LIVE:
+            # Hold back the last update, so that it can carry the position once the load is complete.
             self._held = steps[-1:]
             return steps[:-1]
         self._held = []
@@ -452,7 +458,6 @@ class Subscribing:
 
 
 def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
-    """Decode concatenated updates into (topic, value, frame) tuples."""
     values = unpack(frames)
     return [
         (topic, value, pack([topic, value])) for topic, value in zip(values[::2], values[1::2], strict=True)
@@ -460,7 +465,7 @@ def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
 
 
 class _Inbox:
-    """A subscriber's unread steps, and the optional file that stores its last processed position."""
+    """A subscriber's unread updates, and the optional file that records the last one it has processed."""
 
     def __init__(self, path: "str | Path | None") -> None:
         self._path = None if path is None else Path(path)
@@ -484,7 +489,7 @@ class _Inbox:
             self._steps.extend(delivery)
 
     def snapshot(self) -> dict[str, Any] | None:
-        """Consume all steps and return them as a snapshot, or return None if it is not complete yet."""
+        """Consume the unread updates and return each topic's value, or None if some are still loading."""
         if self._path is not None:
             raise RuntimeError("snapshot() is not available for a subscriber with a position file")
         if self._has_begun:
@@ -507,7 +512,7 @@ class _Inbox:
         return None
 
     def save(self) -> None:
-        """Mark the last update as processed, and write the position to the file."""
+        """Mark the last returned update as processed, and save that progress in the subscriber's file."""
         if self._path is not None and self._position is not None:
             feed, number = self._position
             beside = self._path.with_name(f"{self._path.name}.new")
@@ -556,7 +561,7 @@ class Subscriber(Generic[Value]):
         return values
 
     def _receive(self, deadline: float) -> bool:
-        """Wait for one delivery. Return False if none arrives before the deadline."""
+        """Wait for the next batch of updates. Return False if none arrives before the deadline."""
         try:
             delivery = self._deliveries.get(
                 timeout=None if deadline == inf else max(0.0, deadline - time.monotonic())
@@ -573,7 +578,8 @@ class Subscriber(Generic[Value]):
         return True
 
     def close(self) -> None:
-        """Disconnect. The last update counts as processed only if a `with` block ends without an error."""
+        """Disconnect. A subscriber that resumes from its position file gets the last returned update again,
+        unless this one was closed by leaving a `with` block without an exception."""
         self._loop.close()
 
     def __iter__(self) -> Iterator[Update[Value]]:
@@ -639,7 +645,8 @@ class AsyncSubscriber(Generic[Value]):
             self._loop.do(self._work.taken)
 
     async def close(self) -> None:
-        """Disconnect. The last update counts as processed only if `async with` ends without an error."""
+        """Disconnect. A subscriber that resumes from its position file gets the last returned update again,
+        unless this one was closed by leaving an `async with` block without an exception."""
         if self._loop is not None:
             self._loop.close()
 

@@ -12,7 +12,7 @@ from patterns.easy.loops import ThreadLoop, Work
 
 class Bound(Work, Protocol):
     endpoint: str
-    """The listening address, which is final after `open`."""
+    """The listening address. Once the socket is bound, it has the real port in place of `*`."""
 
 
 class Threaded(ABC):

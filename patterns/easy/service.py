@@ -89,7 +89,7 @@ class _ServiceIO:
         return None
 
     def end(self) -> None:
-        """Do nothing: clients notice the disconnect."""
+        """Do nothing at shutdown: clients notice the disconnect and fail or retry their pending calls."""
 
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         if bytes(body[:1]) != _CALL:
@@ -170,7 +170,7 @@ class _Call:
 
 
 class _ClientIO:
-    """The I/O layer of a client, which balances calls across a pool of services."""
+    """The I/O layer of an RPC client, which balances calls across a pool of servers."""
 
     def __init__(self, endpoints: Iterable[str], retries: int, wanted: Kind) -> None:
         self._wanted = wanted
@@ -189,7 +189,7 @@ class _ClientIO:
         self._apply(self._pool.submit(number, call.deadline, time.monotonic()))
 
     def forget(self, number: int) -> None:
-        """Drop a call that its caller has abandoned."""
+        """Stop tracking an RPC whose caller was interrupted or cancelled."""
         if self._calls.pop(number, None) is not None:
             self._apply(self._pool.ended(number, time.monotonic()))
 
@@ -220,7 +220,7 @@ class _ClientIO:
             self._greet(endpoint)
 
     def _read_header(self, endpoint: str, body: memoryview) -> bool:
-        """Update a service's load from a reply header. Return True if the service rejected the call."""
+        """Record the load that an RPC server reports in a reply. Return True if it rejected the call."""
         now = time.monotonic()
         is_refused, room, others = _HEAD.unpack_from(body)
         self._pool.heard(endpoint, now)

@@ -1,7 +1,8 @@
-"""Encoding of calls and their outcomes: bytes are sent unchanged, and other values as JSON.
+"""Encoding of remote calls and their outcomes (a return value or an exception).
 
-Values are decoded as by `json`: tuples become lists, and dictionary keys become strings. bytes, bytearray and
-memoryview are decoded as bytes, and are allowed only as a whole argument or result, not inside a list.
+Bytes are sent unchanged, and other values as JSON, so tuples become lists and dictionary keys become strings.
+bytes, bytearray and memoryview are decoded as bytes, and are allowed only as a whole argument or result, not
+inside a list.
 
 A frame is a sequence of parts, each with a type byte (b: bytes, j: JSON), a u32 length and the content. A
 call has the method name, the keyword names, then the arguments. An outcome has "value" and the value, or
@@ -44,7 +45,7 @@ class HandlerError(Exception):
 
 
 class GiveUp(Exception):
-    """Raise this in a task to fail its job without retries. The producer gets a HandlerError of this kind."""
+    """Raise this in a worker's task to fail the job without retries. The producer gets a HandlerError."""
 
 
 class Call(NamedTuple):
@@ -90,7 +91,7 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
 
 
 def pack_call(method: object, arguments: Sequence[object], keywords: Mapping[str, object]) -> bytes:
-    """Encode a call. `method` is a name, or a function whose name is used."""
+    """Encode a remote call with its arguments. `method` is a name, or a function whose name is used."""
     if callable(method) and (name := getattr(method, "__name__", "")).isidentifier():
         method = name
     if not isinstance(method, str) or not method:
@@ -136,7 +137,7 @@ def is_given_up(outcome: bytes) -> bool:
 
 
 def unpack_outcome(frame: bytes | memoryview) -> Any:
-    """Return the value in an outcome, or raise its error as HandlerError."""
+    """Decode the result of a remote call or job: return its value, or raise its error as HandlerError."""
     match unpack(frame):
         case ["value", value]:
             return value
