@@ -111,7 +111,7 @@ class _Worker:
         # Tie-breaker between equally loaded workers. The lowest value gets the next job.
         self.turn = 0
 
-    def known_of(self, tasks: Iterable[str]) -> Iterable[str]:
+    def supported_of(self, tasks: Iterable[str]) -> Iterable[str]:
         return tasks if self.tasks is None else self.tasks.intersection(tasks)
 
 
@@ -138,7 +138,7 @@ class Backlog:
         self._watcher = heartbeat.Watcher(lost_after_s / 2, lost_after_s, lost_after_s, lost_after_s / 5)
         # Heartbeat id → worker name.
         self._watched: dict[bytes, bytes] = {}
-        self._once_known: set[str] = set()
+        self._ever_supported: set[str] = set()
         self._unknown_since: dict[str, float] = {}
         self._check_at: float | None = None
 
@@ -178,7 +178,7 @@ class Backlog:
         if outcome is None:
             self.add(job, call, now, tries)
             # Allow time for a worker with this task to restart: it may have died together with the queue.
-            self._once_known.add(self._jobs[job].task)
+            self._ever_supported.add(self._jobs[job].task)
         else:
             self._outcomes[job] = outcome
 
@@ -194,8 +194,8 @@ class Backlog:
         """Record a worker's heartbeat, and register the worker if it is unknown."""
         # After a queue restart, a busy worker sends heartbeats before its first job request.
         self._workers.setdefault(worker, _Worker()).tasks = tasks
-        if tasks and len(self._once_known) < _TASKS_MAX:
-            self._once_known |= tasks
+        if tasks and len(self._ever_supported) < _TASKS_MAX:
+            self._ever_supported |= tasks
         watched = _heartbeat_id(worker)
         self._watched[watched] = worker
         self._watcher.join(watched, 0, now)
@@ -283,7 +283,7 @@ class Backlog:
         matches = []
         for name, worker in self._workers.items():
             if worker.requests:
-                for task in worker.known_of(self._waiting):
+                for task in worker.supported_of(self._waiting):
                     job, each = next(iter(self._waiting[task].items()))
                     matches.append((each.turn, len(worker.jobs) / worker.room, worker.turn, job, name))
         return min(matches)[-2:] if matches else None
@@ -305,7 +305,7 @@ class Backlog:
 
     def _refuse_unknown(self, now: float, awaited: Container[bytes]) -> list[Effect]:
         workers = self._workers.values()
-        known = {task for worker in workers for task in worker.known_of(self._waiting)}
+        known = {task for worker in workers for task in worker.supported_of(self._waiting)}
         self._unknown_since = {
             task: self._unknown_since.get(task, now)
             for task in self._waiting
@@ -316,7 +316,7 @@ class Backlog:
         for task, since in self._unknown_since.items():
             if now >= since + ABSENT_S:
                 refused += self._refuse(task, list(self._waiting[task]))
-            elif now >= since + UNKNOWN_S and task not in self._once_known:
+            elif now >= since + UNKNOWN_S and task not in self._ever_supported:
                 refused += self._refuse(task, [job for job in self._waiting[task] if job in awaited])
         return refused
 

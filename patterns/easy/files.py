@@ -124,22 +124,22 @@ async def _receive(
 ) -> None:
     pieces, share = Pieces(transfer), Share(Line())
     now = asyncio.get_running_loop().time
-    asked: dict[asyncio.Task[bytes], tuple[int, int, float]] = {}
+    pending: dict[asyncio.Task[bytes], tuple[int, int, float]] = {}
     arrived: dict[int, Chunk] = {}
     try:
         while not transfer.done:
             for offset, length in pieces.ask(share):
                 call = client.call("read", name, changed_ns, offset, length)
-                asked[asyncio.create_task(call)] = offset, length, now()
-            done, _ = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
+                pending[asyncio.create_task(call)] = offset, length, now()
+            done, _ = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                offset, length, asked_at = asked.pop(task)
-                share.came(length, asked_at, now())
+                offset, length, sent_at = pending.pop(task)
+                share.came(length, sent_at, now())
                 whole = pieces.came(offset, task.result())
                 if whole is not None:
                     arrived[whole[0]] = whole[1]
                     for ready in transfer.arrive(whole[0]):
                         file.write(arrived.pop(ready))
     finally:
-        for task in asked:
+        for task in pending:
             task.cancel()

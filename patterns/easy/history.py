@@ -114,7 +114,7 @@ class History:
         """Return one batch of the latest values in a hash partition of the topics, and True if it is the
         last. The batch starts after the topic `after`. Raises RemoteError if the partition does not exist."""
         if not 0 <= part < PARTS:
-            raise RemoteError(f"invalid partition number {part}")
+            raise RemoteError(f"invalid topic partition {part}: expected 0 to {PARTS - 1}")
         found: list[bytes] = []
         size = 0
         for topic in self.digests.topics(part):

@@ -482,7 +482,7 @@ class _ProducerIO:
             self._resubmits.append((time.monotonic() + _RESUBMIT_S, each))
             return
         if tries is not None and bytes(body) != _KEPT:
-            self._warn(f"the queue at {self._endpoint} is too old to support tries=; its tries_max applies")
+            self._warn(f"the job queue at {self._endpoint} is too old for tries=; using its own tries_max")
             each.tries = None
             self._offer(each)
             return

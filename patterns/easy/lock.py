@@ -243,7 +243,7 @@ class _LockIO:
 
     def end(self) -> None:
         if self._entered is not None and not self._entered.done():
-            self._entered.set_exception(self._links.failure or ConnectionError("the lock was closed"))
+            self._entered.set_exception(self._links.failure or ConnectionError("the lock client was closed"))
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
         if stands and self._unsent is not None:
@@ -419,7 +419,7 @@ def _lost(name: str) -> LockLost:
 
 
 def _not_held(name: str) -> RuntimeError:
-    return RuntimeError(f"the lock {name!r} was not acquired")
+    return RuntimeError(f"cannot release the lock {name!r}: it was not acquired")
 
 
 def _not_acquired(name: str, timeout_s: float, reason: str) -> TimeoutError:

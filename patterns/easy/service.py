@@ -173,14 +173,14 @@ class _ClientIO:
     """The I/O layer of an RPC client, which balances calls across a pool of servers."""
 
     def __init__(self, endpoints: Iterable[str], retries: int, wanted: Kind) -> None:
-        self._wanted = wanted
+        self._expected_kind = wanted
         self._endpoints = tuple(endpoints)
         self._pool: pool.Pool[int, str] = pool.Pool(_WAITING_MAX, _SILENT_S, _LOST_S, retries + 1)
         self._calls: dict[int, _Call] = {}
         self._links: Links
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._on_link, self._wanted)
+        self._links = Links(loop, self._on_link, self._expected_kind)
         for endpoint in self._endpoints:
             self._links.connect(endpoint)
 

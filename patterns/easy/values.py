@@ -143,4 +143,4 @@ def unpack_outcome(frame: bytes | memoryview) -> Any:
             return value
         case ["error", str(kind), str(text)]:
             raise HandlerError(kind, text)
-    raise RemoteError("malformed outcome: expected a value or an error")
+    raise RemoteError("malformed call result: expected a return value or an error")
