@@ -1,7 +1,8 @@
 """Hosting of WSGI and ASGI apps as cluster nodes. Apps need to import nothing from here except `client`.
 
-Start reading at node.py, which serves an app's requests. exchange.py connects its loop to the app's threads
-(wsgi.py, asgi.py), and master.py supervises the processes. Requests come from dws/http/app_proxy/router.py.
+Gateways and web servers (the "HTTP processes") forward requests to app workers; see dws/http/app_proxy/.
+Start reading at node.py, the worker's socket loop. exchange.py connects that loop to the app's threads
+(wsgi.py, asgi.py), and master.py supervises the worker processes.
 """
 
 from dws.apps.cluster import client

@@ -32,7 +32,7 @@ class HttpCall(AppResponseWriter):
         self._waiting: list[asyncio.Future[None]] | None = None
 
     async def run(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
-        """Call the app. Raises the app's exception, InvalidResponse or ClientDisconnected."""
+        """Run the ASGI app for this request. Raises its exception, InvalidResponse or ClientDisconnected."""
         await app(scope, self.receive, self.send_message)
         self._check_end()
 
@@ -128,7 +128,6 @@ class HttpCall(AppResponseWriter):
             raise ClientDisconnected(f"the client was inactive for {CLIENT_TIMEOUT_S:g} s") from None
 
     async def _until(self, poll: Callable[[], _T | None]) -> _T:
-        """Wait until `poll` returns a value other than None, and return that value."""
         loop = asyncio.get_running_loop()
         if self._waiting is None:
             self._waiting = []

@@ -147,7 +147,8 @@ class WebSocketCall(HttpCall):
             await asyncio.sleep(0)
 
     def _read_once(self) -> bool | None:
-        """Process pending input. Return True on progress, otherwise None. Raises ClientDisconnected."""
+        """Read WebSocket data from the client, or close the WebSocket if the worker is draining. Return None
+        if there was nothing to do, otherwise True. Raises ClientDisconnected."""
         exchange, socket = self.exchange, self._socket
         if exchange.has_room():
             self._are_pongs_waiting = False
@@ -162,7 +163,7 @@ class WebSocketCall(HttpCall):
         return True
 
     def _flush_frames(self) -> bool:
-        """Queue all outgoing frames at once, so none are interleaved. Return False if the buffer is full."""
+        """Queue all outgoing WebSocket frames without interleaving. Return False if the buffer is full."""
         exchange, has_room = self.exchange, True
         if data := self._socket.outgoing():
             with suppress(ClientDisconnected):  # the app's next call reports the disconnect

@@ -1,4 +1,4 @@
-"""Buffers for one request and its response, shared by the node's loop and the thread that runs the app.
+"""Buffers for one request and its response, shared by an app worker's socket loop and the app's thread.
 
 Guarantees
   - Each direction buffers at most ROOM_BYTES plus one part. The faster side waits.
@@ -22,14 +22,15 @@ Headers = Sequence[tuple[str, str]]
 
 
 class ClientDisconnected(ConnectionError):
-    """The client, or the HTTP process that forwarded its request, has disconnected. This is an OSError
-    because ASGI requires one, and frameworks recognize it as a disconnect."""
+    """The HTTP client, or the gateway or web server that forwarded its request, has disconnected. This is an
+    OSError because ASGI requires one, and frameworks recognize it as a disconnect."""
 
 
 class AppExchange:
-    """One request to an app and its response. `body` is the whole request body unless `request.more` is set.
+    """The buffers of one HTTP request to a hosted app, and of its response.
 
-    `changed` is called, from any thread, when the node's loop has work to do for this exchange.
+    `body` is the whole request body, or its first part if `request.more` is set. The callback `changed` is
+    called, from any thread, when the worker's socket loop has data to forward or may accept more.
     """
 
     __slots__ = (
@@ -43,13 +44,13 @@ class AppExchange:
         """The response status, or 0 until the response starts."""
         self.headers: Headers = ()
         self.ended = False
-        """True if no more response data follows the buffered parts."""
+        """True once the app has produced its whole response, even if some of it is still buffered."""
         self.broken = ""
-        """The reason why the response was aborted, or "". The buffered parts are still valid."""
+        """Why the app aborted its response, or "" if it did not. Data buffered earlier is still sent."""
         self.is_draining = False
-        """True if the process is draining and this WebSocket should close, as it never ends by itself."""
+        """True if this WebSocket should close because its app worker is being drained or stopped."""
         self.moved_at = 0.0
-        """When bytes last arrived, were read by the app, or were forwarded; 0 if that has not happened."""
+        """The monotonic time at which request or response data was last transferred, or 0 if never."""
         self._changed = changed
         self._lock = threading.Lock()
         self._gone = False
@@ -61,7 +62,7 @@ class AppExchange:
         self._parts_bytes = 0
 
     def note_progress(self) -> None:
-        """Restart the inactivity timeout."""
+        """Record that request or response data was transferred, which restarts the request's timeout."""
         self.moved_at = monotonic()
 
     # -- the app's side ---------------------------------------------------------------------------
@@ -114,7 +115,7 @@ class AppExchange:
         self._changed(self)
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        """Send a complete response in one call. This is the fastest path."""
+        """Send the status, headers and whole body in one call, which is faster than streaming them."""
         self._check()
         self.headers = headers
         if body:
@@ -129,8 +130,9 @@ class AppExchange:
         return self._parts_bytes < ROOM_BYTES
 
     def watch(self, wake: Callable[[], None]) -> None:
-        """Register `wake`, which is called in the loop's thread on new body data, free buffer space or a
-        disconnect. Check the condition both before and after waiting."""
+        """Register a callback for new request data, free response buffer space or a client disconnect. It
+        runs in the socket loop's thread. To miss no event, check the awaited state before and after waiting.
+        """
         self._wake = wake
 
     def _check(self) -> None:

@@ -88,7 +88,7 @@ def _app_traceback(trace: TracebackType | None) -> TracebackType | None:
 
 
 def _evaluate(module: ModuleType, expression: str, target: str) -> tuple[Any, str]:
-    """Evaluate a name or factory call in `module`. Return the result and a label for error messages."""
+    """Evaluate `app` or `create_app()` in `module`. Return the result and its name for error messages."""
     try:
         tree = ast.parse(expression, mode="eval").body
         call = tree if isinstance(tree, ast.Call) else None

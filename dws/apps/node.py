@@ -1,8 +1,9 @@
-"""The sockets and event loop of an app worker, which serves requests forwarded by HTTP processes.
+"""The socket loop of an app worker, which serves requests from gateways and web servers ("HTTP processes").
 
 Guarantees
-  - A request sent with `hold` starts only after its AppGo. If its AppHeld never arrives, the request can
-    therefore be sent to another worker, even if it is not idempotent.
+  - A request marked `hold` is acknowledged (AppHeld) and starts only when its sender confirms it (AppGo).
+    Without the acknowledgement, the sender may therefore try another worker, even for a non-idempotent
+        request.
   - Every request gets a response or is aborted within its timeout. If the app blocks all threads for longer,
     the process exits and master.py starts another.
   - After a stop signal, the worker rejects new requests and exits when the current ones are finished.
@@ -75,7 +76,7 @@ _ACCEPT_FACTOR: Final = 4
 _WEBSOCKETS_MAX: Final = 4096
 _TICK_S: Final = 1.0
 _HELLO_S: Final = 0.9
-#: A held request is dropped if its AppGo does not arrive within this time.
+#: A request marked `hold` is dropped if its sender does not confirm it (AppGo) within this time.
 _HELD_S: Final = 10.0
 #: An HTTP process with open requests polls constantly, so it is considered dead after this much silence.
 _PROXY_TIMEOUT_S: Final = 10.0
@@ -118,23 +119,23 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
 
 
 class _Proxy:
-    """An HTTP process that forwards requests to this worker. `polls` holds its waiting polls with their
-    deadlines, `ready` the items to send to it, and `active` the number of its open requests."""
+    """A gateway or web server that forwards requests to this app worker and long-polls for the responses."""
 
     __slots__ = ("active", "heard_at", "name", "polls", "ready", "ready_bytes")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
+        # Unanswered polls with their deadlines, and the messages that wait to be sent in a reply.
         self.polls: deque[tuple[bytes, float]] = deque()
         self.ready: deque[Any] = deque()
         self.ready_bytes = 0
+        # The number of its open requests, not counting WebSockets.
         self.active = 0
         self.heard_at = 0.0
 
 
 class _AppCall(AppExchange):
-    """A request in progress. `awaited` is what the HTTP process waits for: the response head or more data.
-    `unacked` counts the body parts that are not acknowledged yet because the buffer was full."""
+    """An HTTP request in progress in an app worker, with its flow control state."""
 
     __slots__ = ("awaited", "is_held", "proxy", "since", "unacked")
 
@@ -142,7 +143,9 @@ class _AppCall(AppExchange):
         super().__init__(request, request.data, changed)
         self.proxy = proxy
         self.is_held = request.hold
+        # The part of the response that the sender of the request waits for: its head, or more data.
         self.awaited = _NOTHING if request.hold else _HEAD
+        # Request body parts that are not acknowledged yet, because the buffer was full.
         self.unacked = 0
         self.since = now
 
@@ -194,14 +197,14 @@ class AppNode:
         self._last_notice = ""
         self._proxies: dict[bytes, _Proxy] = {}
         self._dirty: set[_Proxy] = set()
-        """The HTTP processes that may have items waiting to be sent."""
+        """The gateways and web servers for which this worker may have unsent response messages."""
         self._poll_due_at = inf
-        """The earliest time at which a waiting poll needs a reply, even an empty one."""
+        """The earliest time at which a long poll must get a reply, if only to show the worker is alive."""
         self._open: dict[tuple[_Proxy, int], _AppCall] = {}
         self._websockets: set[_AppCall] = set()
-        """Requests that were upgraded with status 101. They do not count against any request limit."""
+        """The requests that became WebSockets. They do not count against the limit on open requests."""
         self._abandoned = 0
-        """The number of app threads that are still busy with abandoned requests."""
+        """The number of app threads still busy with requests that timed out or whose client left."""
         self._stats = AppBeat(0, 0, 0, 0, 0.0, [0] * (len(RESPONSE_BOUNDS_S) + 1), 0.0)
         self._cpu = time.process_time(), time.monotonic()
         self._changes: deque[_AppCall] = deque()
@@ -332,7 +335,7 @@ class AppNode:
     # -- responses -----------------------------------------------------------------------------------
 
     def _changed(self, visit: Any) -> None:
-        """Queue a changed request for the loop, and wake the loop. Safe to call from any thread."""
+        """Wake the socket loop because a request has data to forward. Safe to call from any thread."""
         self._changes.append(visit)
         if not self._is_woken:
             self._is_woken = True
@@ -353,7 +356,7 @@ class AppNode:
         return 0
 
     def _forward(self, visit: _AppCall) -> None:
-        """Queue any available acknowledgements and response data for the request's HTTP process."""
+        """Queue a request's response data and body acknowledgements for the process that forwarded it."""
         proxy, call = visit.proxy, visit.request.call
         if visit.unacked and (visit.wants_body or visit.ended):
             self._ack_body(visit)
@@ -381,7 +384,7 @@ class AppNode:
         self._dirty.add(proxy)
 
     def _reply(self, proxy: _Proxy) -> None:
-        """Reply to the oldest poll of an HTTP process with the items that are ready."""
+        """Reply to the oldest long poll of a gateway or web server with the messages queued for it."""
         ready, items = proxy.ready, []
         if proxy.ready_bytes <= _REPLY_MAX_BYTES and len(ready) <= _REPLY_MAX_ITEMS:
             items = list(ready)
@@ -430,7 +433,7 @@ class AppNode:
         self._ack_body(visit)
 
     def _drop(self, visit: _AppCall) -> None:
-        """Remove an abandoned request, and signal the disconnect to the app."""
+        """Remove a request that timed out or whose client left, and signal a disconnect to the app."""
         self._forget(visit)
         visit.leave()
 

@@ -60,7 +60,8 @@ class InvalidResponse(Exception):
 
 
 def checked_headers(headers: Iterable[tuple[str, str]]) -> tuple[list[tuple[str, str]], int]:
-    """Return the response headers to send and their Content-Length, or -1. Raises InvalidResponse.
+    """Validate an app's response headers. Return them and the Content-Length, which is -1 if absent. Raises
+    InvalidResponse.
 
     Hop-by-hop headers are dropped, not rejected: PEP 3333 forbids them, but many streaming apps set one.
     """
@@ -151,7 +152,7 @@ class AppResponseWriter:
         self.status = 0
         """The status that the app has set, or 0 if it has not set one yet."""
         self.is_over = False
-        """True if any further body data would be discarded."""
+        """True if the response accepts no more body data, as after HEAD or an exceeded Content-Length."""
         self._app_name = app_name
         self._headers: Headers = ()
         self._length = -1
@@ -159,7 +160,7 @@ class AppResponseWriter:
         self._is_bare = False  # True if HTTP forbids a body in this response
 
     def begin(self, status: int, headers: list[tuple[str, str]], length: int) -> None:
-        """Set the response status. `headers` and `length` must come from `checked_headers`."""
+        """Set the response's status and headers, which `checked_headers` must have validated."""
         if status == 204 and length >= 0:
             headers = [field for field in headers if _kinds.get(field[0]) != _LENGTH]
             length = -1
@@ -180,7 +181,7 @@ class AppResponseWriter:
             self.exchange.respond(self.status, self._headers, body)
 
     def expect(self, size: int) -> None:
-        """Declare the body size before any of it is sent. Raises InvalidResponse if it is too short.
+        """Declare the body size before sending it. Raises InvalidResponse if it is below Content-Length.
 
         Adds Content-Length if the app gave none, except for an empty body: for HEAD an app may leave out the
         body and its length.

@@ -12,19 +12,19 @@ from dws.apps.exchange import AppExchange
 
 
 class Executor(Protocol):
-    """Runs an app's requests. The node's loop calls these methods, so none of them may block."""
+    """Runs a hosted app's requests. The worker's socket loop calls these methods, so none may block."""
 
     @property
     def begin(self) -> Callable[[AppExchange], None]: ...
 
     def abandoned(self) -> int:
-        """Return the number of abandoned requests that the app is still processing."""
+        """Return how many requests the app is still processing after they timed out or their client left."""
 
     def is_stuck(self, now: float, timeout_s: float) -> bool:
         """Return True if the app has been unable to start any request for `timeout_s`."""
 
     def where(self, exchange: AppExchange) -> str:
-        """Return a log suffix that shows what the app is doing for a request, or "" if that is unknown."""
+        """Return the app's stack trace or wait reason for a timed-out request's log line; "" if unknown."""
 
 
 class RequestHandler(Protocol):
@@ -80,7 +80,7 @@ class Threads:
 
 
 class AppLoop(Protocol):
-    """An app whose requests are tasks of its own event loop (asgi.py)."""
+    """The interface of an ASGI app runner, which handles each request as a task on its own event loop."""
 
     def begin(self, exchange: AppExchange) -> None: ...
 

@@ -28,7 +28,7 @@ _REASON_MAX_BYTES: Final = 123
 class WebSocket:
     def __init__(self, now: float) -> None:
         self.closed: Close | None = None
-        """The close code and reason, once closed. The caller must then send `outgoing` and disconnect."""
+        """The close code and reason, or None while open. Once set, send the last frames and disconnect."""
         self._protocol = Protocol(Side.SERVER, max_size=MESSAGE_MAX_BYTES)
         self._fragments = bytearray()
         self._is_text = False
@@ -83,15 +83,16 @@ class WebSocket:
             self._protocol.send_binary(message)
 
     def close(self, code: int, reason: str = "") -> None:
-        """Send a close frame without waiting for the client's reply. The HTTP process waits for that."""
+        """Queue a close frame. The gateway or web server, not this worker, waits for the client's reply."""
         if self.closed is None:
             reason = reason.encode()[:_REASON_MAX_BYTES].decode(errors="ignore")
             self._protocol.fail(code, reason)
             self.closed = Close(code, reason)
 
     def lose(self) -> None:
-        """Handle the end of input. Send a close frame in case the cause is an HTTP process shutting down."""
+        """Mark the WebSocket as closed abnormally, because its input ended without a close frame."""
         if self.closed is None:
+            # The client may still be connected, if the cause is a gateway or web server shutting down.
             self._protocol.fail(CloseCode.GOING_AWAY)
             self.closed = Close(CloseCode.ABNORMAL_CLOSURE, "")
 

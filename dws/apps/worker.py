@@ -1,4 +1,4 @@
-"""The entry point of an app worker process: loads the app and connects it to an AppNode."""
+"""The entry point of an app worker process: loads a WSGI or ASGI app and serves it as a cluster node."""
 
 import logging
 import os

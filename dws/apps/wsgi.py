@@ -55,7 +55,7 @@ class Wsgi:
         self._app = app
         self._name = name
         self._server = ("", "", "", "")
-        """The last request's host and scheme, with the server name and port parsed from them, as a cache."""
+        """A cache of the last request's host and scheme, and the SERVER_NAME and SERVER_PORT for them."""
         self._environ = {
             "GATEWAY_INTERFACE": "CGI/1.1",
             "SERVER_SOFTWARE": "dws",
@@ -152,7 +152,7 @@ def _server_of(host: str, scheme: str) -> tuple[str, str, str, str]:
 
 
 def _key(name: str) -> str:
-    """Return and cache the environ key for a header name, or "" if the header must be hidden."""
+    """Return and cache the WSGI environ key for a header name, or "" if apps must not see the header."""
     if "_" in name:
         key = ""  # X_User could impersonate an X-User header that a proxy has checked
     else:
@@ -165,7 +165,7 @@ def _key(name: str) -> str:
 
 
 def _joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Return the environ entries for the headers. This slow path handles repeated and uncached names."""
+    """Return the WSGI environ entries for request headers, joining the values of repeated headers."""
     fields: dict[str, list[str]] = {}
     for name, value in headers:
         fields.setdefault(_key(name), []).append(value)
@@ -265,7 +265,8 @@ class _Call(AppResponseWriter):
         return self.exchange.has_room() or None
 
     def watch(self) -> Condition:
-        """Create the condition that signals progress. Reading and writing may use different threads."""
+        """Create the `threading.Condition` on which the app's threads wait to read or write more data."""
+        # An app may read the request and write the response in different threads.
         moved = self._moved = Condition()
 
         def wake() -> None:

@@ -1,8 +1,8 @@
-"""Stateless S3 access keys.
+"""S3 access keys that need no storage on the server.
 
-An access key encodes its buckets, its expiry time and the id of a cluster secret. The secret key is the HMAC
-of the access key under that secret, so an altered access key has an unknown secret key. Both keys are
-alphanumeric and need no escaping in URLs or configuration files.
+An access key encodes its buckets, its expiry time and the id of a cluster secret. The matching S3 secret key
+is the HMAC of the access key under that secret, so an altered access key cannot be used to sign. Both keys
+are alphanumeric and need no escaping in URLs or configuration files.
 """
 
 import hmac
@@ -54,7 +54,7 @@ def buckets_of(prefixes: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def issue(rights: Rights, secret: Secret) -> tuple[str, str]:
-    """Return an access key and its secret key. Raises ConfigError if the bucket names do not fit."""
+    """Return an S3 access key and its secret key. Raises ConfigError if the bucket list is too long."""
     buckets = f"{'/'.join(rights.write)}\n{'/'.join(rights.read)}"
     payload = _HEADER.pack(bytes.fromhex(secret.key_id()), int(rights.until)) + buckets.encode()
     access_key = _KEY_PREFIX + b32encode(payload).decode().rstrip("=")

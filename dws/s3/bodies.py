@@ -31,8 +31,11 @@ _CODES: Final = {
 
 
 class UploadLimits:
-    """Limits that all request bodies in a process share. At most `streams` bodies larger than one chunk are
-    read at once, and others wait up to `wait_s`. Buffered bodies may use `collected_bytes` in total."""
+    """The concurrency and memory limits that all S3 request bodies in a process share.
+
+    At most `streams` large bodies (over CHUNK_BYTES) are streamed at once, and others wait up to `wait_s`.
+    Bodies that are buffered in memory may use `collected_bytes` in total.
+    """
 
     def __init__(self, streams: int = 32, wait_s: float = 20.0, collected_bytes: int = 128 * MIB) -> None:
         self.streams = asyncio.Semaphore(streams)
@@ -47,7 +50,7 @@ class UploadLimits:
 
 
 class Body:
-    """A request body that is read once and then closed. Reads raise S3Error, or TryAgain under overload."""
+    """An S3 request body that is read once. Reads raise S3Error, or TryAgain if the gateway is overloaded."""
 
     def __init__(self, exchange: Exchange, check: BodyCheck, limits: UploadLimits) -> None:
         self.size = check.size
@@ -63,7 +66,7 @@ class Body:
 
     @property
     def md5(self) -> bytes:
-        """The MD5 of the body. Like `checksum`, it is valid only after the whole body has been read."""
+        """The MD5 of the request body. It is valid only after the whole body has been read."""
         return self._check.md5
 
     @property
@@ -76,8 +79,8 @@ class Body:
         return data
 
     async def source(self) -> bytes | SizedStream:
-        """Return the body as the data source for a put. A body of up to one chunk is buffered, so that it can
-        share a write batch and be resent if a server fails."""
+        """Return the request body for a write to the cluster: as bytes up to CHUNK_BYTES, else as a stream.
+        Bytes can be batched with other writes, and resent if a web server fails."""
         if self._reader.length < 0 and "transfer-encoding" not in self._fields:
             raise S3Error("MissingContentLength", "the upload requires a Content-Length header")
         first = await self._collect(CHUNK_BYTES) if self.size <= CHUNK_BYTES else b""
@@ -97,7 +100,6 @@ class Body:
             self._limits.streams.release()
 
     async def _collect(self, size_bytes: int) -> bytes:
-        """Read until more than `size_bytes` have been decoded or the body ends."""
         blocks = []
         while not self._has_ended and self._check.decoded_bytes <= size_bytes:
             blocks.append(await self._block())
@@ -113,7 +115,8 @@ class Body:
             yield block
 
     async def _block(self) -> bytes:
-        """Read at least up to the next chunk boundary. The last block is returned only after verification."""
+        """Read and decode about CHUNK_BYTES of the body. The last block is returned only if the body is
+        valid."""
         reader = self._reader
         boundary = (reader.received // CHUNK_BYTES + 1) * CHUNK_BYTES
         try:

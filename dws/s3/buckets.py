@@ -1,4 +1,4 @@
-"""S3 bucket operations. A bucket is a top-level folder of pages, or a marker page if it is empty."""
+"""S3 bucket operations. A bucket is a top-level folder; a hidden marker page lets it exist while empty."""
 
 from dws.s3.errors import S3Error
 from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket, is_bucket
@@ -9,7 +9,8 @@ from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timesta
 
 
 async def list_buckets(storage: Storage, request: S3Request) -> None:
-    """List the buckets that the access key may read. Without a marker, a bucket's creation time is 0."""
+    """List the buckets that the access key may read."""
+    # A folder that was never written through S3 has no marker page, so its creation time is unknown.
     created = {folder: 0.0 async for folder in storage.folders("/")}
     created |= {each.name.removeprefix(BUCKETS): each.modified async for each in storage.client.list(BUCKETS)}
     buckets = [
@@ -21,7 +22,8 @@ async def list_buckets(storage: Storage, request: S3Request) -> None:
 
 
 async def create_bucket(storage: Storage, request: S3Request) -> None:
-    """Create a bucket, ignoring the region. It may already exist: rclone creates it before writing."""
+    """Create a bucket, ignoring the region. An existing bucket is no error: rclone always creates it first.
+    """
     if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
         raise S3Error("NotImplemented", "Object Lock is not supported")
     body = await request.body.whole(XML_MAX_BYTES)

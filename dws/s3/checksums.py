@@ -63,7 +63,7 @@ def checksum_fields(fields: Mapping[str, str]) -> list[str]:
 
 
 def digest_of(field: str, data: bytes) -> bytes:
-    """Return the digest of `data` by the algorithm of a checksum header."""
+    """Return the digest of `data`, using the algorithm in a header name such as x-amz-checksum-crc32."""
     computed = _new_hash(field)
     computed.update(data)
     return computed.digest()
@@ -77,10 +77,10 @@ def _new_hash(field: str) -> _Hash:
 
 
 class BodyCheck:
-    """Decodes and verifies one request body, raising S3Error as soon as a mismatch is detected.
+    """Decodes and verifies one S3 request body, raising S3Error as soon as a mismatch is detected.
 
-    `payload` and `chain` come from the request's signature. `is_object` is False for CompleteMultipartUpload,
-    where x-amz-checksum-* describes the assembled object rather than the body.
+    `payload` is the signed x-amz-content-sha256 value, and `chain` verifies chunk signatures. `is_object` is
+    False for CompleteMultipartUpload, where x-amz-checksum-* describes the whole object, not the body.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class BodyCheck:
         return next(((name, b64encode(each.digest()).decode()) for name, each in self._checksums), None)
 
     def feed(self, data: bytes) -> bytes:
-        """Hash `data` and return it without framing. The bytes are unverified until `end` returns."""
+        """Hash body data and return it without aws-chunked framing. It is verified only at the body's end."""
         if self._decoder is not None:
             data = self._decoder.feed(data)
         self.decoded_bytes += len(data)
@@ -143,7 +143,6 @@ class BodyCheck:
                 raise S3Error(code, f"the body does not match its {name}")
 
     def _hash(self, field: str) -> _Hash:
-        """Return the running hash for the algorithm at the end of a header name."""
         algorithm = field.rpartition("-")[2]
         if algorithm not in self._hashes:
             self._hashes[algorithm] = _new_hash(field)

@@ -18,7 +18,7 @@ _HEAD: Final = re.compile(rb"([0-9a-fA-F]{1,16})(?:;chunk-signature=(\w*))?\r\n"
 
 
 class ChunkDecoder:
-    """Removes aws-chunked framing and checks signatures unless `chain` is None. Raises S3Error."""
+    """Decodes an `aws-chunked` body and verifies chunk signatures, if `chain` is given. Raises S3Error."""
 
     def __init__(self, chain: SignatureChain | None) -> None:
         self._chain = chain

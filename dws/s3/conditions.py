@@ -31,7 +31,7 @@ _ETAG: Final = re.compile(r'(W/)?("[^"*]+"|[^\s"*]+)')
 
 
 class WriteCondition(NamedTuple):
-    """The preconditions of a write or delete, as the client sent them. None means absent."""
+    """The precondition headers of an S3 write or delete, such as If-Match, unparsed. None if not sent."""
 
     if_match: str | None = None
     if_none_match: str | None = None
@@ -70,7 +70,8 @@ def check_source(headers: Mapping[str, str], record: Record) -> None:
 
 
 def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
-    """Check a write's preconditions, and return the version that must still be current when it commits."""
+    """Raise S3Error unless the object meets a write's preconditions. Return the object's version (ABSENT if
+    it does not exist), so that the write can be committed as a compare-and-swap."""
     if_match, if_none_match, since, size_text, modified_text = condition
     _check_syntax((if_match, if_none_match), (since,))
     size = None if size_text is None else parse_uint("the size condition", size_text)
@@ -88,7 +89,8 @@ def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
 
 
 def _check_syntax(etag_lists: tuple[str | None, ...], dates: tuple[str | None, ...]) -> None:
-    """Raise S3Error for a malformed condition. A read may ignore one, but a write would lose its guard."""
+    """Raise S3Error for a malformed ETag or date precondition: ignoring it would make a write unconditional.
+    """
     for text in etag_lists:
         if text is None or text == "*":
             continue

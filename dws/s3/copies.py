@@ -41,7 +41,7 @@ async def copy(
     storage: Storage, request: S3Request, name: str, span: Span, metadata: Metadata, *, condition: int = ANY,
     expires: int = 0,
 ) -> str:  # fmt: skip
-    """Copy `span` to the page `name`, and return the XML elements of the response."""
+    """Copy a byte range of an object to the page `name`, and return the S3 response's XML elements."""
     try:
         at = await storage.put(request, name, span, metadata, condition=condition, expires=expires)
     except SourceChanged:
@@ -50,7 +50,7 @@ async def copy(
 
 
 async def source_of(storage: Storage, request: S3Request) -> Record:
-    """Return the record of a copy's source object, after checking read access and preconditions."""
+    """Return the metadata of an S3 copy's source object, after checking read access and preconditions."""
     path, _, version = request.headers[COPY_SOURCE].partition("?versionId=")
     try:
         bucket, _, key = unquote_to_bytes(path.encode("latin-1")).decode().removeprefix("/").partition("/")

@@ -45,7 +45,7 @@ _CODE_BY_CLUSTER_ERROR: Final[dict[type[errors.DwsError], str]] = {
 
 
 class S3Error(Exception):
-    """An S3 error response. `code` must be a key of STATUS, and `headers` are added to the response."""
+    """An S3 error response with an AWS error code, such as NoSuchKey, and optional extra headers."""
 
     def __init__(self, code: str, message: str = "", headers: Sequence[tuple[str, str]] = ()) -> None:
         super().__init__(message or code)
@@ -54,12 +54,13 @@ class S3Error(Exception):
         self.headers = headers
 
     def document(self) -> bytes:
-        """Return the error as XML, without the declaration, which a slow response has already sent."""
+        """Return the S3 `<Error>` element. It omits `<?xml ...?>`, which may already have been sent."""
         shown = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(self)[:TEXT_MAX])
         message = escape(shown, quote=False)
         return f"<Error><Code>{self.code}</Code><Message>{message}</Message></Error>".encode()
 
 
 def s3_error(error: errors.DwsError) -> S3Error:
-    """Convert a cluster error. NotAllowed is about the gateway's own key, so it is not AccessDenied."""
+    """Convert a dws error to the matching S3 error, or to ServiceUnavailable if none matches."""
+    # NotAllowed is not AccessDenied: the cluster rejected the gateway's credentials, not the client's.
     return S3Error(_CODE_BY_CLUSTER_ERROR.get(type(error), "ServiceUnavailable"), str(error))

@@ -1,7 +1,7 @@
-"""Admits S3 requests, passes them to their operation, and turns failures into S3 error responses.
+"""Authenticates S3 requests, passes them to their operation, and turns failures into S3 error responses.
 
-If the cluster has keys, any origin may send requests, because browsers never sign a request automatically.
-Without keys a signature proves nothing, so other websites can neither write nor read a response.
+If the cluster uses authentication keys, CORS allows any origin, because browsers never sign a request
+automatically. Otherwise signatures are not verified, so cross-origin writes and reads are blocked.
 """
 
 import logging
@@ -38,7 +38,7 @@ _PREFLIGHT: Final = [
 
 
 class S3Gateway:
-    """The S3 request handler. `own_hosts` are the host names under which browsers may reach it."""
+    """The S3 request handler. `own_hosts` are its own host names, used to detect cross-origin writes."""
 
     def __init__(
         self, operate: Callable[[S3Request], Awaitable[None]], keyring: Keyring | None, limits: UploadLimits,

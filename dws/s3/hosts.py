@@ -21,7 +21,7 @@ USE_PATH_STYLE: Final = (
 
 
 class HostCheck:
-    """Refuses requests whose `Host` may contain a bucket.
+    """Rejects virtual-hosted-style S3 requests, which have the bucket name in the `Host` header.
 
     Args:
         s3_hosts: All host names of the gateway, or empty if they are not configured.
@@ -34,7 +34,7 @@ class HostCheck:
         self._own = frozenset(map(host_name, (*s3_hosts, advertise, "localhost")))
 
     async def check(self, request: S3Request) -> None:
-        """Raise S3Error unless the request can be read as path-style."""
+        """Raise S3Error if the S3 request may have its bucket in the `Host` header instead of the path."""
         host = host_name(request.headers.get("host", ""))
         if host in self._own or "." not in host or _is_address(host):
             return

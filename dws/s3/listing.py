@@ -41,7 +41,7 @@ async def list_objects(storage: Storage, request: S3Request) -> None:
 
 
 async def list_versions(storage: Storage, request: S3Request) -> None:
-    """List objects as in an unversioned bucket. Some tools use this operation to empty a bucket."""
+    """Handle ListObjectVersions, with one version per object. Some tools use it to empty a bucket."""
     marker, encode = request.query.get("key-marker", ""), key_encoder(request.query)
     listing, last = await _page(storage, request, marker)
     own = fields(
@@ -59,7 +59,7 @@ def _key_in(token: str) -> str:
 
 
 async def _page(storage: Storage, request: S3Request, after: str) -> tuple[Listing, str | None]:
-    """Return one page of a listing and, if more results follow, its last key or folder."""
+    """Return one batch of an S3 listing and, if more results follow, its last object key or folder."""
     query, bucket = request.query, request.bucket
     limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
     if delimiter.endswith(" ") or len(delimiter) > NAME_MAX_BYTES:
@@ -75,7 +75,8 @@ async def _page(storage: Storage, request: S3Request, after: str) -> tuple[Listi
 
 
 async def _without_releases(storage: Storage, prefix: str, after: str, delimiter: str, limit: int) -> Listing:
-    """List without site releases, which `sync --delete` must not remove. An empty result means the end."""
+    """Return a batch of a listing without the folders in which dws keeps deployed versions of websites. They
+    are hidden so that `aws s3 sync --delete` does not remove them. Only the last batch can be empty."""
     for _ in range(_SKIPPED_MAX):
         listing = await storage.client.listing(prefix, after=after, delimiter=delimiter, limit=limit)
         records = [each for each in listing.records if not is_in_releases(each.name)]
@@ -90,7 +91,7 @@ async def _without_releases(storage: Storage, prefix: str, after: str, delimiter
 
 
 def _entries(request: S3Request, listing: Listing, tag: str, per_object: str) -> list[str]:
-    """Return the XML elements that all three listing operations share."""
+    """Return the XML elements common to ListObjects, ListObjectsV2 and ListObjectVersions responses."""
     query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
     head = fields(
         Name=bucket,

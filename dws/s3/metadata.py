@@ -20,7 +20,8 @@ from dws.sdk.content_types import bare_type
 
 ETAG: Final = "etag"
 METADATA_MAX_BYTES: Final = 2_560
-"""The limit on stored names and values. The rest of `extra` is reserved for a multipart upload's key."""
+"""The size limit of an S3 object's metadata names and values. It is below a page's limit on user metadata, to
+leave space for the object key that a multipart upload stores there."""
 
 _USER_PREFIX: Final = "x-amz-meta-"
 _STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
@@ -35,7 +36,7 @@ _TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 
 
 class Metadata(Struct, frozen=True):
-    """An object's content type and stored headers. An empty type is inferred from the object's name."""
+    """An S3 object's content type and stored headers. If the type is "", it is guessed from the name."""
 
     content_type: str
     pairs: dict[str, str]

@@ -1,8 +1,8 @@
 """S3 multipart uploads. All state is in the cluster, so any gateway can continue an upload.
 
-An upload is an empty page that holds the object's key and metadata, and each part is another page. All expire
-a week after the upload began. Completion is one server-side put of the parts. The object records its upload
-id, so a client that missed the response can retry without a second write.
+An upload is stored as an empty page with the object's key and metadata, and each part as another page. All
+expire a week after the upload began. On completion, the web servers concatenate the parts in one write. The
+object records its upload id, so a client that missed the response can retry without a second write.
 """
 
 import hashlib
@@ -83,7 +83,7 @@ async def abort_upload(storage: Storage, request: S3Request) -> None:
 
 
 class NamedPart(NamedTuple):
-    """A part as CompleteMultipartUpload lists it. `checksums` maps header names to values."""
+    """One part listed in an S3 CompleteMultipartUpload request: its ETag, and checksums by header name."""
 
     etag: str
     checksums: dict[str, str]
@@ -97,7 +97,7 @@ async def complete_upload(storage: Storage, request: S3Request) -> None:
 
 
 def named_parts(body: bytes) -> dict[int, NamedPart]:
-    """Return the listed parts by number, in rising order."""
+    """Parse an S3 CompleteMultipartUpload body into its parts, keyed by ascending part number."""
     parts = [
         (_part_number(each.findtext("PartNumber", "")), _named_part(each))
         for each in parse(body).findall("Part")
@@ -213,12 +213,13 @@ async def list_uploads(storage: Storage, request: S3Request) -> None:
 
 
 async def _first_uploads(storage: Storage, request: S3Request, count: int) -> list[tuple[str, str, float]]:
-    """Return the first uploads as sorted (key, upload id, start time); a folder has an empty id. All uploads
-    of the bucket are scanned, because a page name is too short for both key and id."""
+    """Return the next `count` entries for ListMultipartUploads, as sorted (object key, upload id, start
+    time). A folder (common prefix) has an empty id."""
     query = request.query
     prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
     after = (query.get("key-marker", ""), query.get("upload-id-marker") or "~")  # "~" sorts last
     first: list[tuple[str, str, float]] = []
+    # Scan all uploads of the bucket: their page names hold only the id, as key and id may not both fit.
     async for record in storage.client.list(f"{UPLOADS}{request.bucket}/"):
         key = record.extra.get(_KEY, "")
         entry = (key, record.name.rpartition("/")[2], record.modified)

@@ -22,7 +22,7 @@ _NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 
 
 def is_bucket(bucket: str) -> bool:
-    """Return True for any valid top-level folder name, even `js` or `My_Site`, which S3 would reject."""
+    """Return True if dws accepts this bucket name: any top-level folder name, even if AWS would reject it."""
     is_folder = "/" not in bucket and not site_name_error(f"/{bucket}")
     return is_folder and len(bucket.encode()) <= _BUCKET_MAX_BYTES
 
@@ -33,7 +33,7 @@ def check_bucket(bucket: str) -> None:
 
 
 def is_dns_bucket(bucket: str) -> bool:
-    """Return True if the name follows S3's rules, which is when clients may put it into a host name."""
+    """Return True if a bucket name follows AWS's naming rules, so that clients may put it in a host name."""
     return _NEW_BUCKET.fullmatch(bucket) is not None
 
 
@@ -44,12 +44,12 @@ def check_new_bucket(bucket: str) -> None:
 
 
 def _unchecked_name(bucket: str, key: str) -> str:
-    """Map a key to a page name without validation, so that any string can be used as a sort position."""
+    """Map an S3 object key to a page name without validation, so that a listing can start at any string."""
     return f"/{bucket}/{key} " if _ends_blank(key) else f"/{bucket}/{key}"
 
 
 def name_of(bucket: str, key: str) -> str:
-    """Return the page name for a key. Raises S3Error if the key has no valid page name."""
+    """Return the name of the page that stores an S3 object. Raises S3Error if the object key is invalid."""
     name = _unchecked_name(bucket, key)
     if fault := site_name_error(name) if key else "is empty":
         is_long = len(name.encode(errors="replace")) > NAME_MAX_BYTES

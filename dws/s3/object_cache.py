@@ -1,7 +1,8 @@
-"""A metadata cache for repeatedly read objects. Under a lease, a read needs no request to the balancer.
+"""A metadata cache for repeatedly read S3 objects, which saves a request to the balancer for each read.
 
-`find` returns a version that was visible after the call began. Leases make writers wait, so no lease is taken
-while each object is read only once, as during a restore.
+Entries are trusted only under a lease, during which the balancer delays writes until this cache is notified.
+A lookup therefore never returns a version that was replaced before the lookup began. Because leases slow
+writers down, none is taken while each object is read only once, as during a restore.
 """
 
 import sys
@@ -26,7 +27,7 @@ _FIELD_BYTES: Final = 200
 
 
 class CachedObject(Struct, frozen=True):
-    """An object's record, and the headers of a response that contains the whole object."""
+    """A cached S3 object's metadata, and the headers of a response that contains the whole object."""
 
     record: Record
     fields: dict[str, str]
@@ -39,7 +40,7 @@ class CachedObject(Struct, frozen=True):
 
 
 class ObjectCache:
-    """A cache of object metadata, validated by leases. `balancer` is the balancer's client endpoint."""
+    """An S3 object metadata cache, kept consistent by read leases from the balancer at `balancer`."""
 
     def __init__(self, storage: Storage, calls: LeaderCalls, balancer: str) -> None:
         self._storage = storage
@@ -70,7 +71,7 @@ class ObjectCache:
         return cached
 
     def release(self) -> None:
-        """Release the lease permanently, so that writers do not wait for a process that has exited."""
+        """Give up the cache's read lease at shutdown, so that writers need not wait for it to expire."""
         self._leases.release()
 
 

@@ -1,4 +1,4 @@
-"""S3 operations that write and delete objects. Success has the same guarantees as a successful put.
+"""S3 operations that write and delete objects. A successful upload is as durable as one made by `dws put`.
 
 A body is read only after the request's headers and preconditions have been checked.
 """
@@ -41,7 +41,7 @@ async def delete_object(storage: Storage, request: S3Request) -> None:
 
 
 async def delete_objects(storage: Storage, request: S3Request) -> None:
-    """Delete several objects in one commit. A rejected key is reported and does not block the others."""
+    """Handle S3 DeleteObjects in one commit. An object that is rejected does not block the others."""
     await storage.require_bucket(request.bucket, for_writing=True)
     deletions, is_quiet = _parse_deletions(await request.body.whole(XML_MAX_BYTES))
     names, conditions, deleted, errors = [], {}, [], []
@@ -61,7 +61,7 @@ async def delete_objects(storage: Storage, request: S3Request) -> None:
 
 
 def _parse_deletions(body: bytes) -> tuple[list[_Deletion], bool]:
-    """Return the objects to delete and the Quiet flag. The much larger XML tree is freed on return."""
+    """Parse a DeleteObjects body into the objects and the Quiet flag. The large XML tree is not retained."""
     document = parse(body)
     objects = document.findall("Object")
     if not 0 < len(objects) <= BATCH_MAX_PAGES:

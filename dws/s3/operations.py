@@ -28,7 +28,7 @@ from dws.sdk.transport.leader_rpc import LeaderCalls
 
 
 class _Operation(NamedTuple):
-    """A handler, the query parameters that it takes besides its subresource, and the headers it enforces."""
+    """One S3 operation: its handler, the query parameters it accepts, and the preconditions it enforces."""
 
     handler: Callable[[Storage, S3Request], Awaitable[None]]
     parameters: tuple[str, ...] = ()
@@ -78,8 +78,11 @@ _NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYL
 
 
 class Operations:
-    """Runs S3 operations on the runner's event loop. `calls` must be the runner's own, and `balancer` is the
-    balancer's client endpoint. See HostCheck for `s3_hosts` and `advertise`."""
+    """Routes authenticated S3 requests to their handlers, and runs them on the event loop of `runner`.
+
+    `calls` must be the cluster connection that `runner` uses, and `balancer` is the balancer's address.
+    `s3_hosts` and `advertise` are the gateway's own host names; see HostCheck.
+    """
 
     def __init__(
         self, runner: LoopRunner, calls: LeaderCalls, balancer: str, s3_hosts: tuple[str, ...] = (),
@@ -91,7 +94,7 @@ class Operations:
         self._reader = ObjectReader(self._storage.client, self._cache, runner)
 
     def ending(self) -> None:
-        """Release the cache's lease at shutdown, before the server waits for responses to finish."""
+        """Give up the metadata cache's read lease as soon as shutdown begins, so writers do not wait."""
         self._cache.release()
 
     async def handle(self, request: S3Request) -> None:

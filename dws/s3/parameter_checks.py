@@ -24,7 +24,7 @@ _EXPECTED_OWNERS: Final = ("x-amz-expected-bucket-owner", "x-amz-source-expected
 
 
 def unknown_parameter(request: S3Request, parameters: Collection[str]) -> str:
-    """Return the name of a query parameter that is neither harmless nor one of `parameters`, or ""."""
+    """Return the first query parameter that an S3 operation neither accepts nor may safely ignore, or ""."""
     for name, value in request.query.items():
         is_known = name in parameters or name in ("", "versionId") or (value and ANY_WITH_VALUE in parameters)
         if not is_known and not name.lower().startswith(_NOT_SUBRESOURCES):

@@ -1,7 +1,7 @@
-"""GetObject and HeadObject. Headers and body are from one version that was visible after the request came.
+"""S3 GetObject and HeadObject. Headers and body come from one version, current at a time during the request.
 
 Bytes are sent as stored, never compressed, in constant memory. Reads of small objects are batched across
-requests and cached by digest, so the cache cannot become stale.
+requests and cached by content hash, so the cache cannot become stale.
 """
 
 import time

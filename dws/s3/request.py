@@ -2,7 +2,7 @@
 
 An S3Request exists only if its signature is valid and its access key may read the bucket (GET and HEAD) or
 write to it (other methods). Anonymous visitors therefore cannot reach private or password-protected pages
-through S3. In a cluster without keys, every signature is accepted.
+through S3. If the cluster has no authentication keys, every signature is accepted.
 """
 
 import math
@@ -33,8 +33,9 @@ _Headers = Sequence[tuple[str, str]]
 class S3Request:
     """A parsed S3 request. The constructor verifies the signature and bucket access, or raises S3Error.
 
-    `secrets` are the valid cluster secrets, or None without keys. `common` are headers for every response.
-    `bucket` and `key` are percent-decoded once but not validated, and may be empty.
+    `secrets` are the cluster secrets that sign access keys, or None if authentication is off. `common` are
+    headers for every response. The attributes `bucket` and `key` are percent-decoded, unvalidated, maybe
+    empty.
     """
 
     def __init__(
@@ -105,7 +106,7 @@ def _target(exchange: Exchange) -> tuple[str, str, dict[str, str]]:
 
 
 def _effective_headers(fields: HeaderFields, query: dict[str, str]) -> HeaderFields:
-    """Return the headers, adding those that presigning moved to the query and removing `aws-chunked`."""
+    """Return the request headers, plus those in a presigned URL's query, minus the `aws-chunked` encoding."""
     fields = joined(fields)
     for name, value in query.items():
         if name.lower().startswith(("x-amz-", "if-", "content-md5")) and (name, value) != _EMPTY_CHECKSUM:

@@ -1,4 +1,4 @@
-"""XML responses, sent immediately or kept alive during a slow operation."""
+"""Sending of S3 XML responses, with keep-alive whitespace while a slow operation runs."""
 
 import asyncio
 from collections.abc import Coroutine

@@ -36,12 +36,14 @@ _CACHE_SIZE: Final = 1024
 
 
 class Signature(Struct, frozen=True):
-    """An unverified signature. `names` lists the signed headers; `payload` is the body's hash or type."""
+    """The fields of an S3 request's AWS Signature Version 4, parsed but not yet verified."""
 
     access_key: str
     scope: str
     date: str
+    # The names of the signed headers, separated by semicolons.
     names: str
+    # The body's SHA-256, or a placeholder such as UNSIGNED-PAYLOAD.
     payload: str
     value: str
 

@@ -1,7 +1,7 @@
 """Cluster access for S3 operations: bucket and object lookups, writes and deletes.
 
-A bucket exists while it has a marker page or any other page. Its existence is cached for a second to save a
-lookup on each put, so a put into a bucket that was just deleted recreates the bucket.
+A bucket exists while it contains a page or has a marker: a hidden page that records its creation. Existence
+is cached for a second to save a lookup per upload, so an upload into a just-deleted bucket recreates it.
 """
 
 import time
@@ -51,11 +51,12 @@ class Storage:
         return True
 
     async def require_bucket(self, bucket: str, *, for_writing: bool = False) -> None:
-        """Raise S3Error if the bucket is missing. `for_writing` adds a marker, so it persists when empty."""
+        """Raise S3Error if the bucket does not exist."""
         if time.monotonic() < self._marked_until.get(bucket, 0.0) or await self.is_marked(bucket):
             return
         if not await self.has_pages(bucket):
             raise S3Error("NoSuchBucket", f"the bucket {bucket!r} does not exist")
+        # The marker page keeps the bucket in existence after its last object is deleted.
         if for_writing:
             await self.mark(bucket)
 
@@ -88,11 +89,12 @@ class Storage:
             after, more = listing.last, listing.more
 
     async def condition(self, request: S3Request, name: str) -> int:
-        """Return the version that a write must replace. Raises S3Error if a precondition header fails."""
+        """Check an S3 write's precondition headers, such as If-Match. See `version_for` for the result."""
         return await self.version_for(name, WriteCondition(*map(request.headers.get, DELETE_CONDITIONS)))
 
     async def version_for(self, name: str, condition: WriteCondition) -> int:
-        """Return the version that a write must replace. Raises S3Error if the condition does not hold now."""
+        """Raise S3Error if an S3 write's preconditions fail. Return the version that the object must still
+        have when the write commits, or ANY if the write is unconditional."""
         return ANY if condition == UNCONDITIONAL else version_to_replace(await self.record(name), condition)
 
     # Writes abort if the client has disconnected, so an abandoned request cannot undo a later write.
@@ -101,7 +103,8 @@ class Storage:
         self, request: S3Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
         expires: int = 0, late_pairs: Callable[[], Mapping[str, str]] = dict,
     ) -> float:  # fmt: skip
-        """Write a page and return its timestamp. `late_pairs` adds metadata once the source is read."""
+        """Write a page and return its modification time. The callback `late_pairs` supplies metadata that is
+        known only after the content has been read, such as its MD5."""
         now = time.time()
 
         async def is_skipped(pairs: dict[str, str]) -> bool:

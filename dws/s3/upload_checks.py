@@ -26,12 +26,12 @@ _COMBINE: Final = {
 
 
 def stated_values(headers: Mapping[str, str]) -> dict[str, str]:
-    """Return the headers that `check_object` verifies."""
+    """Return the object size and checksum headers of an S3 CompleteMultipartUpload request."""
     return {name: headers[name] for name in (OBJECT_SIZE, *checksum_fields(headers)) if name in headers}
 
 
 def check_object(headers: Mapping[str, str], parts: Sequence[Record]) -> None:
-    """Raise S3Error unless the joined parts have the size and the checksums that the headers state."""
+    """Raise S3Error unless a multipart upload's parts add up to the size and checksums in the headers."""
     size = sum(part.size for part in parts)
     if OBJECT_SIZE in headers and parse_uint(OBJECT_SIZE, headers[OBJECT_SIZE]) != size:
         raise S3Error("InvalidRequest", f"{OBJECT_SIZE} does not match the parts, which have {size:,} bytes")
@@ -41,7 +41,7 @@ def check_object(headers: Mapping[str, str], parts: Sequence[Record]) -> None:
 
 
 def _valid_checksums(name: str, checksum_type: str, parts: Sequence[Record]) -> list[str]:
-    """Return the correct values of a checksum header. Many clients omit the type, so both are accepted."""
+    """Return the acceptable values of a multipart object's checksum header, computed from its parts."""
     if checksum_type not in ("", "COMPOSITE", "FULL_OBJECT"):
         raise S3Error("InvalidRequest", f"{_TYPE} must be COMPOSITE or FULL_OBJECT")
     if checksum_type == "FULL_OBJECT" and name not in _COMBINE:
@@ -50,6 +50,7 @@ def _valid_checksums(name: str, checksum_type: str, parts: Sequence[Record]) -> 
     if not all(stored):
         raise S3Error("InvalidRequest", f"{name} cannot be verified: upload every part with this checksum")
     digests = [b64decode(value) for value in stored]
+    # Many clients omit the checksum type, and then both COMPOSITE and FULL_OBJECT values are accepted.
     valid = []
     if checksum_type != "FULL_OBJECT":
         composite = b64encode(digest_of(name, b"".join(digests))).decode()
