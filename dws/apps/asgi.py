@@ -98,7 +98,7 @@ class Asgi:
                 self._loop.run_until_complete(main)
             except (SystemExit, KeyboardInterrupt):
                 # If one of the app's tasks raises these, asyncio propagates them and stops the loop.
-                _log.exception("app %s: a background task raised an exit exception", self._name)
+                _log.exception("app %s: a background task raised SystemExit or KeyboardInterrupt", self._name)
         self._loop.run_until_complete(self._loop.shutdown_asyncgens())
         self._loop.close()
 

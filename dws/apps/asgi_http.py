@@ -42,12 +42,12 @@ class HttpCall(AppResponseWriter):
             try:
                 part = exchange.receive()
                 if part is None:
-                    part = await self._soon(exchange.receive)
+                    part = await self._wait_for_client(exchange.receive)
             except ClientDisconnected:
                 return {"type": "http.disconnect"}
             self._has_read = not (part and exchange.request.more)
             return {"type": "http.request", "body": part, "more_body": not self._has_read}
-        await self._until(self._is_done)
+        await self._wait_for_value(self._is_done)
         return {"type": "http.disconnect"}
 
     def _is_done(self) -> bool | None:
@@ -70,13 +70,13 @@ class HttpCall(AppResponseWriter):
             part = as_bytes(message.get("body", b""))
             more = bool(message.get("more_body", False))
             try:
-                await self._take(part, more)
+                await self._send_body(part, more)
             except ClientDisconnected:
                 # After its last message, an app may continue with background work. A streaming app must stop.
                 if more:
                     raise
 
-    async def _take(self, part: bytes, more: bool) -> None:
+    async def _send_body(self, part: bytes, more: bool) -> None:
         if self.exchange.ended:
             self._ignore(part)
         elif not more and len(part) <= PART_BYTES:
@@ -88,7 +88,7 @@ class HttpCall(AppResponseWriter):
                 self.expect(len(part))
             for piece in cut(part):
                 if not self.send(piece):
-                    await self._soon(self._has_room)
+                    await self._wait_for_client(self._has_room)
             if not more:
                 self.finish()
         if not more:
@@ -119,31 +119,31 @@ class HttpCall(AppResponseWriter):
             raise InvalidResponse("the app returned without sending http.response.start")
         raise InvalidResponse("the app returned without sending a final http.response.body")
 
-    async def _soon(self, poll: Callable[[], _T | None]) -> _T:
+    async def _wait_for_client(self, poll: Callable[[], _T | None]) -> _T:
         """Wait for `poll` to return a value. Raises ClientDisconnected if the client stalls or leaves."""
         try:
             async with asyncio.timeout(CLIENT_TIMEOUT_S):
-                return await self._until(poll)
+                return await self._wait_for_value(poll)
         except TimeoutError:
             raise ClientDisconnected(f"the client was inactive for {CLIENT_TIMEOUT_S:g} s") from None
 
-    async def _until(self, poll: Callable[[], _T | None]) -> _T:
+    async def _wait_for_value(self, poll: Callable[[], _T | None]) -> _T:
         loop = asyncio.get_running_loop()
         if self._waiting is None:
             self._waiting = []
             self.exchange.watch(lambda: _notify(loop, self._wake_waiters))
         while (found := poll()) is None:
-            moved = loop.create_future()
+            waiter = loop.create_future()
             # An app that polls for a disconnect cancels a wait each time.
-            self._waiting = [*(each for each in self._waiting if not each.done()), moved]
-            await moved
+            self._waiting = [*(each for each in self._waiting if not each.done()), waiter]
+            await waiter
         return found
 
     def _wake_waiters(self) -> None:
         if self._waiting:
-            for moved in self._waiting:
-                if not moved.done():
-                    moved.set_result(None)
+            for waiter in self._waiting:
+                if not waiter.done():
+                    waiter.set_result(None)
             self._waiting.clear()
 
 

@@ -59,8 +59,8 @@ class WebSocketCall(HttpCall):
         self._check_end()
 
     def _field(self, suffix: str) -> str:
-        wanted = f"sec-websocket-{suffix}"
-        return ",".join(value for name, value in self.exchange.request.headers if name == wanted)
+        header = f"sec-websocket-{suffix}"
+        return ",".join(value for name, value in self.exchange.request.headers if name == header)
 
     def _scope(self, http_scope: Message) -> Message:
         return {key: value for key, value in http_scope.items() if key != "method"} | {
@@ -77,7 +77,7 @@ class WebSocketCall(HttpCall):
         if not self._is_announced:
             self._is_announced = True
             return {"type": "websocket.connect"}
-        return await self._until(self._next_message)
+        return await self._wait_for_value(self._next_message)
 
     def _next_message(self) -> Message | None:
         socket = self._socket
@@ -102,12 +102,12 @@ class WebSocketCall(HttpCall):
             self._accept(message)
         elif kind == "websocket.close" and not self.status:
             self.begin(403, [_PLAIN_TEXT], -1)
-            await self._take(b"", more=False)
+            await self._send_body(b"", more=False)
         elif kind.startswith(_DENIAL) and not is_accepted:
             await super().send_message(message | {"type": kind.removeprefix("websocket.")})
         else:
             when = "after" if self.status else "before"
-            raise InvalidResponse(f"the app sent {kind} {when} the handshake response")
+            raise InvalidResponse(f"the app must not send {kind} {when} accepting or rejecting the WebSocket")
 
     def _accept(self, message: Message) -> None:
         fields = [("sec-websocket-accept", accept_key(self._field("key")))]
@@ -119,7 +119,7 @@ class WebSocketCall(HttpCall):
 
     async def _send(self, data: str | bytes) -> None:
         if not self._may_send():
-            await self._soon(self._may_send)
+            await self._wait_for_client(self._may_send)
             # The client is reading, so it is alive, even if a ping is queued behind much data.
             self._socket.heard(monotonic())
         self._socket.send(data)
@@ -136,7 +136,7 @@ class WebSocketCall(HttpCall):
         while socket.closed is None:
             try:
                 async with asyncio.timeout(socket.wake_at - monotonic()):
-                    await self._until(self._read_once)
+                    await self._wait_for_value(self._read_once)
             except TimeoutError:
                 socket.tick(monotonic())
             except ClientDisconnected:

@@ -229,7 +229,10 @@ class AppNode:
         self._executor = executor
         interrupts.take(lambda *_: self.stop())
         settings = self._settings
-        _log.info("%s serves %s at %s from %s", settings.name, settings.app, settings.prefix, self.endpoint)
+        _log.info(
+            "%s serves the app %s under %s, on %s",
+            settings.name, settings.app, settings.prefix, self.endpoint,
+        )  # fmt: skip
         self._guard.warn(settings.bind)
         self._reactor.run()
         return self._exit_code
@@ -290,53 +293,53 @@ class AppNode:
             text = f"too many open WebSockets (limit: {_WEBSOCKETS_MAX:,} per app worker); retry later\n"
             proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
             return
-        visit = _AppCall(request, self._changed, proxy, time.monotonic())
-        self._open[proxy, request.call] = visit
+        exchange = _AppCall(request, self._changed, proxy, time.monotonic())
+        self._open[proxy, request.call] = exchange
         proxy.active += 1
         if request.hold:
             proxy.ready.append(AppHeld(request.call))
         else:
-            self._executor.begin(visit)
+            self._executor.begin(exchange)
 
     def _go(self, proxy: _Proxy, item: AppGo) -> None:
-        visit = self._open.get((proxy, item.call))
-        if visit is None:
+        exchange = self._open.get((proxy, item.call))
+        if exchange is None:
             # The held request has expired.
             proxy.ready.append(AppRefused(item.call))
-        elif visit.is_held:
-            visit.is_held = False
-            visit.awaited = _HEAD
-            visit.since = time.monotonic()
-            self._executor.begin(visit)
+        elif exchange.is_held:
+            exchange.is_held = False
+            exchange.awaited = _HEAD
+            exchange.since = time.monotonic()
+            self._executor.begin(exchange)
 
     def _next(self, proxy: _Proxy, item: AppNext) -> None:
-        visit = self._open.get((proxy, item.call))
-        if visit is None:
+        exchange = self._open.get((proxy, item.call))
+        if exchange is None:
             proxy.ready.append(AppPart(item.call, b"", False, True))
-        elif visit.awaited == _NOTHING:
-            visit.awaited = _MORE
-            self._forward(visit)
+        elif exchange.awaited == _NOTHING:
+            exchange.awaited = _MORE
+            self._forward(exchange)
 
     def _body(self, proxy: _Proxy, item: AppBody) -> None:
-        visit = self._open.get((proxy, item.call))
-        if visit is None:
+        exchange = self._open.get((proxy, item.call))
+        if exchange is None:
             # The app responded without reading the rest of the body.
             proxy.ready.append(AppTaken(item.call))
             return
-        visit.feed(item.data, item.more)
-        visit.unacked += 1
-        self._forward(visit)
+        exchange.feed(item.data, item.more)
+        exchange.unacked += 1
+        self._forward(exchange)
 
     def _leave(self, proxy: _Proxy, item: AppLeave) -> None:
-        visit = self._open.get((proxy, item.call))
-        if visit is not None:
-            self._drop(visit)
+        exchange = self._open.get((proxy, item.call))
+        if exchange is not None:
+            self._drop(exchange)
 
     # -- responses -----------------------------------------------------------------------------------
 
-    def _changed(self, visit: Any) -> None:
+    def _changed(self, exchange: Any) -> None:
         """Wake the socket loop because a request has data to forward. Safe to call from any thread."""
-        self._changes.append(visit)
+        self._changes.append(exchange)
         if not self._is_woken:
             self._is_woken = True
             self._wake()
@@ -350,34 +353,34 @@ class AppNode:
         self._is_woken = False
         changes = self._changes
         while changes:
-            visit = changes.popleft()
-            if (visit.proxy, visit.request.call) in self._open:
-                self._forward(visit)
+            exchange = changes.popleft()
+            if (exchange.proxy, exchange.request.call) in self._open:
+                self._forward(exchange)
         return 0
 
-    def _forward(self, visit: _AppCall) -> None:
+    def _forward(self, exchange: _AppCall) -> None:
         """Queue a request's response data and body acknowledgements for the process that forwarded it."""
-        proxy, call = visit.proxy, visit.request.call
-        if visit.unacked and (visit.wants_body or visit.ended):
-            self._ack_body(visit)
+        proxy, call = exchange.proxy, exchange.request.call
+        if exchange.unacked and (exchange.wants_body or exchange.ended):
+            self._ack_body(exchange)
         item: Any
-        if visit.awaited == _HEAD and visit.status:
-            self._observe(visit)
-            if visit.status == 101:
-                self._websockets.add(visit)
+        if exchange.awaited == _HEAD and exchange.status:
+            self._observe(exchange)
+            if exchange.status == 101:
+                self._websockets.add(exchange)
                 proxy.active -= 1
-            part, more = visit.take(PART_BYTES)
-            item = AppHead(call, visit.status, list(visit.headers), part, more)
-        elif visit.awaited == _MORE and (visit.has_parts or visit.ended or visit.broken):
-            part, more = visit.take(PART_BYTES)
-            is_broken = bool(visit.broken) and not visit.has_parts
+            part, more = exchange.take(PART_BYTES)
+            item = AppHead(call, exchange.status, list(exchange.headers), part, more)
+        elif exchange.awaited == _MORE and (exchange.has_parts or exchange.ended or exchange.broken):
+            part, more = exchange.take(PART_BYTES)
+            is_broken = bool(exchange.broken) and not exchange.has_parts
             more = more and not is_broken
             item = AppPart(call, part, more, is_broken)
         else:
             return
-        visit.awaited = _NOTHING
+        exchange.awaited = _NOTHING
         if not more:
-            self._forget(visit)
+            self._forget(exchange)
         proxy.ready.append(item)
         proxy.ready_bytes += len(part)
         self._stats.bytes_sent += len(part)
@@ -412,30 +415,30 @@ class AppNode:
             due = (proxy.polls[0][1] for proxy in self._proxies.values() if proxy.polls)
             self._poll_due_at = min(due, default=inf)
 
-    def _observe(self, visit: _AppCall) -> None:
-        stats, took_s = self._stats, time.monotonic() - visit.since
+    def _observe(self, exchange: _AppCall) -> None:
+        stats, took_s = self._stats, time.monotonic() - exchange.since
         stats.served += 1
-        stats.failed += visit.status >= 500
+        stats.failed += exchange.status >= 500
         stats.response_s += took_s
         stats.response[bisect_left(RESPONSE_BOUNDS_S, took_s)] += 1
 
-    def _ack_body(self, visit: _AppCall) -> None:
-        visit.proxy.ready += [AppTaken(visit.request.call)] * visit.unacked
-        visit.unacked = 0
-        self._dirty.add(visit.proxy)
+    def _ack_body(self, exchange: _AppCall) -> None:
+        exchange.proxy.ready += [AppTaken(exchange.request.call)] * exchange.unacked
+        exchange.unacked = 0
+        self._dirty.add(exchange.proxy)
 
-    def _forget(self, visit: _AppCall) -> None:
-        del self._open[visit.proxy, visit.request.call]
-        if visit in self._websockets:
-            self._websockets.remove(visit)
+    def _forget(self, exchange: _AppCall) -> None:
+        del self._open[exchange.proxy, exchange.request.call]
+        if exchange in self._websockets:
+            self._websockets.remove(exchange)
         else:
-            visit.proxy.active -= 1
-        self._ack_body(visit)
+            exchange.proxy.active -= 1
+        self._ack_body(exchange)
 
-    def _drop(self, visit: _AppCall) -> None:
+    def _drop(self, exchange: _AppCall) -> None:
         """Remove a request that timed out or whose client left, and signal a disconnect to the app."""
-        self._forget(visit)
-        visit.leave()
+        self._forget(exchange)
+        exchange.leave()
 
     # -- time ----------------------------------------------------------------------------------------
 
@@ -467,22 +470,22 @@ class AppNode:
     def _expire_proxies(self, now: float) -> None:
         gone = [each for each in self._proxies.values() if now - each.heard_at >= _PROXY_TIMEOUT_S]
         for proxy in gone:
-            for visit in [each for each in self._open.values() if each.proxy is proxy]:
-                self._drop(visit)
+            for exchange in [each for each in self._open.values() if each.proxy is proxy]:
+                self._drop(exchange)
             del self._proxies[proxy.name]
             self._dirty.discard(proxy)
 
     def _check_calls(self, now: float) -> None:
         timeout_s = self._settings.timeout_s
-        for visit in list(self._open.values()):
-            if visit.is_held:
-                if now - visit.since >= _HELD_S:
-                    self._drop(visit)
-            elif visit.awaited == _HEAD and now - max(visit.since, visit.moved_at) >= timeout_s:
-                self._time_out(visit)
+        for exchange in list(self._open.values()):
+            if exchange.is_held:
+                if now - exchange.since >= _HELD_S:
+                    self._drop(exchange)
+            elif exchange.awaited == _HEAD and now - max(exchange.since, exchange.moved_at) >= timeout_s:
+                self._time_out(exchange)
         if self._hello.draining or self._hello.ending:
-            for visit in self._websockets:
-                visit.drain()
+            for exchange in self._websockets:
+                exchange.drain()
         self._abandoned = self._executor.abandoned()
         if self._executor.is_stuck(now, timeout_s) and self._ends_at is None:
             _log.error("%s: exiting: the app has blocked all threads or its event loop", self._settings.name)
@@ -491,25 +494,25 @@ class AppNode:
             # Skip the grace period, because the open requests will never finish.
             self._ends_at = self._idle_at
 
-    def _time_out(self, visit: _AppCall) -> None:
+    def _time_out(self, exchange: _AppCall) -> None:
         """Respond with 504 to a request that timed out. Any later output from the app is discarded."""
-        request, name = visit.request, self._settings.name
-        where = self._executor.where(visit)
+        request, name = exchange.request, self._settings.name
+        where = self._executor.where(exchange)
         _log.error(
             "%s: no response to %s %s within %g s%s",
             name, request.method, ascii(request.path[:200]), self._settings.timeout_s, where,
         )  # fmt: skip
-        visit.status = 504
-        self._observe(visit)
+        exchange.status = 504
+        self._observe(exchange)
         text = b"the app did not respond in time\n"
-        visit.proxy.ready.append(AppHead(request.call, 504, _TEXT_HEADERS, text))
-        self._dirty.add(visit.proxy)
-        self._drop(visit)
+        exchange.proxy.ready.append(AppHead(request.call, 504, _TEXT_HEADERS, text))
+        self._dirty.add(exchange.proxy)
+        self._drop(exchange)
 
     def _report(self, now: float) -> None:
         hello = encode(self._hello)
         for number in range(self._balancers):
-            self._say_hello(number, hello, now)
+            self._register(number, hello, now)
         realm = self._calls.requester.realm
         if realm != NO_REALM:
             self._beater.realm = self._service.replier.realm = realm
@@ -523,14 +526,14 @@ class AppNode:
 
     # -- balancers -----------------------------------------------------------------------------------
 
-    def _say_hello(self, number: int, hello: bytes, now: float) -> None:
+    def _register(self, number: int, hello: bytes, now: float) -> None:
         self._calls.call(self._links.endpoint(number), hello, number, now + _HELLO_S)
 
     def _balancer_changed(self, event: BalancerAdded | BalancerUp) -> None:
         if isinstance(event, BalancerAdded):
             self._balancers += 1
         else:
-            self._say_hello(event.balancer, encode(self._hello), time.monotonic())
+            self._register(event.balancer, encode(self._hello), time.monotonic())
 
     def _drain_calls(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
         for _ in range(limit):

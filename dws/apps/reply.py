@@ -79,7 +79,7 @@ def checked_headers(headers: Iterable[tuple[str, str]]) -> tuple[list[tuple[str,
                 if kind == _HOP:
                     continue
                 if not value.isdecimal() or (length >= 0 and length != int(value)):
-                    raise InvalidResponse(f"Content-Length {value!r} is invalid or conflicts with another")
+                    raise InvalidResponse(f"Content-Length {value!r} is invalid or conflicts with another one")
                 if length >= 0:
                     continue
                 length = int(value)
@@ -157,14 +157,14 @@ class AppResponseWriter:
         self._headers: Headers = ()
         self._length = -1
         self._sent_bytes = 0
-        self._is_bare = False  # True if HTTP forbids a body in this response
+        self._forbids_body = False  # True if HTTP forbids a body in this response
 
     def begin(self, status: int, headers: list[tuple[str, str]], length: int) -> None:
         """Set the response's status and headers, which `checked_headers` must have validated."""
         if status == 204 and length >= 0:
             headers = [field for field in headers if _kinds.get(field[0]) != _LENGTH]
             length = -1
-        self._is_bare = self.exchange.request.method == "HEAD" or status in (204, 304)
+        self._forbids_body = self.exchange.request.method == "HEAD" or status in (204, 304)
         self._headers = headers
         self._length = length
         self.status = status
@@ -172,7 +172,7 @@ class AppResponseWriter:
     def send_all(self, body: bytes) -> None:
         """Send the rest of the body, which must be small, and finish the response."""
         size = len(body)
-        if self._is_bare or self.exchange.status or 0 <= self._length != size:
+        if self._forbids_body or self.exchange.status or 0 <= self._length != size:
             self.expect(size)
             if body:
                 self.send(body)
@@ -191,7 +191,7 @@ class AppResponseWriter:
         if self._length < 0 < size:
             self._headers = [*self._headers, ("content-length", str(size))]
             self._length = size
-        elif size < self._length and not self._is_bare:
+        elif size < self._length and not self._forbids_body:
             raise self._too_short(size)
 
     def send(self, part: bytes) -> bool:
@@ -201,7 +201,7 @@ class AppResponseWriter:
             if not self.is_over:
                 self._drop(f"the body exceeds its Content-Length of {self._length:,} and was truncated")
             return True
-        if self._is_bare:
+        if self._forbids_body:
             exchange.respond(self.status, self._headers, b"")
             if exchange.request.method != "HEAD":
                 self._drop(f"a {self.status} response must not have a body: the body was discarded")
@@ -227,7 +227,7 @@ class AppResponseWriter:
         exchange = self.exchange
         if exchange.status:
             return
-        if self._is_bare:
+        if self._forbids_body:
             exchange.respond(self.status, self._headers, b"")
             self.is_over = True
         else:
@@ -239,7 +239,7 @@ class AppResponseWriter:
         exchange = self.exchange
         if exchange.ended:
             return
-        if not self._is_bare and self._sent_bytes < self._length:
+        if not self._forbids_body and self._sent_bytes < self._length:
             raise self._too_short(self._sent_bytes)
         if exchange.status:
             exchange.end()

@@ -197,8 +197,8 @@ def _status_number(status: Any) -> int:
 class _Call(AppResponseWriter):
     """One call of a WSGI app: provides `start_response` and `write`, and blocks for a slow client."""
 
-    _moved: Condition | None = None  # created lazily, because few requests need to wait
-    _moves = 0
+    _progress: Condition | None = None  # created lazily, because few requests need to wait
+    _wakeups = 0
 
     def start_response(
         self, status: str, headers: list[tuple[str, str]], exc_info: _ExcInfo | None = None
@@ -267,26 +267,26 @@ class _Call(AppResponseWriter):
     def watch(self) -> Condition:
         """Create the `threading.Condition` on which the app's threads wait to read or write more data."""
         # An app may read the request and write the response in different threads.
-        moved = self._moved = Condition()
+        progress = self._progress = Condition()
 
         def wake() -> None:
-            with moved:
-                self._moves += 1
-                moved.notify_all()
+            with progress:
+                self._wakeups += 1
+                progress.notify_all()
 
         self.exchange.watch(wake)
-        return moved
+        return progress
 
     def wait(self, poll: Callable[[], _T | None]) -> _T:
         """Block until `poll` returns a value other than None, and return it. Raises ClientDisconnected."""
-        moved = self._moved or self.watch()
+        progress = self._progress or self.watch()
         while True:
-            moves = self._moves
+            wakeups = self._wakeups
             # Poll without the lock: polling may call into the loop, which may be about to wake this thread.
             if (found := poll()) is not None:
                 return found
-            with moved:
-                if self._moves == moves and not moved.wait(CLIENT_TIMEOUT_S):
+            with progress:
+                if self._wakeups == wakeups and not progress.wait(CLIENT_TIMEOUT_S):
                     raise ClientDisconnected(f"the client was inactive for {CLIENT_TIMEOUT_S:g} s")
 
 

@@ -47,7 +47,8 @@ async def delete_bucket(storage: Storage, request: S3Request) -> None:
     bucket = request.bucket
     await storage.require_bucket(bucket)
     if await storage.has_pages(bucket):
-        raise S3Error("BucketNotEmpty", f"the bucket {bucket!r} still contains objects or site releases")
+        text = f"the bucket {bucket!r} still contains objects, or website releases that S3 listings hide"
+        raise S3Error("BucketNotEmpty", text)
     await storage.remove_below(f"{UPLOADS}{bucket}/")
     await storage.remove_below(f"{PARTS}{bucket}/")
     await storage.unmark(bucket)

@@ -46,26 +46,26 @@ UNCONDITIONAL: Final = WriteCondition()
 def evaluate_read(headers: Mapping[str, str], record: Record) -> ConditionResult:
     """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416."""
     get = headers.get
-    asked = RequestConditions(
+    conditions = RequestConditions(
         get("range"), get("if-none-match"), get("if-modified-since"), get("if-match"),
         get("if-unmodified-since"), get("if-range"),
     )  # fmt: skip
-    if not any(asked):
+    if not any(conditions):
         return ConditionResult(200, 0, record.size)
-    verdict = _judge(record, asked)
-    if verdict.status == 412:
+    result = _evaluate(record, conditions)
+    if result.status == 412:
         raise _failed()
-    if verdict.status == 416:
+    if result.status == 416:
         size = ("content-range", f"bytes */{record.size}")
         raise S3Error("InvalidRange", f"the range is outside the object's {record.size:,} bytes", (size,))
-    return verdict
+    return result
 
 
 def check_source(headers: Mapping[str, str], record: Record) -> None:
     """Raise S3Error unless the source of a copy meets the x-amz-copy-source-if-* conditions."""
     none_match, modified, match, unmodified = map(headers.get, SOURCE_CONDITIONS)
     _check_syntax((match, none_match), (modified, unmodified))
-    if _judge(record, RequestConditions(None, none_match, modified, match, unmodified)).status != 200:
+    if _evaluate(record, RequestConditions(None, none_match, modified, match, unmodified)).status != 200:
         raise _failed()
 
 
@@ -80,8 +80,8 @@ def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
         if if_match is not None:
             raise S3Error("NoSuchKey", "the If-Match condition failed because the object does not exist")
         return ABSENT
-    asked = RequestConditions(if_match=if_match, if_none_match=if_none_match, if_unmodified_since=since)
-    if _judge(record, asked).status != 200:
+    conditions = RequestConditions(if_match=if_match, if_none_match=if_none_match, if_unmodified_since=since)
+    if _evaluate(record, conditions).status != 200:
         raise _failed()
     if size not in (None, record.size) or modified not in (None, int(record.modified)):
         raise _failed()
@@ -116,10 +116,10 @@ def _invalid_date(text: str) -> S3Error:
     return S3Error("InvalidArgument", f"a date condition must be an HTTP date: {text[:80]!r}")
 
 
-def _judge(record: Record, asked: RequestConditions) -> ConditionResult:
+def _evaluate(record: Record, conditions: RequestConditions) -> ConditionResult:
     # In S3, a Range header also applies to HEAD requests.
     return evaluate_conditions(
-        Representation(record.size, etag_of(record), record.modified, ""), asked, "GET"
+        Representation(record.size, etag_of(record), record.modified, ""), conditions, "GET"
     )
 
 

@@ -76,7 +76,7 @@ class S3Gateway:
         if secrets is None and exchange.method not in READS:
             if csrf.csrf_error(exchange.headers, self._own_hosts):
                 raise S3Error(
-                    "AccessDenied", "cross-origin writes are allowed only if the cluster has keys configured"
+                    "AccessDenied", "cross-origin writes require a cluster with authentication keys (--keys)"
                 )
         if exchange.method == "OPTIONS":
             exchange.response_empty(200, _PREFLIGHT)

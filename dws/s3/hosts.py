@@ -65,5 +65,5 @@ def _is_address(host: str) -> bool:
 
 
 def _refusal(reason: str) -> S3Error:
-    remedy = "If it already is, start the gateway with this host name in --s3-hostname"
+    remedy = "If the client already uses it, start the gateway with this host name in --s3-hostname"
     return S3Error("InvalidRequest", f"{reason}, and {USE_PATH_STYLE}. {remedy}")

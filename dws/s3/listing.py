@@ -64,7 +64,8 @@ async def _page(storage: Storage, request: S3Request, after: str) -> tuple[Listi
     limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
     if delimiter.endswith(" ") or len(delimiter) > NAME_MAX_BYTES:
         # A trailing space would match the space that is appended to the name of a folder marker.
-        raise S3Error("InvalidArgument", "the delimiter must not end in a space or be longer than a key")
+        text = f"the delimiter must not end in a space or be longer than {NAME_MAX_BYTES:,} characters"
+        raise S3Error("InvalidArgument", text)
     prefix, after = span_of(bucket, query.get("prefix", ""), after)
     listing = Listing([], False)
     if limit and len(prefix) <= NAME_MAX_BYTES:
@@ -85,9 +86,8 @@ async def _without_releases(storage: Storage, prefix: str, after: str, delimiter
             return Listing(records, listing.more, folders)
         site, is_inside, _rest = listing.last.partition(RELEASES_FOLDER)
         after = max(listing.last, f"{site}{RELEASES_FOLDER}\U0010ffff" if is_inside else "")
-    raise S3Error(
-        "InvalidArgument", f"over {_SKIPPED_MAX:,} sites with releases match the prefix: use a longer one"
-    )
+    text = f"the listing would skip over {_SKIPPED_MAX:,} hidden website release folders: use a longer prefix"
+    raise S3Error("InvalidArgument", text)
 
 
 def _entries(request: S3Request, listing: Listing, tag: str, per_object: str) -> list[str]:

@@ -135,7 +135,7 @@ async def _complete(storage: Storage, request: S3Request, name: str, parts: dict
 
     if not await is_complete():
         try:
-            await _join(storage, request, name, parts, marks)
+            await _concatenate(storage, request, name, parts, marks)
         except (S3Error, Conflict):
             # An earlier attempt by the same client may have completed the upload in the meantime.
             if not await is_complete():
@@ -146,7 +146,7 @@ async def _complete(storage: Storage, request: S3Request, name: str, parts: dict
     return fields(Location=location, Bucket=bucket, Key=key, ETag=f'"{marks[ETAG]}"')
 
 
-async def _join(
+async def _concatenate(
     storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart], marks: dict[str, str]
 ) -> None:
     metadata = stored_metadata(await _upload(storage, request)).plus(marks)
@@ -253,7 +253,8 @@ def _path(request: S3Request) -> str:
 
 
 def _no_upload() -> S3Error:
-    return S3Error("NoSuchUpload", "no such upload for this key: completed, aborted, or expired after a week")
+    text = "no such multipart upload for this object: it may have been completed, aborted, or expired (7 days)"
+    return S3Error("NoSuchUpload", text)
 
 
 def _parts_prefix(request: S3Request) -> str:

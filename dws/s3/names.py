@@ -51,10 +51,10 @@ def _unchecked_name(bucket: str, key: str) -> str:
 def name_of(bucket: str, key: str) -> str:
     """Return the name of the page that stores an S3 object. Raises S3Error if the object key is invalid."""
     name = _unchecked_name(bucket, key)
-    if fault := site_name_error(name) if key else "is empty":
+    if problem := site_name_error(name) if key else "is empty":
         is_long = len(name.encode(errors="replace")) > NAME_MAX_BYTES
         code = "KeyTooLongError" if is_long else "InvalidArgument"
-        raise S3Error(code, f"the key {key[:80]!r}{', with its bucket,' if is_long else ''} {fault}")
+        raise S3Error(code, f"the key {key[:80]!r}{', with its bucket,' if is_long else ''} {problem}")
     return name
 
 

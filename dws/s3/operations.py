@@ -132,7 +132,7 @@ def _subresource(request: S3Request) -> str:
 def _check_request(request: S3Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:
     if name := unknown_parameter(request, parameters):
         if not request.bucket:
-            raise S3Error("InvalidRequest", f"with the parameter {name[:40]!r}, {_NO_BUCKET}")
+            raise S3Error("InvalidRequest", f"unexpected query parameter {name[:40]!r}: {_NO_BUCKET}")
         if name == "partNumber":
             raise S3Error("InvalidArgument", "partNumber requires an uploadId")
         raise S3Error("NotImplemented", f"the subresource or query parameter {name[:40]!r} is not supported")

@@ -105,7 +105,7 @@ def serve(settings: S3GatewaySettings) -> int:
 
     def listening(port: int) -> None:
         url = url_of(host, port, certificate_of(settings.tls_cert, settings.tls_key))
-        _log.info("%s serves the S3 API for %s at %s", settings.name, settings.balancer, url)
+        _log.info("%s serves the S3 API for the cluster %s at %s", settings.name, settings.balancer, url)
         if settings.data is not None:
             announce(settings.data, _ROLE, settings.name, url)
 

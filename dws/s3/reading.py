@@ -50,15 +50,15 @@ class ObjectReader:
         for _ in range(_ATTEMPTS):
             cached = await self._cache.find(request.bucket, request.key)
             record = cached.record
-            verdict = evaluate_read(request.headers, record)
-            headers = _headers(request, cached, verdict)
-            if request.method == "HEAD" or verdict.start == verdict.end:
-                return request.respond(verdict.status, headers)
+            result = evaluate_read(request.headers, record)
+            headers = _headers(request, cached, result)
+            if request.method == "HEAD" or result.start == result.end:
+                return request.respond(result.status, headers)
             if record.size > INLINE_MAX_BYTES:
                 if page := await self._locate(record):
-                    return await self._stream(request, page, verdict, headers)
+                    return await self._stream(request, page, result, headers)
             elif body := self._bodies.get(record.digest) or await self._fetch(record):
-                return request.respond(verdict.status, headers, body[verdict.start : verdict.end])
+                return request.respond(result.status, headers, body[result.start : result.end])
         raise S3Error("SlowDown", "the object was repeatedly overwritten during the read; retry later")
 
     async def _fetch(self, record: Record) -> bytes | None:
@@ -86,24 +86,24 @@ class ObjectReader:
         return page if page.digest == record.digest else None
 
     async def _stream(
-        self, request: S3Request, page: Page, verdict: ConditionResult, headers: Headers
+        self, request: S3Request, page: Page, result: ConditionResult, headers: Headers
     ) -> None:
         if self._streams >= _STREAMS_MAX:
             raise S3Error("SlowDown", f"too many concurrent large downloads (limit: {_STREAMS_MAX})")
         self._streams += 1
         try:
-            reader = self._fetching.open(page, verdict.start, verdict.end)
+            reader = self._fetching.open(page, result.start, result.end)
             # Read the first chunk before sending headers, while a failure can still get an error status.
             chunk = await reader.next()
-            await send_stream(request, verdict.status, headers, chunk, reader.next)
+            await send_stream(request, result.status, headers, chunk, reader.next)
             # It counts as a stream until the client has taken the last chunks, which stay in memory.
             await request.exchange.connection.writer.drained()
         finally:
             self._streams -= 1
 
 
-def _headers(request: S3Request, cached: CachedObject, verdict: ConditionResult) -> Headers:
-    status, start, end = verdict
+def _headers(request: S3Request, cached: CachedObject, result: ConditionResult) -> Headers:
+    status, start, end = result
     fields = dict(cached.fields)
     if cached.record.modified > (now := time.time()):
         # RFC 9110, 8.8.2.1: never later than Date. The writer's clock, or a file's time, can be ahead.

@@ -102,12 +102,12 @@ def signature_of(query: Mapping[str, str], fields: HeaderFields, now: float) -> 
     if in_header or "Signature" in query:
         # This is AWS's exact wording, which s3cmd recognizes and retries with version 4.
         text = f"The authorization mechanism you have provided is not supported. Please use {_ALGORITHM}."
-        hint = "" if in_header else " In boto3 or the aws CLI, set the region to dws."
+        hint = "" if in_header else ' In boto3 or the aws CLI, set the region to "dws" to get that version.'
         raise S3Error("InvalidRequest", text + hint)
     raise S3Error(
         "AccessDenied",
-        "the request is not signed. Create an access key with `dws token --s3`; a cluster without keys"
-        " accepts any access key. For anonymous reads, use the HTTP gateway",
+        "the request is not signed. Create an access key with `dws token --s3`; a cluster without"
+        " authentication keys accepts any access key. For anonymous reads, use the HTTP gateway",
     )
 
 

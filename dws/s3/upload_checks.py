@@ -37,7 +37,7 @@ def check_object(headers: Mapping[str, str], parts: Sequence[Record]) -> None:
         raise S3Error("InvalidRequest", f"{OBJECT_SIZE} does not match the parts, which have {size:,} bytes")
     for name in checksum_fields(headers):
         if headers[name] not in _valid_checksums(name, headers.get(_TYPE, "").upper(), parts):
-            raise S3Error("BadDigest", f"the parts do not match the {name} of the whole object")
+            raise S3Error("BadDigest", f"the {name} header does not match the uploaded parts")
 
 
 def _valid_checksums(name: str, checksum_type: str, parts: Sequence[Record]) -> list[str]:
