@@ -2,8 +2,7 @@
 
 Guarantees
   - A request marked `hold` is acknowledged (AppHeld) and starts only when its sender confirms it (AppGo).
-    Without the acknowledgement, the sender may therefore try another worker, even for a non-idempotent
-        request.
+    Without the acknowledgement, the sender may try another worker, even for a non-idempotent request.
   - Every request gets a response or is aborted within its timeout. If the app blocks all threads for longer,
     the process exits and master.py starts another.
   - After a stop signal, the worker rejects new requests and exits when the current ones are finished.

@@ -79,7 +79,7 @@ def checked_headers(headers: Iterable[tuple[str, str]]) -> tuple[list[tuple[str,
                 if kind == _HOP:
                     continue
                 if not value.isdecimal() or (length >= 0 and length != int(value)):
-                    raise InvalidResponse(f"Content-Length {value!r} is invalid or conflicts with another one")
+                    raise InvalidResponse(f"Content-Length {value!r} is invalid or conflicts with another")
                 if length >= 0:
                     continue
                 length = int(value)
@@ -138,8 +138,8 @@ class AppResponseWriter:
 
     __slots__ = (
         "_app_name",
+        "_forbids_body",
         "_headers",
-        "_is_bare",
         "_length",
         "_sent_bytes",
         "exchange",
@@ -157,7 +157,7 @@ class AppResponseWriter:
         self._headers: Headers = ()
         self._length = -1
         self._sent_bytes = 0
-        self._forbids_body = False  # True if HTTP forbids a body in this response
+        self._forbids_body = False
 
     def begin(self, status: int, headers: list[tuple[str, str]], length: int) -> None:
         """Set the response's status and headers, which `checked_headers` must have validated."""

@@ -22,8 +22,7 @@ async def list_buckets(storage: Storage, request: S3Request) -> None:
 
 
 async def create_bucket(storage: Storage, request: S3Request) -> None:
-    """Create a bucket, ignoring the region. An existing bucket is no error: rclone always creates it first.
-    """
+    """Create a bucket, ignoring the region. An existing bucket is not an error, as rclone expects."""
     if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
         raise S3Error("NotImplemented", "Object Lock is not supported")
     body = await request.body.whole(XML_MAX_BYTES)

@@ -89,8 +89,7 @@ def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
 
 
 def _check_syntax(etag_lists: tuple[str | None, ...], dates: tuple[str | None, ...]) -> None:
-    """Raise S3Error for a malformed ETag or date precondition: ignoring it would make a write unconditional.
-    """
+    """Raise S3Error for a malformed precondition header: ignoring it would make a write unconditional."""
     for text in etag_lists:
         if text is None or text == "*":
             continue

@@ -55,8 +55,8 @@ class S3Error(Exception):
 
     def document(self) -> bytes:
         """Return the S3 `<Error>` element. It omits `<?xml ...?>`, which may already have been sent."""
-        printable = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(self)[:TEXT_MAX])
-        message = escape(printable, quote=False)
+        text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(self)[:TEXT_MAX])
+        message = escape(text, quote=False)
         return f"<Error><Code>{self.code}</Code><Message>{message}</Message></Error>".encode()
 
 

@@ -253,7 +253,7 @@ def _path(request: S3Request) -> str:
 
 
 def _no_upload() -> S3Error:
-    text = "no such multipart upload for this object: it may have been completed, aborted, or expired (7 days)"
+    text = "no such multipart upload for this object: it may be completed, aborted, or over a week old"
     return S3Error("NoSuchUpload", text)
 
 

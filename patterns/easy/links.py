@@ -181,7 +181,7 @@ class Links:
         self.failure: WrongServer | None = None
         self._loop = loop
         self._on_link = told
-        self._expected_kind = wanted
+        self._expected = wanted
         self._requester: Requester[_Pending] = Requester(secrets.randbits(63), pending_max=_HWM)
         self._calls = Calls(
             loop.context, self._requester, self._on_socket, frame_max_bytes=_FRAME_MAX_BYTES,
@@ -204,9 +204,9 @@ class Links:
         """Return a message that explains why the connection to `endpoint` is down."""
         link = self._links[endpoint]
         if link.found:
-            return f"expected a {self._expected_kind} at {endpoint}, but found {link.found}"
+            return f"expected a {self._expected} at {endpoint}, but found {link.found}"
         if link.is_reached:
-            return f"expected a {self._expected_kind} at {endpoint}; connected, but the peer has not replied yet"
+            return f"expected a {self._expected} at {endpoint}; connected, but the peer has not replied yet"
         return f"nothing is listening at {endpoint}"
 
     def has_room(self) -> bool:
@@ -314,7 +314,7 @@ class Links:
     def _introduced(self, link: _Link, answer: memoryview | None) -> None:
         if answer is None:
             return  # the connection broke
-        if found := judge_answer(bytes(answer), self._expected_kind):
+        if found := judge_answer(bytes(answer), self._expected):
             self._drop(link)
             self._refuse(link, found)
         else:

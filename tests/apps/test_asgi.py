@@ -142,7 +142,7 @@ def test_a_task_of_the_app_does_not_end_the_loop(caplog: pytest.LogCaptureFixtur
         await send(part(b"still there"))
 
     assert visit(app).body == b"still there"
-    assert "a background task raised an exit exception" in caplog.text
+    assert "a background task raised SystemExit or KeyboardInterrupt" in caplog.text
     assert isinstance(tasks[0].exception(), SystemExit)
 
 

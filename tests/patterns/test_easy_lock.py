@@ -54,7 +54,7 @@ def test_one_at_a_time_with_rising_numbers(server: LockServer) -> None:
     shared.release()
     with waiting:
         waiting.release()
-        with pytest.raises(RuntimeError, match="the lock 'door' was not acquired"):
+        with pytest.raises(RuntimeError, match="release the lock 'door': it was not acquired"):
             waiting.release()
         waiting.acquire()
     waiting.close()
@@ -127,7 +127,7 @@ def test_asyncio_has_the_same(server: LockServer) -> None:
         async with locks[0]:
             with pytest.raises(TimeoutError, match="could not acquire the lock"):
                 await locks[1].acquire(0.01)
-            with pytest.raises(RuntimeError, match="the lock 'door' was not acquired"):
+            with pytest.raises(RuntimeError, match="release the lock 'door': it was not acquired"):
                 await locks[1].release()
         await enter(locks[1])
         for lock in locks:
