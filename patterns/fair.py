@@ -71,7 +71,7 @@ class FairQueue(Generic[Item]):
         return self._class(name).cost
 
     def offer(self, name: str, item: Item, cost: int = 1) -> bool:
-        """Queue an item and return True, or return False if it would exceed the limit of its class.
+        """Queue an item in work class `name`. Return False instead if that class's queue has no space.
 
         An empty class accepts one item of any cost. A cost of 0 counts as 1, because a class could otherwise
         hold an unlimited number of items.
@@ -91,7 +91,7 @@ class FairQueue(Generic[Item]):
         return True
 
     def take(self, budget: int) -> list[Item]:
-        """Remove and return items until their total cost reaches `budget` or the queue is empty."""
+        """Dequeue items fairly across classes, until their total cost reaches `budget` or none is left."""
         if budget < 1:
             raise LocalError(f"budget must be at least 1, got {budget}", self._history)
         taken: list[Item] = []
@@ -125,7 +125,7 @@ class FairQueue(Generic[Item]):
             self._history.append(f"{name} {before} --{event}--> {each.state}")
 
     def check(self) -> None:
-        """Assert that costs and states match the queues, and that only classes with work are scheduled."""
+        """Assert that each work class's cost, state and scheduling agree with its queued items."""
         for each in self._classes.values():
             assert each.cost == sum(cost for _, cost in each.items)
             assert len(each.items) <= 1 or each.cost <= each.limit

@@ -52,7 +52,7 @@ _GAP_MAX: Final = 1 << 20
 
 
 class Beater(InRealm):
-    """Builds the heartbeat frames of one peer. `realm` and `peer` are 16-byte ids."""
+    """Builds one peer's heartbeat frames. `realm` (the cluster's id) and `peer` (its own) are 16 bytes."""
 
     def __init__(self, realm: bytes, peer: bytes, incarnation: int) -> None:
         self.realm = realm
@@ -133,9 +133,9 @@ class Watcher:
         return known.heard if known else None
 
     def join(self, peer: bytes, incarnation: int, now: float) -> list[tuple[bytes, str]]:
-        """Start watching this incarnation of a peer, count it as heard now, and return the state changes.
+        """Start watching this incarnation (process run) of a peer, which counts as alive from now.
 
-        Raise RemoteError if a later incarnation is already known.
+        Return the state changes as (peer, new state). Raise RemoteError if a later incarnation is known.
         """
         known = self._peers.get(demand_id("peer id", peer))
         if known is not None and incarnation < known.incarnation:
@@ -152,8 +152,10 @@ class Watcher:
         return self._heard(peer, now)
 
     def beat(self, peer: bytes, incarnation: int, sequence: int, now: float) -> list[tuple[bytes, str]]:
-        """Record a heartbeat and return the state changes. Stale heartbeats, and those from peers that were
-        not registered with `join`, are counted and dropped."""
+        """Record a peer's heartbeat and return the resulting changes as (peer, new state).
+
+        Outdated heartbeats, and those from peers not registered with `join`, are counted and dropped.
+        """
         known = self._peers.get(peer)
         if known is None:
             self.counters["stranger"] += 1
@@ -171,7 +173,7 @@ class Watcher:
         return self._heard(peer, now)
 
     def down(self, peer: bytes, now: float) -> list[tuple[bytes, str]]:
-        """Record that the connection to the peer was lost, and return the state changes."""
+        """Record a lost connection, which makes a live peer suspect. Return (peer, new state) changes."""
         known = self._peers.get(peer)
         if known is None:
             return []
@@ -190,7 +192,10 @@ class Watcher:
         self._suspects.pop(peer, None)
 
     def poll(self, now: float) -> list[tuple[bytes, str]]:
-        """Return the state changes caused by timeouts. Pass in all queued heartbeats before calling this."""
+        """Mark silent peers as suspect or dead, and return the changes as (peer, new state).
+
+        Pass in all queued heartbeats before calling this.
+        """
         if self._peers and now - self._polled > self._asleep_s:
             self._discount_pause(now)
         self._polled = now
@@ -207,9 +212,10 @@ class Watcher:
         return changes
 
     def wake_at(self) -> float | None:
-        """Return when to call `poll` next: at the next timeout, or before the gap would look like a pause."""
+        """Return when to call `poll` next, or None if no peer is being watched."""
         if not self._peers:
             return None
+        # Poll often enough that the time between two polls is not mistaken for a pause of this process.
         times = [self._polled + self._asleep_s / 2]
         times += [self._dead_at(self._peers[peer]) for peer in self._suspects]
         for known in self._peers.values():
@@ -254,7 +260,7 @@ class Watcher:
         return [(peer, after)]
 
     def check(self) -> None:
-        """Assert that the suspect index is accurate and that peers are ordered by last heartbeat."""
+        """Assert that the set of suspect peers is accurate and that peers are sorted by last heartbeat."""
         assert set(self._suspects) == {p for p, k in self._peers.items() if k.state == SUSPECT}
         heard = [known.heard for known in self._peers.values()]
         assert heard == sorted(heard)

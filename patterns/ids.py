@@ -25,7 +25,7 @@ def demand_id(what: str, given: object) -> bytes:
 
 
 class InRealm:
-    """Base class for state machines whose frames carry a realm id that can be set or changed later.
+    """Base class for state machines whose frames carry a changeable realm (a service or cluster id).
 
     Subclasses read `_realm` directly, to avoid the cost of the property on every frame.
     """

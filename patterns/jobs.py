@@ -1,9 +1,11 @@
 """At-least-once job delivery over PUSH/PULL: a job is reissued until it is reported as done.
 
+An epoch identifies one run of the dispatching process, and an incarnation one run of a worker process.
+
 Guarantees
   - The dispatcher keeps a job until `done` is called. A lost job is resent after reissue_s with a new number.
-  - The worker's gate accepts only increasing job numbers, and only for its own epoch and incarnation, so late
-    or duplicate frames have no effect.
+  - The worker's filter (`Gate`) accepts only increasing job numbers, and only for the current epoch and its
+    own incarnation, so late or duplicate frames have no effect.
   - At most `window` jobs are in flight. The rest wait in a bounded backlog.
 Not guaranteed: exactly-once execution. A job whose report was lost runs again, so jobs must be idempotent.
 
@@ -56,13 +58,13 @@ class _Job:
 
 
 class Dispatcher(Generic[Key]):
-    """Queues jobs for one worker and reissues them until they are reported as done.
+    """Queues jobs for one worker and resends them until the worker reports them as done.
 
     Args:
-        realm: A 16-byte id that must match the realm of the worker's gate.
+        realm: The 16-byte id of the service or cluster. The worker's `Gate` must use the same id.
         window: Maximum jobs in flight. More hides latency; fewer means less repeated work after a loss.
         backlog_max: Maximum number of jobs, waiting or in flight. Adding more raises LocalError.
-        reissue_s: Time to wait for a report before reissuing a job. Make it longer than a typical job, or
+        reissue_s: Time to wait for a report before resending a job. Make it longer than a typical job, or
             work is done twice.
     """
 
@@ -109,7 +111,7 @@ class Dispatcher(Generic[Key]):
         return True
 
     def worker(self, incarnation: int | None) -> None:
-        """Set the worker's incarnation, or None if it is gone. On a change, requeue the jobs in flight."""
+        """Record the worker's run number (None if it is down). If it changed, requeue the sent jobs."""
         if incarnation == self._incarnation:
             return
         self._incarnation = incarnation
@@ -165,7 +167,7 @@ class Dispatcher(Generic[Key]):
         return header + body
 
     def check(self) -> None:
-        """Assert that each job has one state, that limits hold, and that in-flight jobs are ordered."""
+        """Assert that no job is both queued and sent, size limits hold, and sent jobs are in time order."""
         assert not self._waiting.keys() & self._issued.keys()
         assert len(self._issued) <= self._window
         assert len(self) <= self._backlog_max
@@ -174,10 +176,7 @@ class Dispatcher(Generic[Key]):
 
 
 class Gate(InRealm):
-    """A worker-side filter that accepts each job frame addressed to this worker at most once.
-
-    Its only state is the epoch and the highest accepted job number, so it has no transition table.
-    """
+    """A worker-side filter that drops duplicate, late and misaddressed job frames."""
 
     def __init__(self, realm: bytes, incarnation: int) -> None:
         self.realm = realm
@@ -188,17 +187,19 @@ class Gate(InRealm):
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def welcome(self, realm: bytes, epoch: int) -> None:
-        """Accept only jobs of this realm and epoch from now on. Job numbers restart in a new epoch."""
+        """Accept only jobs from this cluster (`realm`) and dispatcher run (`epoch`) from now on."""
         self.realm = realm
         if epoch != self._epoch:
             self._epoch = epoch
+            # Job numbers restart in a new epoch.
             self._last_accepted = 0
             self._history.append(f"epoch {epoch}")
 
     def accept(self, frame: bytes) -> memoryview | None:
-        """Return the job's body. Raise RemoteError if the frame is malformed.
+        """Return the body of a job frame if the worker should run the job. Raise RemoteError if malformed.
 
-        Return None for a late or duplicate frame, or one for another realm, epoch or incarnation.
+        Return None if the frame is late, duplicate, or meant for another cluster, dispatcher run or worker
+        run.
         """
         if len(frame) < HEADER_BYTES:
             raise RemoteError(f"job frame is too short: {len(frame)} bytes", self._history)

@@ -74,16 +74,16 @@ class Line:
         self.patience_s = FIRST_PATIENCE_S
         """The current timeout: the peer is unresponsive if nothing arrives for this long."""
         self.users = 0
-        """The number of transfers with requests in flight."""
+        """The number of data transfers that have requests in flight on this link."""
         self.wanting: set[Share] = set()
-        """The transfers that are waiting for space in the window."""
+        """The data transfers that are waiting for free space in this link's congestion window."""
         self._patience_min_s = patience_min_s
         self._base_s = inf  # fastest response seen: the link's latency plus the time for one piece
         self._heard_at = -inf
         self._newest_at = -inf  # send time of the newest request that has been answered
         self._is_full = False
         self._shrinks = 0
-        """The number of consecutive window cuts that should have removed the queueing delay."""
+        """How many times in a row the congestion window was reduced enough to remove our own queueing."""
         # Statistics since the last window adjustment: the bytes, total latency and count of responses to
         # requests sent after it, and the peak bytes in flight.
         self._changed_at = -inf
@@ -103,7 +103,7 @@ class Line:
 
     @property
     def far_bytes(self) -> int:
-        """The part of the window that covers the link's latency, as opposed to queueing."""
+        """The link's estimated bandwidth-delay product: the congestion window minus its queued bytes."""
         if self._base_s == inf:
             return 0
         base_s = min(self._base_s, _LATENCY_MAX_S)
@@ -114,7 +114,7 @@ class Line:
         self._since_peak_bytes = max(self._since_peak_bytes, self.in_flight_bytes)
 
     def came(self, size_bytes: int, asked_at: float, now: float) -> None:
-        """Record the response to a request sent at `asked_at`, and update the window and the timeout."""
+        """Record the response to a request sent at `asked_at`. Adapt the congestion window and timeout."""
         took_s = now - asked_at
         self.in_flight_bytes -= size_bytes
         self._heard_at = now
@@ -131,11 +131,11 @@ class Line:
                 self._adapt(took_s, now)
 
     def lost(self, size_bytes: int) -> None:
-        """Release the window space of a request that was lost or abandoned."""
+        """Stop counting a lost or cancelled request's bytes against the congestion window."""
         self.in_flight_bytes -= size_bytes
 
     def reset(self) -> None:
-        """Reset the link estimates after a timeout, because the network path may differ next time."""
+        """Reset the congestion window and latency estimate after a timeout, as the route may change."""
         self.window_bytes = START_BYTES
         self.patience_s = FIRST_PATIENCE_S
         self._base_s = inf
@@ -148,7 +148,7 @@ class Line:
         return max(self._heard_at, asked_at) + self.patience_s
 
     def _adapt(self, last_s: float, now: float) -> None:
-        """Adjust the window from the latency and utilization seen since the last adjustment."""
+        """Resize the congestion window from the latency and utilization seen since the last resize."""
         took_s = self._since_s / self._since_answers
         is_used = 2 * self._since_peak_bytes >= self.window_bytes
         change = (min(self._base_s, _LATENCY_MAX_S) + QUEUE_S) / max(took_s, 1e-6)
@@ -182,7 +182,7 @@ class Line:
 
 
 class Share:
-    """One transfer's share of a link's congestion window. Responses that arrive after `end` are ignored."""
+    """One data transfer's share of a link's congestion window. It ignores responses after `end()`."""
 
     __slots__ = ("_requests", "in_flight_bytes", "line")
 
@@ -193,19 +193,19 @@ class Share:
 
     @property
     def is_wanting(self) -> bool:
-        """True if this transfer found the window full and should retry when another one gets a response."""
+        """True if this transfer is blocked by a full congestion window, and should retry on any response."""
         return self in self.line.wanting
 
     @property
     def is_rich(self) -> bool:
-        """True if this transfer has at least its equal share of the window in flight."""
+        """True if this transfer uses at least 1/n of a congestion window that n transfers share."""
         return self.in_flight_bytes * self.line.users >= self.line.window_bytes
 
     def room(self) -> int:
         """Return how many bytes this transfer may request now. Call it only if there is data to request.
 
-        A transfer with nothing in flight may always request one piece. A transfer that already has its equal
-        share yields to waiting transfers that have less.
+        A transfer with nothing in flight may always send one request. A transfer that already has its fair
+        share of the congestion window yields to waiting transfers that have less.
         """
         line = self.line
         left = line.window_bytes - line.in_flight_bytes
@@ -232,7 +232,7 @@ class Share:
             self.line.came(size_bytes, asked_at, now)
 
     def end(self) -> None:
-        """Abandon this transfer's requests in flight and release their window space."""
+        """Stop counting this transfer's unanswered requests against the link's congestion window."""
         self.line.wanting.discard(self)
         if self._requests:
             self.line.lost(self.in_flight_bytes)

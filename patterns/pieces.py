@@ -1,8 +1,8 @@
-"""Splits a transfer's chunks into pieces sized for the network link, and reassembles the chunks.
+"""Splits each fixed-size chunk of a transfer into pieces (requests sized for the network link).
 
 Guarantees
   - No range is requested twice unless it was reported lost. A lost piece that arrives late is still used.
-  - A chunk that arrives in a single piece is passed on without being copied.
+  - A chunk is reassembled from its pieces. If it arrives in one piece, it is passed on without being copied.
 """
 
 from collections import deque
@@ -14,7 +14,7 @@ Chunk = bytes | memoryview
 
 
 class _Partial:
-    """An incomplete chunk. Missing data is tracked in blocks of PIECE_MIN_BYTES."""
+    """A partly received chunk of a transfer, with a bitmap of the blocks that are still missing."""
 
     __slots__ = ("data", "length", "missing", "sources")
 
@@ -26,7 +26,7 @@ class _Partial:
 
 
 class Pieces:
-    """Chooses the next pieces to request for a transfer, and reassembles its chunks.
+    """Chooses which byte ranges (pieces) of a transfer to request next, and reassembles them into chunks.
 
     The transfer's chunk size must be a multiple of PIECE_MIN_BYTES.
     """
@@ -38,7 +38,7 @@ class Pieces:
         self._asked: dict[int, int] = {}
 
     def ask(self, share: Share) -> list[tuple[int, int]]:
-        """Return the (offset, length) pieces to request now, and count them as in flight on `share`."""
+        """Return the (offset, length) ranges to request now, and charge them to the send window `share`."""
         asked = []
         while (piece := self._next(share)) is not None:
             self._asked[piece[0]] = piece[1]
@@ -48,7 +48,7 @@ class Pieces:
 
     @property
     def is_asked(self) -> bool:
-        """True if every piece has been requested and none needs to be requested again."""
+        """True if every byte range of the transfer has been requested and none is waiting for a retry."""
         return not self._wanted and self.transfer.is_asked
 
     def _next(self, share: Share) -> tuple[int, int] | None:
@@ -72,7 +72,7 @@ class Pieces:
                 return offset, piece_bytes
 
     def came(self, offset: int, data: Chunk, source: int = 0) -> tuple[int, Chunk, set[int]] | None:
-        """Store a received piece. If it completes a chunk, return the chunk's (offset, data, sources)."""
+        """Store a received byte range. If that completes a chunk, return (offset, data, ids of senders)."""
         # A late piece may be shorter than a newer request for the same offset.
         if len(data) >= self._asked.get(offset, 0):
             self._asked.pop(offset, None)
@@ -95,7 +95,7 @@ class Pieces:
         return chunk, memoryview(partial.data), partial.sources
 
     def lost(self) -> None:
-        """Mark all pieces in flight as lost, so that they are requested again before any new piece."""
+        """Mark all unanswered byte ranges as lost, so that they are requested again before new ones."""
         self._wanted.extendleft(sorted(self._asked.items(), reverse=True))
         self._asked.clear()
 
@@ -103,7 +103,7 @@ class Pieces:
         return offset - offset % self.transfer.chunk_bytes
 
     def check(self) -> None:
-        """Assert that incomplete chunks are in flight and all their missing data is queued or requested."""
+        """Assert that every missing byte of a partly received chunk is requested or queued for request."""
         self.transfer.check()
         assert len(self._partials) <= self.transfer.outstanding
         spans = [*self._wanted, *self._asked.items()]
@@ -116,5 +116,4 @@ class Pieces:
 
 
 def _block_mask(begin: int, length: int) -> int:
-    """Return the bit mask of the blocks that this byte range covers within a chunk."""
     return (1 << -(-(begin + length) // PIECE_MIN_BYTES)) - (1 << begin // PIECE_MIN_BYTES)

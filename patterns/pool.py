@@ -71,20 +71,22 @@ Worker = TypeVar("Worker", bound=Hashable)
 
 
 class Send(NamedTuple, Generic[Request, Worker]):
-    """An effect that tells the caller to send the request to the worker."""
+    """An instruction from the pool to its caller: send this request to this worker."""
 
     request: Request
     worker: Worker
 
 
 class Probe(NamedTuple, Generic[Worker]):
-    """An effect that tells the caller to send a liveness probe to the worker."""
+    """An instruction from the pool to its caller: send a liveness probe to this worker."""
 
     worker: Worker
 
 
 class Fail(NamedTuple, Generic[Request]):
-    """An effect reporting that a request ended without a complete response. `reason` is FULL, LATE or LOST.
+    """A notice from the pool that a request ended without a complete response.
+
+    `reason` is FULL (queue full), LATE (deadline passed while queued) or LOST (workers died or rejected it).
     """
 
     request: Request
@@ -182,12 +184,12 @@ class Pool(Generic[Request, Worker]):
         return len(self._waiting)
 
     def worker_of(self, request: Request) -> Worker | None:
-        """Return the worker that has the request now, or None. Other workers' messages about it are stale."""
+        """Return the worker assigned to the request, or None. Ignore responses from any other worker."""
         each = self._requests.get(request)
         return None if each is None or each.worker is None else each.worker.name
 
     def state(self, worker: Worker) -> str | None:
-        """Return the worker's state (ALIVE, ASKED or LOST), or None if the worker is unknown."""
+        """Return the worker's health: ALIVE, ASKED (being probed) or LOST (unresponsive). None if unknown."""
         each = self._workers.get(worker)
         return None if each is None else each.state
 
@@ -236,14 +238,14 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def told(self, worker: Worker, others: int) -> None:
-        """Record how many requests the worker reports having from sources other than this pool."""
+        """Record how many requests the worker has from other clients, so that they count towards its load."""
         each = self._workers.get(worker)
         if each is not None:
             each.others = others
             each.update_load()
 
     def heard(self, worker: Worker, now: float) -> None:
-        """Record a message from the worker. A lost worker is restored, and a `tick` becomes due at once."""
+        """Record that the worker sent a message and is therefore alive, even if it was considered lost."""
         each = self._workers.get(worker)
         if each is None:
             return
@@ -252,6 +254,7 @@ class Pool(Generic[Request, Worker]):
             return
         if each.state == LOST:
             each.limit = 0 if each.drains else each.room
+            # Make a `tick` due at once, so that the restored worker gets queued requests.
             self._check_at = min(self._check_at, now)
         self._step(each, "heard")
 
@@ -279,7 +282,7 @@ class Pool(Generic[Request, Worker]):
             each.state = TRANSITIONS[SENT, "began"]
 
     def refused(self, request: Request, now: float) -> list[Effect[Request, Worker]]:
-        """Retry a request that its worker rejected, or fail it if it has begun or has no tries left."""
+        """Retry a request that its worker rejected. Fail it if its response has begun or no try is left."""
         each = self._requests.get(request)
         if each is None or each.worker is None:
             return []
@@ -316,7 +319,7 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def tick(self, now: float) -> list[Effect[Request, Worker]]:
-        """Run the health checks and expire the queued requests that are due. This is cheap if none are."""
+        """Run the worker health checks that are due, and fail queued requests whose deadline has passed."""
         effects: list[Effect[Request, Worker]] = []
         if now >= self._check_at:
             self._check_workers(now, effects)
@@ -374,7 +377,7 @@ class Pool(Generic[Request, Worker]):
         return min(each.probe_at, each.lost_at) if each.state == ASKED else each.probe_at
 
     def _raise_limit(self, each: _Worker[Worker], now: float) -> float:
-        """Raise the limit of a worker that rejected a request, and return when to raise it again.
+        """Restore the concurrency limit of a worker after it rejected a request. Return the next step's time.
 
         The limit rises by one, or to full capacity if there are no queued requests to flood the worker.
         """
@@ -474,7 +477,7 @@ class Pool(Generic[Request, Worker]):
         self._history.append(f"{each.name!r} {before} --{event}--> {each.state}")
 
     def check(self) -> None:
-        """Assert that each request has one state, that worker counts and loads match, and limits hold."""
+        """Assert that the pool's queue, request states and per-worker loads agree and are within limits."""
         by_worker = Counter(each.worker.name for each in self._requests.values() if each.worker is not None)
         assert by_worker == +Counter({name: each.own for name, each in self._workers.items()})
         assert self._waiting.keys() == {n for n, each in self._requests.items() if each.state == WAITING}

@@ -32,7 +32,7 @@ _HISTORY: Final = 32
 
 
 class Rendezvous:
-    """Maps keys to groups in proportion to the groups' weights, which must be finite and positive."""
+    """Assigns keys to groups of servers by rendezvous hashing, in proportion to the groups' weights."""
 
     def __init__(self, weights: Mapping[str, float]) -> None:
         self._weights: dict[str, float] = {}
@@ -51,7 +51,7 @@ class Rendezvous:
         return dict(self._weights)
 
     def set_weight(self, group: str, weight: float) -> None:
-        """Add a group or change its weight. Raise LocalError unless the weight is finite and positive."""
+        """Add a server group or change its weight. Raise LocalError unless it is finite and positive."""
         if not isfinite(weight) or weight <= 0:
             raise LocalError(f"weight of group {group!r} must be finite and > 0, got {weight}", self._history)
         self._seeds.setdefault(group, _seed(group))
@@ -59,18 +59,18 @@ class Rendezvous:
         self._history.append(f"{group} weighs {weight:g}")
 
     def remove(self, group: str) -> None:
-        """Remove a group, so that it owns no keys. Raise LocalError if the group is unknown."""
+        """Remove a server group, so that other groups take over its keys. Raise LocalError if unknown."""
         if group not in self._weights:
             raise LocalError(f"unknown group {group!r}", self._history)
         del self._weights[group], self._seeds[group]
         self._history.append(f"{group} removed")
 
     def owner(self, key: bytes) -> str:
-        """Return the group that owns the key. Raise LocalError if there are no groups."""
+        """Return the name of the server group that owns the key. Raise LocalError if there are no groups."""
         return self.owners(key, 1)[0]
 
     def owners(self, key: bytes, count: int) -> list[str]:
-        """Return up to `count` owners of the key, best first. Raise LocalError if there are no groups."""
+        """Return up to `count` server groups for the key, in failover order. Raise LocalError if none."""
         if count < 1 or not self._weights:
             raise LocalError(f"cannot choose {count} owners from {len(self._weights)} groups", self._history)
         if count == 1:
@@ -78,19 +78,19 @@ class Rendezvous:
         return heapq.nlargest(count, self._weights, key=lambda group: (self.score(group, key), group))
 
     def score(self, group: str, key: bytes) -> float:
-        """Return the group's score for the key. The group with the highest score owns the key."""
+        """Return the weighted hash of a server group and a key. The highest-scoring group owns the key."""
         seed = self._seeds[group].copy()
         seed.update(key)
         uniform = (int.from_bytes(seed.digest(), "big") >> (64 - _HASH_BITS)) / (1 << _HASH_BITS)
         return -self._weights[group] / log(uniform) if uniform else 0.0
 
     def check(self) -> None:
-        """Assert that every group has a hash seed and a finite, positive weight."""
+        """Assert that every server group has a precomputed hash state and a finite, positive weight."""
         assert self._weights.keys() == self._seeds.keys()
         assert all(0 < weight < inf for weight in self._weights.values())
 
 
 def _seed(group: str) -> "blake2b":
-    """Return a hash seeded with the group name. A length prefix keeps ("a", "bc") and ("ab", "c") apart."""
+    """Hash the group name, with a length prefix so that group "a" + key "bc" differs from "ab" + "c"."""
     name = group.encode()
     return blake2b(len(name).to_bytes(4, "big") + name, digest_size=8)

@@ -94,7 +94,10 @@ class Requester(InRealm, Generic[Tag]):
         return len(self._pending)
 
     def request(self, body: bytes, tag: Tag, deadline: float) -> tuple[int, bytes]:
-        """Register a request and return (id, frame to send). `tag` is returned with its reply or expiry."""
+        """Register a request and return (request id, frame to send).
+
+        `tag` is any value of the caller's. It is returned when the request gets its reply or times out.
+        """
         if len(self._pending) >= self._pending_max:
             raise LocalError(f"too many pending requests (limit: {self._pending_max})", self._history())
         request_id = self._next_id
@@ -107,9 +110,9 @@ class Requester(InRealm, Generic[Tag]):
         return request_id, _REQUEST_PREFIX + request_id.to_bytes(8, "big") + self._realm + body
 
     def receive(self, frame: bytes) -> tuple[int, Tag, memoryview] | None:
-        """Match a reply to its request and return (id, tag, body), or None if the request is not pending.
+        """Match a reply frame to its request, and return (request id, the caller's tag, reply body).
 
-        Raise RemoteError if the frame is not a reply.
+        Return None if the request is no longer pending. Raise RemoteError if the frame is not a reply.
         """
         if len(frame) < HEADER_BYTES or frame[:4] != _REPLY_PREFIX:
             self.counters["malformed"] += 1
@@ -132,10 +135,9 @@ class Requester(InRealm, Generic[Tag]):
     def expire(
         self, now: float, hoped_until: Callable[[Tag], float] | None = None
     ) -> list[tuple[int, Tag]]:
-        """Remove the requests whose deadline has passed, and return them as (id, tag) pairs.
+        """Remove the requests whose deadline has passed, and return (request id, caller's tag) for each.
 
-        If given, `hoped_until` is first called with each tag, and can extend the deadline by returning a
-        future time.
+        The optional callback `hoped_until(tag)` can extend a request's deadline by returning a future time.
         """
         expired = []
         deadlines = self._deadlines
@@ -155,7 +157,7 @@ class Requester(InRealm, Generic[Tag]):
         return expired
 
     def hasten(self, is_meant: Callable[[Tag], bool]) -> None:
-        """Make the next `expire` return the requests whose tag matches `is_meant`, e.g. for a dead peer."""
+        """Make the requests selected by `is_meant(tag)` time out now, e.g. because their peer is dead."""
         for request_id, (_, tag) in self._pending.items():
             if is_meant(tag):
                 self._pending[request_id] = (-inf, tag)
@@ -170,7 +172,6 @@ class Requester(InRealm, Generic[Tag]):
         return deadlines[0][0] if deadlines else None
 
     def _end(self, request_id: int, event: str) -> tuple[float, Tag] | None:
-        """Remove a pending request and return its (deadline, tag), or None if it is not pending."""
         if request_id not in self._pending:
             return None
         self._recent.append((TRANSITIONS[AWAITED, event], request_id))
@@ -187,12 +188,10 @@ class Requester(InRealm, Generic[Tag]):
 
 
 class Replier(InRealm, Generic[Peer]):
-    """The server side of request/reply for one ROUTER socket.
-
-    It stores only deferred requests, until they are resolved, so it has no transition table.
+    """The server side of request/reply for one ROUTER socket. It remembers requests to be answered later.
 
     Args:
-        realm: The 16-byte service id sent in every reply. All zeros accepts requests for any realm.
+        realm: The 16-byte service id sent in every reply. All zeros accepts requests for any service.
         owed_max, owed_max_peer: Maximum number of deferred requests, in total and per peer. At the limit
             `defer` raises RemoteError, and the caller should reply with an error immediately.
     """
@@ -218,7 +217,7 @@ class Replier(InRealm, Generic[Peer]):
         return memoryview(frame)[HEADER_BYTES:]
 
     def realm_matches(self, frame: bytes) -> bool:
-        """Return False if the request is for another realm. A realm of all zeros matches any realm."""
+        """Return True if the request carries this service's id (realm), or either id is all zeros."""
         realm = frame[12:HEADER_BYTES]
         return realm == self._realm or NO_REALM in (realm, self._realm)
 
@@ -227,7 +226,7 @@ class Replier(InRealm, Generic[Peer]):
         return _REPLY_PREFIX + request[4:12] + self._realm + body
 
     def defer(self, peer: Peer, request: bytes) -> int:
-        """Save a request for a later reply and return a token for `resolve`. Raise RemoteError if full."""
+        """Save a request to answer later, and return its handle. Raise RemoteError if too many are saved."""
         if len(self._deferred) >= self._owed_max or self._count_by_peer[peer] >= self._owed_max_peer:
             self.counters["over-bound"] += 1
             raise RemoteError("too many requests await an answer", self._history)
@@ -239,7 +238,7 @@ class Replier(InRealm, Generic[Peer]):
         return token
 
     def resolve(self, token: int, body: bytes) -> tuple[Peer, bytes]:
-        """Return (peer, reply frame) for a deferred request. Raise LocalError if it is not pending."""
+        """Return (peer, reply frame) for a request saved by `defer`. Raise LocalError if it is unknown."""
         deferred = self._deferred.pop(token, None)
         if deferred is None:
             raise LocalError(f"reply token {token} is unknown or already resolved", self._history)

@@ -1,14 +1,16 @@
-"""State replication: a follower loads a snapshot in parts, then applies numbered updates in order.
+"""State replication: a follower loads a snapshot of a publisher's data, then applies numbered updates.
+
+The data is divided into parts, such as hash buckets. A summary is a checksum of one part or of all data.
 
 Guarantees
   - Updates are applied in order and once each. Duplicates and gaps are detected.
-  - Only parts whose summaries (such as checksums) differ are loaded. Updates made during the load are applied
-    afterwards, starting from the update number at which the summaries were taken.
+  - Only parts whose summaries differ from the publisher's are loaded. Updates made during the load are
+    applied afterwards, starting from the update number at which the summaries were taken.
   - `Follower.seen` detects a replica that has diverged for any reason, because the summaries must be equal at
     equal update numbers.
 Requirements
-  - The publisher numbers its updates from 1 and sets `Feed.number` after each one. The feed sends no update
-    above that number.
+  - The publisher numbers its updates from 1 and sets `Feed.number` after each one. No update above that
+    number is sent.
   - Updates set or delete keys, so it is safe to reapply an update that a loaded part already contains.
 Not guaranteed: that the publisher's state stays unchanged while the follower reads it.
 
@@ -60,16 +62,16 @@ APPLY, REPEATED, NOT_NOW, GAP = "apply", "repeated", "not now", "gap"
 
 
 class Follower:
-    """The replica's side of replication: it tracks which parts to load and which updates to apply.
+    """The replica's side of replication: it tracks which snapshot parts to load and which updates to apply.
 
-    It requests a resync if the publisher reports a different update number for `behind_s` seconds and no
+    It requests a resync if its last update number differs from the publisher's for `behind_s` seconds and no
     update arrives in that time.
     """
 
     def __init__(self, behind_s: float) -> None:
         self.state = EMPTY
         self.applied = -1
-        """The number of the last applied update. Valid only in state LIVE."""
+        """The sequence number of the last update that this replica applied. Valid only after a resync."""
         self._behind_s = behind_s
         self._behind_since: float | None = None
         self._parts: deque[int] = deque()
@@ -77,21 +79,22 @@ class Follower:
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def begin(self) -> None:
-        """Start a resync. The caller must then request the publisher's summaries."""
+        """Start resynchronizing the replica. The caller must then fetch checksums from the publisher."""
         self._step("begin")
         self._parts.clear()
 
     def reset(self) -> None:
-        """Forget everything about the publisher and return to state EMPTY."""
+        """Discard all replication progress, so that the replica needs a resync before it applies updates."""
         self._step("reset")
         self.applied = -1
         self._parts.clear()
         self._behind_since = None
 
     def compare(self, number: int, differing: Iterable[int]) -> None:
-        """Record which parts differ from the publisher's summaries, taken at update `number`.
+        """Record which snapshot parts must be loaded because their checksums differ from the publisher's.
 
-        Raise RemoteError if `number` is negative.
+        `number` is the publisher's last update when it took the checksums. Raise RemoteError if it is
+        negative.
         """
         if number < 0:
             raise RemoteError(f"summaries have a negative update number: {number}", self._history)
@@ -117,9 +120,10 @@ class Follower:
             self._step("last part")
 
     def update(self, number: int) -> str:
-        """Return APPLY if the update should be applied, or the reason to drop it: REPEATED, NOT_NOW or GAP.
+        """Decide from an update's sequence number whether the replica should apply it or drop it.
 
-        A gap alone needs no resync, because the feed resends everything after `applied`.
+        Return APPLY if it is next in sequence. Otherwise return REPEATED (already applied), NOT_NOW (the
+        replica is not synchronized yet) or GAP (earlier updates are missing).
         """
         if self.state != LIVE:
             return NOT_NOW
@@ -127,6 +131,7 @@ class Follower:
             self.counters["repeated"] += 1
             return REPEATED
         if number > self.applied + 1:
+            # A gap alone needs no resync, because the publisher resends all unacknowledged updates.
             self.counters["gaps"] += 1
             return GAP
         self.applied = number
@@ -136,8 +141,8 @@ class Follower:
     def seen(self, number: int, agrees: bool, now: float) -> bool:
         """Compare the replica with a status report from the publisher, and return True if a resync is needed.
 
-        `number` is the publisher's latest update. `agrees` says whether its summary equals the replica's, and
-        matters only if the replica is at the same number.
+        `number` is the publisher's latest update number. `agrees` is True if the checksums of both copies are
+        equal, and matters only if the replica has applied exactly that many updates.
         """
         if self.state != LIVE:
             return False
@@ -175,7 +180,7 @@ class Feed:
     def __init__(self, pause_s: float) -> None:
         self.state = UNFOLLOWED
         self.number = 0
-        """The number of the latest update, or 0 if there is none. The publisher sets it after each update."""
+        """The sequence number of the latest update, or 0 if none. The publisher must keep it current."""
         self.applied: int | None = None
         """The number of the last update that the follower has applied, or None if there is no follower."""
         self._pause_s = pause_s
@@ -183,13 +188,13 @@ class Feed:
         self.counters: Counter[str] = Counter()
 
     def follow(self, applied: int | None) -> None:
-        """Attach a follower that has applied all updates up to `applied`, or detach it by passing None."""
+        """Start replicating to a follower whose last update number is `applied`, or stop if it is None."""
         self._step("leave" if applied is None else "follow")
         self.applied = applied
         self._not_before = 0.0
 
     def poll(self, now: float) -> int | None:
-        """Return the update number after which updates should be sent now, or None if nothing is due."""
+        """Return N if all updates numbered above N should be sent to the follower now, otherwise None."""
         if self.applied is None or now < self._not_before or self.applied >= self.number:
             return None
         return self.applied if self._step("send") else None
@@ -207,10 +212,11 @@ class Feed:
             self.counters["late answers"] += 1
 
     def unanswered(self, now: float) -> None:
-        """Record that the request to the follower timed out. If none is in flight, only count the call."""
+        """Record that the follower did not acknowledge a batch of updates, and delay the next attempt."""
         if self._step("no progress"):
             self._not_before = now + self._pause_s
         else:
+            # No batch is in flight.
             self.counters["late answers"] += 1
 
     def wake_at(self) -> float | None:
@@ -219,7 +225,6 @@ class Feed:
         return self._not_before
 
     def _step(self, event: str) -> bool:
-        """Apply an event to the feed's state. Return False if the current state ignores the event."""
         after = FEED_TRANSITIONS.get((self.state, event))
         if after is None:
             return False
@@ -227,5 +232,4 @@ class Feed:
         return True
 
     def check(self) -> None:
-        """Assert that the feed is in state UNFOLLOWED exactly when it has no follower."""
         assert (self.applied is None) == (self.state == UNFOLLOWED)

@@ -42,7 +42,8 @@ class Transfer:
     Args:
         size: The object's size in bytes, or None if it is unknown until `ends_at` is called.
         chunk_bytes: Bytes per request. Larger means fewer requests; smaller reveals a slow source sooner.
-        credit_bytes: At least one chunk. It should cover the bandwidth-delay product; more only costs memory.
+        credit_bytes: Maximum bytes requested but not yet delivered; at least one chunk. It should cover the
+            bandwidth-delay product; more only costs memory.
     """
 
     def __init__(self, size: int | None, chunk_bytes: int, credit_bytes: int, start: int = 0) -> None:
@@ -69,7 +70,7 @@ class Transfer:
 
     @property
     def outstanding(self) -> int:
-        """The number of chunks in flight."""
+        """The number of chunks that have been requested and have not arrived yet."""
         return len(self._by_state[ON_THE_WAY])
 
     @property
@@ -88,7 +89,7 @@ class Transfer:
         return [(offset, self._length(offset)) for offset in offsets]
 
     def arrive(self, offset: int) -> list[int]:
-        """Record a chunk's arrival and return the offsets that can now be delivered, in order.
+        """Record a chunk's arrival, and return the offsets of the chunks now ready for in-order delivery.
 
         Raise RemoteError if the chunk was not in flight.
         """
@@ -105,7 +106,7 @@ class Transfer:
         self._step(offset, "fail")
 
     def ends_at(self, size: int) -> None:
-        """Set the object's size. Call this before passing the last chunk to `arrive`.
+        """Set the total size of the transferred object. Call this before `arrive` for its last chunk.
 
         Raise LocalError if more data was already delivered, or if a different size is already known.
         """
@@ -159,7 +160,7 @@ class Transfer:
             self._by_state[after][offset] = None
 
     def check(self) -> None:
-        """Assert that the credit limit holds and that every outstanding chunk has exactly one state."""
+        """Assert that undelivered chunks stay within the flow-control limit and have one state each."""
         offsets = [offset for chunks in self._by_state.values() for offset in chunks]
         end = self._next if self.size is None else min(self._next, self.size)
         assert end - self.position <= self._credit_bytes

@@ -1,6 +1,6 @@
-"""Fair queueing benchmark: can one class starve the others, and does the worker count grow with the load?
+"""Fair queueing benchmark: does a flood from one client starve the others, or start more workers?
 
-Both are measured with the demo's broker, two workers and three clients, each in its own process. The queue's
+It runs the fair queueing demo's broker, two workers and three clients, each in its own process. The queue's
 overhead is measured against serving messages straight from a socket.
 """
 
@@ -27,7 +27,7 @@ ROOM: Final = 1_000
 
 
 def measure(rates: dict[str, int]) -> tuple[Broker, int]:
-    """Run the given request rates, and return the broker with its counters and the final worker count."""
+    """Send load at these requests/s per client. Return (broker with its statistics, number of workers)."""
     with Parent(MODULE, "broker", quiet=True) as parent:
         broker = Broker(parent)
         broker.begin_period()

@@ -44,7 +44,7 @@ def peers(child: Child, endpoint: str, first: str, count: str) -> None:
 
 
 class Listener:
-    """Runs a `Watcher` in an event loop. Each peer joins with its first heartbeat."""
+    """Runs the heartbeat failure detector in an event loop, registering each peer at its first heartbeat."""
 
     def __init__(self, socket: "zmq.Socket[bytes]") -> None:
         self.watcher = Watcher(suspect_s=0.75, down_dead_s=3, dead_s=15)
@@ -74,7 +74,7 @@ class Listener:
 
 
 def measured(parent: Parent, listener: Listener) -> tuple[float, int]:
-    """Run the watcher and return (fraction of a CPU core used, heartbeats received)."""
+    """Run the heartbeat failure detector and return (fraction of a CPU core used, heartbeats received)."""
     heard, cpu_s, began = listener.heard, time.process_time(), time.monotonic()
     while time.monotonic() - began < MEASURED_S:
         listener.loop.run_once()

@@ -1,4 +1,4 @@
-"""Jobs benchmark: the dispatcher and gate compared with plain PUSH/PULL carrying the same frames.
+"""Jobs benchmark: at-least-once job delivery compared with plain PUSH/PULL carrying the same frames.
 
 Both keep 100 jobs in flight, because an unthrottled PUSH would only measure how fast a queue fills.
 """
@@ -21,7 +21,7 @@ TIMEOUT_MS: Final = 10_000
 
 
 def worker(child: Child, jobs: str, reports: str, gated: str) -> None:
-    """Report each job's key back to the dispatcher, optionally passing the job through a `Gate` first."""
+    """Run a worker that acknowledges each job at once, optionally after filtering out duplicate frames."""
     incoming, outgoing = child.bound(zmq.PULL, jobs), child.connected(zmq.PUSH, reports)
     gate = Gate(REALM, 1)
     gate.welcome(REALM, 1)
@@ -76,7 +76,7 @@ def bare(sides: Sides) -> float:
 
 
 def dispatched(sides: Sides) -> float:
-    """Return the jobs per second through a `Dispatcher`."""
+    """Return the jobs per second with at-least-once delivery, which tracks each job until it is done."""
     dispatcher = sides.dispatcher
     began = time.perf_counter()
     for number in range(JOBS):

@@ -20,7 +20,7 @@ def beside(
     *,
     at_least: float | None = None,
 ) -> float:
-    """Run both benchmarks alternately, print the results, and return the median ratio of pattern to bare."""
+    """Benchmark a pattern and its baseline alternately. Print and return their median throughput ratio."""
     rounds = [(bare(), pattern()) for _ in range(ROUNDS)]
     base, measured = max(rate for rate, _ in rounds), max(rate for _, rate in rounds)
     middle = statistics.median(pattern_rate / bare_rate for bare_rate, pattern_rate in rounds)

@@ -93,7 +93,7 @@ def over_sockets(sizes: Iterable[int], seconds: float) -> None:
 
 
 def socket_group(algorithm: str, size: int, load: str, seconds: float) -> tuple[float, float, float]:
-    """Run a lock group and return (messages per acquisition, acquisitions per second, mean wait in s)."""
+    """Benchmark a lock over sockets. Return (messages per acquisition, acquisitions/s, mean wait in s)."""
     askers = 1 if load == ALONE else size
     work = Work(algorithm, size, askers, 0.0, 0.0, False, WARM_S, seconds, False, _TIMING)
     with Quiet("patterns.demos.mutex_members", "bench") as parent:
@@ -113,14 +113,14 @@ def socket_group(algorithm: str, size: int, load: str, seconds: float) -> tuple[
 
 
 class Quiet(Parent):
-    """A parent process that prints no narration, so that the result tables stay readable."""
+    """A benchmark's main process that prints no progress messages, so that result tables stay readable."""
 
     def say(self, text: str) -> None:
         del text
 
 
 def bare_ring(size: int, seconds: float) -> float:
-    """Return the token passes per second of a ring whose processes only forward a frame."""
+    """Measure the token ring lock's baseline: hops per second in a ring that only forwards one frame."""
     with Quiet(__name__, "bench") as parent:
         reports = make_socket(parent.context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES)
         reports.bind(parent.endpoint("reports"))
@@ -133,7 +133,7 @@ def bare_ring(size: int, seconds: float) -> float:
 
 
 def passer(child: Child, number: str, size: str, seconds: str, prefix: str) -> None:
-    """Forward the token in the plain ring. Process 0 also creates it, counts the rounds and reports them."""
+    """Run one process of the baseline ring, which only forwards a frame. Process 0 counts the rounds."""
     incoming = child.bound(zmq.PULL, f"{prefix}passer-{number}")
     outgoing = child.connected(zmq.PUSH, f"{prefix}passer-{(int(number) + 1) % int(size)}")
     incoming.setsockopt(zmq.RCVTIMEO, int(_START_WITHIN_S * 1000))

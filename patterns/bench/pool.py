@@ -1,6 +1,6 @@
-"""Pool benchmark: the pool compared with plain round robin, with four workers and 100 requests in flight.
+"""Worker pool benchmark: least-loaded routing against round robin, with 4 workers and 100 open requests.
 
-It also times the state machine alone for several worker counts, because each request scans all workers.
+It also times the routing logic alone for several worker counts, because each request scans all workers.
 """
 
 import time
@@ -94,7 +94,7 @@ def dealt(gateway: Gateway) -> float:
 
 
 def pooled(gateway: Gateway) -> float:
-    """Return the requests per second through a `Pool`."""
+    """Return the requests per second when each request is routed to the least loaded worker."""
     pool: Pool[bytes, int] = Pool(lost_after_s=TIMEOUT_MS / 1000, probe_after_s=TIMEOUT_MS / 1000)
     for number in range(WORKERS):
         pool.add(number, ROOM, time.monotonic())
@@ -124,7 +124,7 @@ def pooled(gateway: Gateway) -> float:
 
 
 def machine_us(workers: int) -> float:
-    """Return the microseconds that `Pool` spends per request from `submit` to `ended`, in the best round."""
+    """Return the worker pool's routing overhead per request in microseconds, from the fastest round."""
     pool: Pool[int, int] = Pool()
     for number in range(workers):
         pool.add(number, ROOM, 0.0)

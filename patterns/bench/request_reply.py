@@ -1,4 +1,4 @@
-"""Request/reply benchmark: `Calls` and `Service` compared with a plain ROUTER/DEALER echo.
+"""Request/reply benchmark: this library's client and server against a plain ROUTER/DEALER echo server.
 
 The baseline sends and receives the same frames with minimal pyzmq calls, without an event loop or deadlines.
 """
@@ -107,7 +107,7 @@ class Client:
 
 
 def pattern_client(parent: Parent, window: int, count: int) -> float:
-    """Return the requests per second through `Calls` and `Service`."""
+    """Return the requests per second between this library's request/reply client and server."""
     client = Client(parent, parent.endpoint("pattern"))
     client.run(window=1, count=1)
     began = time.perf_counter()

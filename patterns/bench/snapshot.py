@@ -1,4 +1,4 @@
-"""Replication benchmark: `Feed` and `Follower` compared with the same updates over plain DEALER/ROUTER.
+"""Replication benchmark: the snapshot pattern compared with the same updates over plain DEALER/ROUTER.
 
 In both cases each batch is acknowledged before the next is sent. The baseline does not check update numbers.
 """
@@ -87,7 +87,7 @@ class Publisher:
         self._loop = Reactor(self._requester.wake_at, self._round)
 
     def run(self) -> float:
-        """Return the updates per second through `Feed` and `Follower`."""
+        """Replicate updates to the follower process with sequence checks, and return updates per second."""
         self._calls.call(self._endpoint, UPDATE.pack(0, VALUE), None, time.monotonic() + TIMEOUT_S)
         while self._feed.applied is None:
             self._loop.run_once()

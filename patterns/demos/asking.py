@@ -1,4 +1,4 @@
-"""A small request/reply client for the demos. It connects `Calls` to a `Reactor` and does not retry."""
+"""A small request/reply client for the demos. It runs in the caller's event loop and does not retry."""
 
 import time
 from collections.abc import Callable
@@ -40,7 +40,7 @@ class Asker:
         self._loop = loop
 
     def ask(self, endpoint: str, body: bytes, tag: Any, within_s: float) -> int:
-        """Send a request and return its id. `tag` is passed to the reply or expiry callback."""
+        """Send a request and return its id. The callback for its reply or timeout gets `tag` as context."""
         return self._calls.call(endpoint, body, tag, time.monotonic() + within_s)
 
     def expire(self, now: float) -> None:

@@ -1,7 +1,7 @@
 """Generates the pattern diagrams and the tables in patterns/README.md from the source code.
 
-`python -m patterns diagrams` prints the contracts and diagrams. With `--write` it updates the README instead,
-and a test checks that the README is current.
+`python -m patterns diagrams` prints each pattern's guarantees and diagrams. With `--write` it updates the
+README instead, and a test checks that the README is current.
 """
 
 import importlib
@@ -29,7 +29,7 @@ sequence diagram records a run of the real state machines in virtual time (`patt
 
 
 def document() -> str:
-    """Return the contracts and diagrams of all patterns as Markdown."""
+    """Return a Markdown document with the guarantees and diagrams of all messaging patterns."""
     return "\n".join([_OPENING, *(part for pattern in PATTERNS for part in _section(pattern))])
 
 

@@ -9,10 +9,11 @@ _KINDS: Final = {request_reply.REQUEST: "request", request_reply.REPLY: "reply"}
 
 
 def states(table: Mapping[tuple[str, str], str | None]) -> str:
-    """Return a state diagram for a transition table. Its first state is the start, and None is the end."""
+    """Return a Mermaid diagram of a (state, event) → next state table. None is drawn as the final state."""
     names = list(dict.fromkeys([*(state for state, _ in table), *filter(None, table.values())]))
     lines = ["stateDiagram-v2"]
     lines += [f'    state "{name}" as {_identifier(name)}' for name in names if name != _identifier(name)]
+    # The table's first state is the initial state.
     lines.append(f"    [*] --> {_identifier(names[0])}")
     edges: dict[tuple[str, str], list[str]] = {}
     for (state, event), after in table.items():
@@ -35,7 +36,7 @@ class Sequence:
         self._lines = ["sequenceDiagram", *(f"    participant {name}" for name in participants)]
 
     def sent(self, source: str, target: str, message: bytes | str, more: str = "") -> None:
-        """Record a delivered message. A `bytes` message is decoded as a pattern's frame."""
+        """Add an arrow for a delivered message. A binary frame is decoded into a readable label."""
         self._lines.append(f"    {source}->>{target}: {_text(message, more)}")
 
     def lost(self, source: str, target: str, message: bytes | str, more: str = "") -> None:

@@ -1,7 +1,7 @@
 """Heartbeat demo: three peers send four heartbeats per second, and a watcher reports which are alive.
 
 With --fault, one peer hangs with its connection open. Another is killed and restarted, and then a heartbeat
-from its previous incarnation arrives late.
+from before its restart arrives late.
 """
 
 import time
@@ -44,14 +44,14 @@ def peer(child: Child, endpoint: str, incarnation: str) -> None:
 
 
 class Watching:
-    """Feeds heartbeats from a SUB socket to a `Watcher` and prints the state changes."""
+    """Passes heartbeats from a SUB socket to a failure detector, and prints each peer's state changes."""
 
     def __init__(self, parent: Parent, endpoint: str) -> None:
         self.watcher = Watcher(SUSPECT_S, DOWN_DEAD_S, DEAD_S)
         self.names = {peer_id(name): name for name in NAMES}
         self.heard = self.told = 0
         self.lives: dict[str, int] = {}
-        """The incarnation in the latest heartbeat of each peer."""
+        """Each peer's incarnation (a number that rises with each restart), from its latest heartbeat."""
         self.socket = make_socket(parent.context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES)
         self.socket.setsockopt(zmq.SUBSCRIBE, b"")
         self.socket.bind(endpoint)

@@ -13,9 +13,9 @@ class Pattern(NamedTuple):
     tests: str
     """The test files, separated by spaces: state machine tests first, then tests over real sockets."""
     ancestor: str
-    """The zguide pattern that this pattern is based on."""
+    """The name of the pattern in the ZeroMQ Guide that this pattern is based on."""
     better: str
-    """How this pattern improves on the zguide's version."""
+    """How this pattern improves on its counterpart in the ZeroMQ Guide."""
 
 
 _SOCKET_TESTS: Final = "tests/patterns/test_zeromq.py"

@@ -23,7 +23,7 @@ _HELLO, _DONE = b"hello", b"done"
 
 
 def worker(child: Child, jobs: str, reports: str, incarnation: str, forgotten: str) -> None:
-    """Run the jobs for this epoch and incarnation. Drop the first report for the job named `forgotten`."""
+    """Run jobs and report each as done. To simulate a lost message, skip one report for job `forgotten`."""
     incoming, outgoing = child.bound(zmq.PULL, jobs), child.connected(zmq.PUSH, reports)
     gate = Gate(REALM, int(incarnation))
     gate.welcome(REALM, EPOCH)
@@ -54,7 +54,7 @@ class Dispatching:
         self.reports = parent.endpoint("reports")
         self.done: list[str] = []
         self.lives: dict[str, int] = {}
-        """The incarnation with which each worker last registered."""
+        """Each worker's latest incarnation, a number that rises with each restart of the worker."""
         self.dispatchers: dict[str, Dispatcher[str]] = {}
         self.loop = Reactor(self._wake_at, self._push)
         self._parent = parent

@@ -1,7 +1,7 @@
-"""Mutual exclusion demo: four members share a resource, using each of the three algorithms in turn.
+"""Distributed lock demo: four processes share a resource, using each of three lock algorithms in turn.
 
-With --fault, the holder is paused until another member has the lock, and the resource then rejects its old
-fencing token. After that a holder is killed, and the other members continue.
+With --fault, the lock holder is paused until another process has the lock, and the resource then rejects its
+old fencing token. After that a holder is killed, and the other processes continue.
 """
 
 from collections.abc import Callable
@@ -23,11 +23,11 @@ THINK_S: Final = 0.1
 
 
 class Story:
-    """Runs one lock algorithm's demo and prints each use of the resource."""
+    """Runs the demo for one lock algorithm, and prints each access to the lock-protected resource."""
 
     def __init__(self, parent: Parent, algorithm: str) -> None:
         self.left: list[int] = []
-        """The members that completed their critical sections, in order."""
+        """The ids of the processes that have completed a critical section, in order of completion."""
         self.inside: int | None = None
         self.refused: set[int] = set()
         self._seize: Callable[[str], None] | None = None
@@ -59,7 +59,7 @@ class Story:
         self.wait(lambda: len(self.left) >= ENTRIES, "lock acquisitions")
 
     def _seize_the_holder(self, seize: Callable[[str], None]) -> int:
-        """Pause or kill the next lock holder before it gets its reply, so that it still holds the lock."""
+        """Pause or kill the next process that acquires the lock, while it holds the lock. Return its id."""
         self._seize = seize
         self.wait(lambda: self._seize is None, "a holder")
         return self._seized

@@ -34,12 +34,14 @@ _READY_WITHIN_S: Final = 60.0
 
 @dataclass(frozen=True)
 class Work:
-    """The workload of a group of lock members. When it ends, each member reports but keeps serving its peers.
+    """The workload of the processes (members) that compete for a lock in a demo or benchmark.
+
+    Afterwards each member reports its statistics, but keeps answering the lock messages of the others.
 
     Attributes:
         size, askers: The number of members, and how many of them request the lock.
         think_s: The mean of the random pause between two acquisitions, or 0 for no pause.
-        hold_s, uses: How long a member holds the lock, and whether it uses the resource meanwhile.
+        hold_s, uses: How long a member holds the lock, and whether it uses the shared resource meanwhile.
         warm_s, ask_s: The duration of the warm-up, and of the measurement after it.
     """
 
@@ -69,7 +71,7 @@ class Work:
 
 
 class Member:
-    """One process of the lock group. It repeatedly acquires the lock, uses the resource and releases."""
+    """One process in the lock demo. It repeatedly takes the lock, uses the shared resource and unlocks."""
 
     def __init__(self, child: Child, number: int, incarnation: int, prefix: str, work: Work) -> None:
         now = time.monotonic()
@@ -193,10 +195,9 @@ def member(child: Child, number: str, incarnation: str, prefix: str, work: str) 
 
 
 class Processes:
-    """The parent's side of a lock group: it starts the members, hosts the resource and collects reports.
+    """Starts the processes that compete for a lock, hosts their shared resource and collects their results.
 
-    `on_use(member, fence, is_last, accepted)` is called for each use of the resource, before the reply is
-    sent.
+    `on_use(member, fence, is_last, accepted)` is called for each use of the resource, before it replies.
     """
 
     def __init__(self, parent: Parent, work: Work, on_use: Callable[[int, int, bool, bool], None]) -> None:

@@ -64,7 +64,7 @@ def worker(child: Child, endpoint: str) -> None:
 
 
 class Gateway:
-    """Runs a `Pool` with one DEALER socket per worker."""
+    """Routes requests to the least loaded worker process, over one DEALER socket per worker."""
 
     def __init__(self, parent: Parent) -> None:
         self.pool: Pool[int, str] = Pool()

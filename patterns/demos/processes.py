@@ -26,7 +26,7 @@ _STDIN: Final = 0
 
 
 class Narrator:
-    """Prints a process's narration, prefixed with its name and the time since the demo started."""
+    """Prints a demo process's progress messages, prefixed with its name and the time since the start."""
 
     def __init__(self, who: str, began: float, *, quiet: bool = False) -> None:
         self.who = who
@@ -68,15 +68,14 @@ class Parent(Narrator):
         return f"ipc://{self._directory}/{name}"
 
     def start(self, role: str, name: str, *arguments: object) -> None:
-        """Run the demo's module in a new process with the given role. The name of a dead one can be reused.
-        """
+        """Start a child process that runs the demo function `role`. It may reuse a dead child's `name`."""
         words = [sys.executable, "-m", self._module, role, name, repr(self.began), *map(str, arguments)]
         # Use a new session, so that Ctrl-C reaches only the parent, which then stops the children.
         self._processes[name] = subprocess.Popen(words, stdin=subprocess.PIPE, start_new_session=True)
         self.say(f"started {name}, process {self._processes[name].pid}")
 
     def running(self, role: str) -> int:
-        """Return the number of running child processes with this role."""
+        """Return the number of running child processes with this role, such as "worker"."""
         at = 3  # python -m module role
         return sum(
             process.poll() is None and isinstance(process.args, list) and process.args[at] == role
@@ -137,7 +136,7 @@ class Child(Narrator):
 
 
 def play(roles: dict[str, Callable[..., None]]) -> None:
-    """Run a child process's role, given the command line `role name start_time arguments...`."""
+    """Run the demo function that a child's command line names: `function name start_time arguments...`."""
     role, name, began, *arguments = sys.argv[1:]
     child = Child(name, float(began))
     roles[role](child, *arguments)
@@ -158,7 +157,7 @@ def run_until(loop: Reactor, condition: Callable[[], object], what: str, within_
 
 
 def run_for(loop: Reactor, seconds: float) -> None:
-    """Run the event loop for `seconds`. The time is checked only between iterations, so keep polls short."""
+    """Run the event loop for `seconds`. It can overrun by one poll, so use a short poll timeout."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         loop.run_once()

@@ -1,7 +1,7 @@
-"""Rendezvous hashing demo: three groups store 300 keys, each key on its first two owners.
+"""Rendezvous hashing demo: three server groups store 300 keys, each key on its two highest-ranked groups.
 
 By default a fourth group joins and takes its share of the keys from all others. With --fault a group is
-killed instead: its keys are found on their second owners, and no other key moves.
+killed instead: its keys are found on their second-ranked groups, and no other key moves.
 """
 
 from collections import Counter
@@ -36,7 +36,7 @@ def group(child: Child, endpoint: str) -> None:
 
 
 class Keeper:
-    """A client that stores and looks up keys, computing their owners locally."""
+    """A client that stores and looks up keys, choosing their servers by rendezvous hashing."""
 
     def __init__(self, parent: Parent) -> None:
         self.rendezvous = Rendezvous({})
@@ -51,7 +51,7 @@ class Keeper:
         self.rendezvous.set_weight(name, weight)
 
     def ask(self, what: bytes, asked: list[tuple[bytes, str]]) -> Counter[str]:
-        """Send the command `what` for each (key, group) pair, and return the counts of the replies."""
+        """Send a store or lookup command for each (key, server name) pair. Count the replies by text."""
         self._answers.clear()
         for key, name in asked:
             self.asker.ask(self._parent.endpoint(name), what + b" " + key, key, TIMEOUT_S)

@@ -17,7 +17,7 @@ from patterns.zeromq.service import Service
 
 
 def server(child: Child, endpoint: str) -> None:
-    """Reply immediately, or after N seconds if the request starts with "N s"."""
+    """Run a server that replies at once, or after a delay if the request starts with one, like "0.3 s"."""
     deferred: list[tuple[float, int, str]] = []
 
     def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:

@@ -1,7 +1,7 @@
-"""Replication demo: a publisher changes its table 20 times per second, and a follower keeps a copy.
+"""Replication demo: a publisher changes a key-value table 20 times per second; a follower keeps a copy.
 
-The follower compares the summaries of 8 parts, loads those that differ, and then receives numbered updates.
-With --fault, some updates are lost and the follower's copy is silently corrupted.
+The follower compares checksums of the table's 8 hash buckets, loads those that differ, and then receives
+numbered updates. With --fault, some updates are lost and the follower's copy is silently corrupted.
 """
 
 import json
@@ -40,7 +40,8 @@ def part_of(key: str) -> int:
 
 
 def summaries(table: Table) -> list[int]:
-    """Return the sum of the entry hashes of each part. Such a sum could be updated incrementally."""
+    """Return a checksum for each hash bucket of a key-value table: the sum of its entries' hashes."""
+    # A sum is used because it could be updated incrementally.
     sums = [0] * PARTS
     for key, value in table.items():
         digest = blake2b(f"{key}={value}".encode(), digest_size=8).digest()
@@ -49,7 +50,7 @@ def summaries(table: Table) -> list[int]:
 
 
 class Publisher:
-    """Owns the table, sends its updates to the follower, and serves summaries and parts."""
+    """Owns the demo's key-value table, sends its updates to the follower, and serves resync requests."""
 
     def __init__(self, child: Child, endpoint: str, follower: str) -> None:
         self.table: Table = {f"key-{number}": 0 for number in range(ENTRIES)}
@@ -114,14 +115,14 @@ def publisher(child: Child, endpoint: str, follower: str) -> None:
 
 
 class Replica:
-    """The follower and its copy of the table, with hooks for injecting faults."""
+    """The demo's follower: it keeps a copy of the publisher's key-value table, and can inject faults."""
 
     def __init__(self, parent: Parent) -> None:
         self.follower = Follower(BEHIND_S)
         self.table: Table = {}
         self.deaf = False
         self.rests_at: int | None = None
-        """The update number at which the publisher has paused its changes."""
+        """The publisher's last update number before it stopped making changes on request, or None."""
         self.endpoint = parent.endpoint("follower")
         self._parent = parent
         self._publisher = parent.endpoint("publisher")

@@ -1,6 +1,6 @@
 """A short scripted run of each pattern in virtual time, recorded as a sequence diagram.
 
-The runs use the real state machines, and read the states, numbers and effects in the diagrams from them.
+The diagrams show the actual states and outputs of the real state machines.
 """
 
 from collections.abc import Callable
@@ -61,7 +61,7 @@ def request_reply() -> Sequence:
 
 
 def heartbeat() -> Sequence:
-    """A peer sends heartbeats, loses one, hangs and then recovers."""
+    """A peer sends heartbeats, one of which is lost. The peer then hangs and later recovers."""
     drawn = Sequence("peer", "watcher")
     beater = Beater(_REALM, b"P" * 16, incarnation=1)
     watcher = Watcher(suspect_s=0.75, down_dead_s=3, dead_s=15, asleep_s=20)
@@ -94,7 +94,7 @@ def heartbeat() -> Sequence:
 
 
 def jobs() -> Sequence:
-    """A job is reissued after its worker restarts, and again after its report is lost."""
+    """A job is sent again after its worker restarts, and once more after its completion report is lost."""
     drawn = Sequence("dispatcher", "worker")
     dispatcher: Dispatcher[str] = Dispatcher(_REALM, 1, window=2, backlog_max=10, reissue_s=5)
     gate = Gate(_REALM, incarnation=1)
@@ -165,7 +165,7 @@ def transfer() -> Sequence:
 
 
 def snapshot() -> Sequence:
-    """A follower loads the part that differs, applies updates, detects a gap, and resyncs after diverging."""
+    """A replica loads missing data, applies updates, notices a lost one, and resyncs after diverging."""
     drawn = Sequence("follower", "publisher")
     follower, feed = Follower(behind_s=1), Feed(pause_s=0.1)
     feed.number = 7
@@ -219,7 +219,7 @@ def snapshot() -> Sequence:
 
 
 def fair() -> Sequence:
-    """One class floods the queue while another sends occasional items. Only the flood is rejected."""
+    """One client floods a fair queue while another sends rarely. Only the flooder's items are rejected."""
     drawn = Sequence("flood", "rare", "queue", "worker")
     queue: FairQueue[str] = FairQueue({"flood": (1, 3), "rare": (1, 3)})
 
@@ -244,7 +244,7 @@ def fair() -> Sequence:
 
 
 def pool() -> Sequence:
-    """One of two workers hangs. Its request with a partial response fails, and its other one is retried."""
+    """A worker hangs with two requests. The partly answered one fails; the other is retried elsewhere."""
     drawn = Sequence("gateway", "left", "right")
     pooled: pools.Pool[str, str] = pools.Pool(probe_after_s=0.25, lost_after_s=0.75)
 
@@ -282,7 +282,7 @@ def pool() -> Sequence:
 
 
 def rendezvous() -> Sequence:
-    """A key is stored on its two owners, and is still found after the first owner fails."""
+    """A key is stored on two servers chosen by hashing, and is still found after the first one fails."""
     drawn = Sequence("client", "red", "green", "blue")
     groups = Rendezvous({"red": 1, "green": 1, "blue": 1})
     owners = groups.owners(b"/index.html", 2)
@@ -299,7 +299,7 @@ def rendezvous() -> Sequence:
 
 
 class _Group:
-    """A coordinator, two members and a resource. Effects are applied immediately and drawn in the diagram."""
+    """A lock coordinator, two lock clients and their shared resource. Draws each message in a diagram."""
 
     def __init__(self) -> None:
         self.drawn = Sequence("first", "second", "coordinator", "resource")
@@ -343,7 +343,7 @@ class _Group:
 
 
 def mutex() -> Sequence:
-    """With a coordinator, a lock holder is paused until its lease expires. The resource then rejects it."""
+    """A lock holder is paused until its lease expires. The shared resource then rejects its old token."""
     group = _Group()
     group.apply_effects("first", group.member("first").request(0.0), 0.0)
     group.use("first", 0.0)

@@ -1,4 +1,4 @@
-"""Transfer demo: 24 MiB in 1 MiB chunks with 4 MiB of credit, from either of two sources.
+"""Transfer demo: download 24 MiB in 1 MiB chunks from one of two sources, at most 4 MiB at a time.
 
 With --fault, the first source is killed halfway. Its chunks in flight time out and are fetched from the
 second source. No chunk that had already arrived is fetched again.
@@ -46,7 +46,7 @@ def source(child: Child, endpoint: str) -> None:
 
 
 class Fetch:
-    """Requests chunks as far as the credit allows, and hashes them in order."""
+    """Downloads the demo's test data in chunks with flow control, and hashes the chunks in order."""
 
     def __init__(self, parent: Parent, sources: list[str]) -> None:
         self.transfer = Transfer(SIZE_BYTES, CHUNK_BYTES, CREDIT_BYTES)
@@ -116,7 +116,7 @@ def run(fault: bool) -> None:
 
 
 def _wait_for_sources(parent: Parent) -> None:
-    """Wait until both sources answer an empty read, using a long timeout."""
+    """Wait until both source processes are ready, by sending each a zero-length read request."""
     ready: list[str] = []
     asker = Asker(parent.context, lambda tag, _body, _data: ready.append(tag), lambda _tag: None)
     loop = Reactor(asker.requester.wake_at, asker.expire)

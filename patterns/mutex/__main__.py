@@ -13,7 +13,7 @@ SIZE_MAX: Final = 256
 
 
 def sizes_of(text: str) -> tuple[int, ...]:
-    """Parse a comma-separated list of group sizes, such as `2,4,8`."""
+    """Parse a comma-separated list of process counts to benchmark, such as `2,4,8`."""
     try:
         sizes = tuple(int(word) for word in text.split(","))
     except ValueError:

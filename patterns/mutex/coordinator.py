@@ -114,7 +114,7 @@ class Coordinator:
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """Handle a member's message and return the effects. Raise RemoteError on a protocol violation."""
+        """Handle a lock client's message and return the messages to send. Raise RemoteError if invalid."""
         if message.kind == REQUEST:
             return self._on_request(message, now)
         if message.kind == RELEASE:
@@ -196,7 +196,7 @@ class Coordinator:
         self._history.append(f"{before} --{event}--> {self.state}, member {self._holder} {self._granted:#x}")
 
     def check(self) -> None:
-        """Assert that no member waits while the lock is free, and that the limits hold."""
+        """Assert that no client waits while the lock is free, and that the queue and lease limits hold."""
         assert self.state != FREE or not self._queue
         assert len(self._queue) <= self._queue_max
         assert self.state != TAKEN or self._until <= self._latest + self._margin_s
@@ -234,7 +234,7 @@ class Member:
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def request(self, now: float) -> list[Effect]:
-        """Request the lock. Raise LocalError unless the member is idle."""
+        """Request the lock. Raise LocalError if the previous request has not been released."""
         self._step("request")
         self._number += 1
         self._fence = 0
@@ -247,16 +247,17 @@ class Member:
         return [self._release_message(self._number, self._fence)]
 
     def refused(self, highest: int, now: float) -> list[Effect]:
-        """Give up a grant that the resource rejected. Raise LocalError unless the lock is held.
+        """Give up the lock because the shared resource rejected our fencing token as outdated.
 
-        The next request reports `highest`, the resource's highest fencing token, to the coordinator.
+        `highest` is the newest token that the resource has seen, and the next lock request passes it to the
+        coordinator. Raise LocalError unless the lock is held.
         """
         self._step("refused")
         self._highest = max(self._highest, highest)
         return [Lost(self._fence, "the resource has seen a higher number")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """Handle a GRANT from the coordinator and return the effects. Raise RemoteError if it is invalid."""
+        """Handle a lock grant or renewal and return the caller's actions. Raise RemoteError if invalid."""
         if message.kind != GRANT or message.sender != self._coordinator:
             raise RemoteError(
                 f"expected a GRANT from the coordinator, got kind {message.kind} from {message.sender}",

@@ -39,8 +39,9 @@ class Timing:
 def member_of(
     algorithm: str, me: int, members: tuple[int, ...], incarnation: int, timing: Timing, now: float
 ) -> Mutex:
-    """Create the state machine for one member. The coordinator's id is the highest member id plus one."""
+    """Create the named lock algorithm's state machine for the process with id `me`."""
     if algorithm == COORDINATOR:
+        # The coordinator's id is the highest member id plus one.
         return Member(me, max(members) + 1, incarnation, timing.retry_s)
     if algorithm == RICART_AGRAWALA:
         return RicartAgrawala(me, members, incarnation, timing.retry_s, timing.suspect_s)
@@ -52,7 +53,7 @@ def coordinator_of(me: int, epoch: int, timing: Timing, now: float) -> Coordinat
 
 
 class Use(NamedTuple):
-    """One use of the shared resource, with the member and its fencing token."""
+    """One access to the lock-protected resource: the id of the process, and its fencing token."""
 
     member: int
     fence: int
@@ -93,11 +94,11 @@ class Group:
         self.network = Network(self.clock, rng, delay_s, late_s)
         self.resource = Resource()
         self.accepted: list[Use] = []
-        """Every use that the resource accepted, in order."""
+        """Every access that passed the fencing check of the lock-protected resource, in order."""
         self.messages: Counter[int] = Counter()
         """The number of messages sent, by message kind."""
         self.entries: Counter[int] = Counter()
-        """The number of acquisitions per member in which the resource accepted both uses."""
+        """The number of critical sections that each process completed without a fencing rejection."""
         self.waits_s: list[float] = []
         """The time from each lock request to its grant."""
         self.outcomes: Counter[str] = Counter()
@@ -111,7 +112,7 @@ class Group:
         return self.clock.run(until, stop)
 
     def check(self) -> None:
-        """Assert the invariants of the resource and of every running state machine."""
+        """Assert the invariants of the lock-protected resource and of each running lock participant."""
         self.resource.check()
         for node in self.nodes.values():
             if node.host.up:
@@ -119,7 +120,7 @@ class Group:
 
 
 class Node:
-    """One simulated process: the coordinator, or a member with its workload."""
+    """One simulated process: the lock's coordinator, or a client that repeatedly takes the lock."""
 
     def __init__(self, group: Group, number: int) -> None:
         self.group = group
@@ -133,7 +134,7 @@ class Node:
         self._wake_at: float | None = None
 
     def start(self) -> None:
-        """Start or restart the process with the next incarnation number."""
+        """Start or restart the simulated process, and increment its restart counter."""
         group, now = self.group, self.group.clock.now
         self.host.start()
         self._links = {}
@@ -199,7 +200,7 @@ class Node:
         self._use(fence, is_last=False)
 
     def _use(self, fence: int, is_last: bool) -> None:
-        """Use the resource without checking the grant, as a member that was paused would."""
+        """Access the shared resource without checking that the lock is still held, as after a pause."""
         self.group.clock.after(self._travel_s(), self._used, fence, is_last, self.host.life)
 
     def _used(self, fence: int, is_last: bool, life: int) -> None:

@@ -1,6 +1,7 @@
-"""The interface, effects and wire format shared by the three mutual exclusion algorithms.
+"""The interface and wire format shared by the three distributed lock algorithms.
 
-Each method takes an event and returns effects. `now` is in seconds on any monotonic clock.
+Each method takes an event and returns effects: messages to send, and notices that the lock was won or lost. A
+member is a process that takes part in the lock. `now` is in seconds on any monotonic clock.
   request(now)           request the lock; a `Granted` effect follows immediately or later
   release(now)           unlock, stop waiting or acknowledge a lost grant; call exactly once per request
   refused(highest, now)  report that the resource has seen a higher fencing token than ours
@@ -53,16 +54,16 @@ class Message(NamedTuple):
 
 
 class Send(NamedTuple):
-    """An effect that tells the caller to send a message to a member. Delivery need not be reliable."""
+    """An instruction to the caller: send this lock message to a peer. Delivery need not be reliable."""
 
     to: int
     message: Message
 
 
 class Granted(NamedTuple):
-    """An effect reporting that the lock was acquired. Pass the token `fence` with every use of the resource.
+    """A notice that the lock was acquired. Pass the fencing token `fence` with each access that it protects.
 
-    `until` is the time at which the grant expires, or None if it lasts until it is released.
+    `until` is the time at which the lock expires, or None if it lasts until it is released.
     """
 
     fence: int
@@ -70,8 +71,7 @@ class Granted(NamedTuple):
 
 
 class Lost(NamedTuple):
-    """An effect reporting that the lock was lost. Stop using the resource immediately, then call `release`.
-    """
+    """A notice that the lock was lost. Stop using the protected resource at once, then call `release`."""
 
     fence: int
     reason: str
@@ -81,7 +81,7 @@ Effect = Send | Granted | Lost
 
 
 class Machine(Protocol):
-    """A state machine driven by messages and time: either a lock member or the coordinator."""
+    """A distributed lock's state machine, driven by messages and time: a lock client or the coordinator."""
 
     def receive(self, message: Message, now: float) -> list[Effect]: ...
     def poll(self, now: float) -> list[Effect]: ...
@@ -90,9 +90,9 @@ class Machine(Protocol):
 
 
 class Mutex(Machine, Protocol):
-    """A member that can acquire the lock. `state` is IDLE, WAITING, HELD, LOST or specific to the algorithm.
-    """
+    """The interface of a distributed lock's client, which can request and release the lock."""
 
+    # IDLE, WAITING, HELD, LOST, or a state specific to the algorithm.
     state: str
 
     def request(self, now: float) -> list[Effect]: ...
@@ -101,7 +101,7 @@ class Mutex(Machine, Protocol):
 
 
 def pack(realm: bytes, message: Message) -> bytes:
-    """Encode a message as a frame. Raise LocalError if a field overflows or the realm is not 16 bytes."""
+    """Encode a lock message as a frame. Raise LocalError if the lock id (`realm`) or a field is invalid."""
     kind, sender, number, fence, time_s, members = message
     try:
         # Round down, so that a lease never appears longer than it is. Round to microseconds first, or

@@ -37,7 +37,7 @@ class Figures:
 
 
 def measure(algorithm: str, size: int, load: str, entries: int, seed: int) -> Figures:
-    """Simulate `entries` lock acquisitions with zero hold time, after a warm-up of a quarter as many."""
+    """Simulate `entries` lock acquisitions with zero hold time, and return the measured statistics."""
     group = Group(
         algorithm,
         size,
@@ -49,6 +49,7 @@ def measure(algorithm: str, size: int, load: str, entries: int, seed: int) -> Fi
         askers=1 if load == ALONE else size,
         use_travels=False,
     )
+    # Warm up with a quarter as many acquisitions.
     group.run(3600, lambda: group.entries.total() >= entries // 4)
     before_s, before = group.clock.now, group.entries.total()
     group.messages.clear()
@@ -66,8 +67,8 @@ def measure(algorithm: str, size: int, load: str, entries: int, seed: int) -> Fi
 def theory(algorithm: str, size: int, load: str, entries_a_second: float) -> float:
     """Return the predicted number of messages per lock acquisition.
 
-    A token ring needs 1 if all members compete, a full round if only one does, and otherwise as many as the
-    token makes passes between two acquisitions.
+    A token ring needs one message if all processes compete, and one per process if only one competes. Under
+    light load it needs as many as the token makes hops between two acquisitions.
     """
     if algorithm == COORDINATOR:
         return 3

@@ -32,7 +32,7 @@ _FENCE_MAX: Final = (1 << 128) - 1
 
 
 class Resource:
-    """Checks fencing tokens for a shared resource. `highest` is the last token stored with the data."""
+    """Guards a shared resource by rejecting old fencing tokens. Pass the last stored token as `highest`."""
 
     def __init__(self, highest: int = 0) -> None:
         if not 0 <= highest <= _FENCE_MAX:
@@ -55,7 +55,7 @@ class Resource:
         return self._step(fence, event)
 
     def done(self, fence: int) -> bool:
-        """Close a fencing token, so that further uses of it are rejected.
+        """Retire a fencing token when its holder has finished, so that late operations with it are rejected.
 
         Return False if it is not the current holder's token. Raise RemoteError if it is out of range.
         """

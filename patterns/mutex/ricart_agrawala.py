@@ -105,7 +105,7 @@ class RicartAgrawala:
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def request(self, now: float) -> list[Effect]:
-        """Request the lock. Raise LocalError unless the member is idle."""
+        """Request the lock. Raise LocalError if the previous request has not been released."""
         self._step("request")
         self._clock += 1
         self._stamp = self._clock << _TIME_SHIFT | self._name
@@ -123,9 +123,10 @@ class RicartAgrawala:
         return self._send_deferred()
 
     def refused(self, highest: int, now: float) -> list[Effect]:
-        """Give up a grant that the resource rejected. The next request gets a stamp above `highest`.
+        """Give up the lock because the shared resource rejected our fencing token as outdated.
 
-        Raise LocalError if the lock is not held or `highest` is not a valid stamp.
+        The next request gets a token above `highest`, the newest that the resource has seen. Raise LocalError
+        if the lock is not held or `highest` is out of range.
         """
         if not 0 <= highest >> _TIME_SHIFT < _CLOCK_MAX:
             raise LocalError(f"{highest:#x} is not a valid request stamp for this lock", self._history)
@@ -134,7 +135,7 @@ class RicartAgrawala:
         return [Lost(self._stamp, "the resource has seen a higher number"), *self._send_deferred()]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """Handle a message and return the effects. Raise RemoteError for an unknown sender or request."""
+        """Handle a peer's lock message and return the caller's actions. Raise RemoteError if invalid."""
         kind, sender, clock, stamp, *_ = message
         self._validate(kind, sender, clock, stamp)
         self._clock = max(self._clock, clock)
@@ -229,7 +230,8 @@ class RicartAgrawala:
         self.state = after
 
     def check(self) -> None:
-        """Assert that only a waiting member expects replies, and only holders and waiters defer them."""
+        """Assert that we await replies only while requesting the lock, and withhold ours only until unlock.
+        """
         assert bool(self._awaited) == (self.state == WAITING)
         assert self.state in (WAITING, HELD) or not self._deferred
         assert not self._awaited & self._suspects

@@ -142,7 +142,7 @@ class TokenRing:
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def request(self, now: float) -> list[Effect]:
-        """Request the lock. Raise LocalError unless the member is idle or resting."""
+        """Request the lock. Raise LocalError if the previous request has not been released."""
         self._step("request")
         return [Granted(self._fence, None)] if self.state == HELD else []
 
@@ -152,10 +152,11 @@ class TokenRing:
         return self._pass_on(now) if self.state == RESTING else []
 
     def refused(self, highest: int, now: float) -> list[Effect]:
-        """Drop a token that the resource rejected, because it is outdated or the whole ring has restarted.
+        """Give up the lock and drop the ring's token, because the shared resource rejected it as outdated.
 
-        The next token will be above `highest`. Raise LocalError unless the lock is held and `highest` fits in
-        128 bits.
+        This also happens after the whole ring has restarted. The next token will be above `highest`, the
+        newest that the resource has seen. Raise LocalError unless the lock is held and `highest` fits in 128
+        bits.
         """
         if not 0 <= highest <= FENCE_MAX:
             raise LocalError(f"highest must be an unsigned 128-bit integer, got {highest}", self._history)
@@ -165,8 +166,7 @@ class TokenRing:
         return [Lost(self._fence, "the resource has seen a higher number")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """Handle a message and return the effects. Raise RemoteError for an invalid sender, ring or search.
-        """
+        """Handle a peer's lock message and return the caller's actions. Raise RemoteError if invalid."""
         self._validate(message)
         kind, sender, number, fence, time_s, members = message
         if sender not in self._ring:
@@ -238,7 +238,7 @@ class TokenRing:
         return [Send(successor, Message(TOKEN, self._me, fence=self._token + _PASS, members=self._ring))]
 
     def _drop_if_older(self, known: int) -> list[Effect]:
-        """Record a token number seen by another member, and drop our token if that number is higher."""
+        """Drop our lock token if another process has seen a newer one, and remember the newer number."""
         if known <= self._highest:
             return []
         self._highest = known
@@ -333,7 +333,7 @@ class TokenRing:
             self._history.append(f"{before} --{event}--> {self.watch}")
 
     def check(self) -> None:
-        """Assert that a member with the token has the newest one, is in its ring, and is not searching."""
+        """Assert that a process holding the lock token knows no newer one and does not consider it lost."""
         assert self._token <= self._highest
         if self.state in (RESTING, HELD):
             assert self._token == self._highest

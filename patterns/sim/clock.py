@@ -27,7 +27,7 @@ class Clock:
         self.executed = 0
         """The number of events executed so far, including the one that is running."""
         self.trace: Trace | None = None
-        """If set, records each event just before it is executed."""
+        """An optional recorder that hashes each simulation event just before the event runs."""
         self.after_event: Callable[[], None] | None = None
         """Called after every event, typically to check invariants."""
         self._heap: list[tuple[float, int, Action, tuple[Any, ...]]] = []
@@ -50,7 +50,7 @@ class Clock:
         return self._heap[0][0] if self._heap else inf
 
     def run(self, until: float, stop: Callable[[], bool] | None = None) -> bool:
-        """Execute the events due by `until`. Return True as soon as `stop()` is true after an event."""
+        """Run the scheduled events up to time `until`. Return True, early, if `stop()` becomes true."""
         heap, trace, after_event = self._heap, self.trace, self.after_event
         while heap and heap[0][0] <= until:
             self.now, _, action, args = heappop(heap)

@@ -1,4 +1,4 @@
-"""Re-exports names from `network.py` for programs that import them from this module."""
+"""Re-exports the simulated network's connection classes, so that existing imports keep working."""
 
 from patterns.sim.network import (
     DEALER,

@@ -70,15 +70,15 @@ class Network:
         self.hosts: dict[str, Host] = {}
         self.bound: dict[str, Socket] = {}
         self.loses: Callable[[Host, Host, Frames], bool] | None = None
-        """A hook for scripted scenarios. It gets (source, target, frames) and returns True to drop them."""
+        """A test hook that is called with (source, target, frames) and returns True to drop that message."""
         self.watch: Callable[[Way, Frames], None] | None = None
         """A hook called with every message just before it is delivered."""
         self._cut: dict[tuple[str, str], int] = {}
-        """Maps each partitioned (source, target) direction to the sequence number of its cut."""
+        """Maps each blocked (source host, target host) pair to the serial number of its partition."""
         self._cuts = 0
         self._connections: dict[Connection, None] = {}
         self._ended: dict[Connection, None] = {}
-        """Connections that ended during a partition. Their ends notice by timeout, or when it heals."""
+        """Connections closed during a partition. Both sockets learn of it by timeout, or when it heals."""
 
     def host(self, name: str) -> "Host":
         """Add a host to the network and return it. The host is down until it is started."""
@@ -98,7 +98,7 @@ class Network:
         return bool(self._cut) and (source.name, target.name) in self._cut
 
     def cut(self, source: str, target: str) -> None:
-        """Block all traffic from `source` to `target`. A full partition needs a cut in each direction."""
+        """Block all traffic from host `source` to host `target`. The opposite direction is not affected."""
         if (source, target) in self._cut:
             return
         self._cuts += 1
@@ -120,7 +120,7 @@ class Network:
             self.heal(source, target)
 
     def _silent(self, source: str, target: str, number: int) -> None:
-        """Drop the partitioned connections if this cut has lasted for the whole heartbeat timeout."""
+        """Drop the blocked connections if this network partition has outlasted the heartbeat timeout."""
         if self._cut.get((source, target)) != number:
             return
         for connection in list(self._connections):
@@ -177,7 +177,8 @@ class Host:
 
     @property
     def unread(self) -> int:
-        """The number of messages that arrived during a pause and are unread, even from closed connections."""
+        """The number of messages that reached this host while it was paused and are still unread."""
+        # This includes messages from connections that have closed since.
         return len(self._backlog)
 
     def start(self) -> None:
@@ -320,7 +321,7 @@ class Socket:
         return self._outgoing.send(frames) or self.kind == PUB
 
     def way_to(self, peer: int) -> "Way | None":
-        """Return the channel from this ROUTER to a peer, or None if the peer has disconnected."""
+        """Return the outgoing half of this ROUTER's connection to a peer, or None if it has disconnected."""
         connection = self._peers.get(peer)
         return None if connection is None else connection.back
 
@@ -355,8 +356,7 @@ class Socket:
 
 
 class Outgoing:
-    """The connecting side of a socket: its send queue and its current connection, which it reopens if lost.
-    """
+    """The state of a simulated client socket: its send queue and its connection, which it reopens if lost."""
 
     def __init__(self, socket: Socket, endpoint: str) -> None:
         self.socket = socket
@@ -428,7 +428,7 @@ class Outgoing:
             self.socket.on_link(came_up)
 
     def lost(self, connection: "Connection") -> None:
-        """Handle the connecting side's detection of a lost connection, and schedule a reconnect."""
+        """Handle the loss of this client socket's connection, and schedule a reconnect."""
         if self.connection is not connection or self.socket.closed:
             return
         self.connection = None
@@ -458,7 +458,7 @@ class Connection:
             network.clock.after(2 * network.draw_delay_s(), self._subscribe)
 
     def _subscribe(self) -> None:
-        """Deliver the subscription to the publisher, which then starts sending to the subscriber."""
+        """Deliver a SUB socket's subscription to the PUB socket, which then starts sending to it."""
         subscriber = self.bound if self.bound.kind == SUB else self.outgoing.socket
         if self.lost:
             return
@@ -468,9 +468,9 @@ class Connection:
         self.subscribed = self.outgoing.subscribed = True
 
     def lose(self, by: Socket | None = None) -> None:
-        """Break the connection and drop all messages in flight. Each end detects the loss after a delay.
+        """Break the connection and drop all messages in flight. Each socket detects the loss after a delay.
 
-        If closing a socket caused the loss, pass that socket as `by`; its end knows immediately.
+        If the loss is due to closing a socket, pass that socket as `by`; it then knows immediately.
         """
         if self.lost:
             return
@@ -486,7 +486,7 @@ class Connection:
         self.tell_ends()
 
     def tell_ends(self) -> None:
-        """Schedule each end's detection of the lost connection.
+        """Schedule the moments at which the two sockets notice that their connection is lost.
 
         This is called again when a partition heals, because TCP then answers any packet with a reset.
         """
@@ -503,7 +503,7 @@ class Connection:
 
 
 class Way:
-    """One direction of a connection."""
+    """One direction of a simulated TCP connection, which delivers messages in order after a delay."""
 
     def __init__(self, connection: Connection, source: Socket, target: Socket) -> None:
         self.connection = connection
@@ -517,7 +517,7 @@ class Way:
         """The number of messages sent but not yet delivered."""
         self.delivered = 0
         self.steady_since = self._delivered_at = -inf
-        """The time since which a message has been delivered at least every STEADY_S."""
+        """The start of the current period in which messages have been delivered without a long gap."""
         self._free_at = self._last_at = 0.0
 
     def send(self, frames: Frames) -> bool:

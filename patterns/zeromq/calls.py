@@ -31,11 +31,11 @@ class Calls(Generic[Tag]):
     Args:
         on_socket: Called with (socket, added) when a socket is opened or closed, to update the poller.
         links_max: Maximum number of connections. At the limit the least recently used connection is closed,
-            and its pending requests expire.
-        used: Called with the socket on each send, but not on receives. See `Readiness.used`.
-        secure: Sets the CURVE keys of each new DEALER. If it is `Rotating`, a DEALER that loses its
-            connection after a key change is closed, and the next call creates a new one. For this each DEALER
-            has a monitor, whose socket is also passed to `on_socket` and is served by `receive`.
+            and its pending requests time out.
+        used: Called with the socket on each send (not on receives), so that the poller rechecks it.
+        secure: Sets the CURVE encryption keys of each new DEALER. If the keys can rotate (`Rotating`), a
+            DEALER that loses its connection after a key change is closed, and the next call creates a new
+            one. A socket monitor detects this. It is also passed to `on_socket`, and `receive` reads it.
     """
 
     def __init__(
@@ -60,14 +60,15 @@ class Calls(Generic[Tag]):
         self._links: dict[str, zmq.Socket[bytes]] = {}
         self._monitors: dict[str, RekeyingMonitor] = {}
         self._monitored: dict[zmq.Socket[bytes], str] = {}
-        """The endpoint that belongs to each monitor's socket."""
+        """Maps the socket of each connection monitor to the endpoint whose connection it watches."""
 
     def call(
         self, endpoint: str, body: bytes, tag: Tag, deadline: float, data: "bytes | memoryview | None" = None
     ) -> int:
-        """Send a request without blocking, and return its id. `tag` is returned with its reply or expiry.
+        """Send a request without blocking, and return its id.
 
-        If the send queue is full, the request is not sent and expires at its deadline.
+        `tag` is any value of the caller's, and is returned with the request's reply or timeout. If the send
+        queue is full, the request is not sent and times out at its deadline.
         """
         socket = self.link(endpoint)
         request_id, frame = self.requester.request(body, tag, deadline)
@@ -88,7 +89,7 @@ class Calls(Generic[Tag]):
         """Return the DEALER for an endpoint, connecting on first use. Raise ZMQError for a bad endpoint.
 
         `prepare` is called with a new socket before it connects, for example to attach a monitor. A socket
-        can have only one monitor, so a prepared DEALER gets no `RekeyingMonitor` here.
+        can have only one monitor, so the caller must then handle key rotation for that socket itself.
         """
         socket = self._links.pop(endpoint, None)
         if socket is None:
@@ -120,7 +121,10 @@ class Calls(Generic[Tag]):
             socket.close(0)
 
     def drain_monitors(self) -> None:
-        """Serve all monitors. An owner with `Rotating` keys calls this regularly while it is not polling."""
+        """Close the sockets that lost their connection after a key rotation, so that they get the new key.
+
+        If keys can rotate, call this regularly whenever no event loop is polling the sockets.
+        """
         for endpoint in list(self._monitors):
             self._drain_monitor(endpoint)
 
@@ -146,7 +150,8 @@ class Calls(Generic[Tag]):
             monitor.close()
 
     def receive(self, socket: "zmq.Socket[bytes]") -> "tuple[Tag, memoryview, zmq.Frame | None] | None":
-        """Return (tag, body, data frame) for the next expected reply on the socket, or None if there is none.
+        """Return the next reply on the socket as (the request's tag, body, data frame), or None if none
+        waits.
 
         Also return None after discarding UNAWAITED_MAX unexpected replies. The socket then stays readable.
         """

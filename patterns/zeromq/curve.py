@@ -32,14 +32,14 @@ class KeyPair:
 
 
 def dial(socket: "zmq.Socket[bytes]", server: bytes, own: KeyPair) -> None:
-    """Configure a CURVE client socket. New connections succeed only to the owner of the key `server`."""
+    """Configure CURVE encryption on a client socket, trusting only the server public key `server`."""
     socket.setsockopt(zmq.CURVE_SERVERKEY, server)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, own.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, own.secret)
 
 
 def listen(socket: "zmq.Socket[bytes]", own: KeyPair, domain: str) -> None:
-    """Configure a CURVE server socket that accepts only the peers that the ZAP handler admits to `domain`."""
+    """Configure CURVE encryption on a server socket. The ZAP (authentication) handler vets each client."""
     socket.setsockopt(zmq.CURVE_SECRETKEY, own.secret)
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.ZAP_DOMAIN, domain.encode())

@@ -77,10 +77,10 @@ def look(host: str, port: int, server: bytes, secure: Secure | None, timeout_s: 
 
 
 class ForeignKeyMonitor:
-    """Counts the peers of a listening socket that were given another server's public key.
+    """Detects clients that try to connect to a CURVE server socket using the wrong server public key.
 
-    Such a handshake fails before the ZAP handler is asked, and libzmq does not report the peer's address.
-    Call `drain` whenever `socket` is readable, and `close` before the watched socket is closed.
+    Such a handshake fails before authentication, and libzmq does not report the client's address. Call
+    `drain` whenever `socket` is readable, and `close` before the watched socket is closed.
     """
 
     def __init__(self, watched: "zmq.Socket[bytes]", on_failure: Callable[[], None]) -> None:
@@ -118,7 +118,7 @@ def _greeting(host: str, port: int, until: float) -> bytes:
 
 
 def _event(endpoint: str, secure: Secure, until: float) -> int:
-    """Connect and return the monitor event that ended the first handshake, or 0 on timeout."""
+    """Try one CURVE handshake and return its outcome as a ZeroMQ monitor event, or 0 on timeout."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.LINGER, 0)
         secure(dealer)

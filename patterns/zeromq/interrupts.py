@@ -47,9 +47,10 @@ _Handlers = dict[signal.Signals, Any]
 
 
 class _Program:
-    """The signal-handling state of this process. `says` is the exit message, or None before `begin`."""
+    """The signal-handling state of this process."""
 
     def __init__(self) -> None:
+        # The message printed on a forced exit, or None until `begin` has installed the handlers.
         self.says: str | None = None
         self.is_noting = False
         self.is_noted = False
@@ -64,7 +65,7 @@ leftovers: Final[list[Callable[[], object]]] = []
 
 
 def begin(says: str = "") -> None:
-    """Install signal handlers that exit immediately and print `says` to standard error."""
+    """Make SIGINT, SIGTERM and SIGHUP exit the process at once, printing the message `says` to stderr."""
     _program.says = says
     take(lambda _number, _frame: end_now())
 
@@ -110,16 +111,16 @@ def end_now() -> NoReturn:
 
 
 def is_ending() -> bool:
-    """Return True during a forced exit (`end_now`). A supervisor must not restart processes then."""
+    """Return True while the process is killing its children to exit. They must not be restarted then."""
     return _program.is_ending
 
 
 @contextmanager
 def noted(in_order_s: float = IN_ORDER_S) -> Iterator[None]:
-    """Make signals only set a flag inside this context, so that the program can shut down gracefully.
+    """Make shutdown signals only set a flag inside this context, so that the program can stop gracefully.
 
-    If `begin` was not called, a second signal goes to the previous handler. The context has no effect when
-    nested or outside the main thread.
+    If this module's handlers were not installed with `begin`, a second signal goes to the previous handler.
+    The context has no effect when nested or outside the main thread.
     """
     if _program.is_noting or threading.current_thread() is not threading.main_thread():
         yield
@@ -143,12 +144,12 @@ def noted(in_order_s: float = IN_ORDER_S) -> Iterator[None]:
 
 
 def is_noted() -> bool:
-    """Return True if a signal has arrived inside the current `noted` context."""
+    """Return True if a signal has requested a graceful shutdown (only within `with noted()`)."""
     return _program.is_noted
 
 
 def wait(seconds: float) -> bool:
-    """Sleep for `seconds` or until a signal arrives inside `noted`. Return True if a signal has arrived."""
+    """Sleep for `seconds`, or until a signal requests a graceful shutdown. Return True if one has."""
     until = time.monotonic() + seconds
     while not _program.is_noted and (left_s := until - time.monotonic()) > 0:
         time.sleep(min(left_s, _POLL_INTERVAL_S))
@@ -156,13 +157,13 @@ def wait(seconds: float) -> bool:
 
 
 def check() -> None:
-    """Raise KeyboardInterrupt if a signal has arrived inside `noted` and this is the main thread."""
+    """Raise KeyboardInterrupt if a signal has requested a graceful shutdown and this is the main thread."""
     if _program.is_noted and threading.current_thread() is threading.main_thread():
         raise KeyboardInterrupt
 
 
 def sleep(seconds: float) -> None:
-    """Sleep like time.sleep, but raise KeyboardInterrupt as `check` does if a signal arrives."""
+    """Sleep like time.sleep. In the main thread, raise KeyboardInterrupt on a graceful shutdown request."""
     check()
     wait(seconds)
     check()
@@ -170,8 +171,7 @@ def sleep(seconds: float) -> None:
 
 @contextmanager
 def raised(in_order_s: float = RAISED_S) -> Iterator[None]:
-    """Make the first signal raise KeyboardInterrupt inside this context. This has no effect before `begin`.
-    """
+    """Make the first shutdown signal raise KeyboardInterrupt inside this context, if `begin` was called."""
     if _program.says is None:
         yield
         return
@@ -256,8 +256,7 @@ def _handlers() -> _Handlers:
 
 
 def _silence_closed_streams() -> None:
-    """Redirect stdout and stderr to /dev/null if they have hung up, so that writes cannot fail during exit.
-    """
+    """Redirect stdout and stderr to /dev/null if their reader is gone, so that writes cannot fail."""
     poll = select.poll()
     for fd in (1, 2):
         poll.register(fd, 0)

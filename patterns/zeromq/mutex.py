@@ -34,10 +34,10 @@ _CATCH_UP_MAX: Final = 1000
 
 
 class MutexNode:
-    """Connects a lock member or coordinator to ZeroMQ sockets. `realm` is the lock's 16-byte id.
+    """Runs a distributed lock's client or coordinator over ZeroMQ. `realm` is the lock's 16-byte id.
 
-    The callbacks `on_granted(fence, until)` and `on_lost(fence, reason)` run inside `request`, `refused`,
-    `drain` and `tick`.
+    The callbacks `on_granted(fencing token, expiry time)` and `on_lost(fencing token, reason)` are called
+    synchronously from the methods `request`, `refused`, `drain` and `tick`.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class MutexNode:
         self._apply_effects(self._member().release(self._clock()))
 
     def refused(self, highest: int) -> None:
-        """Report that the resource rejected our fencing token because it has already seen `highest`."""
+        """Give up the lock because the shared resource has seen a newer fencing token, `highest`."""
         self._apply_effects(self._member().refused(highest, self._clock()))
 
     def drain(self, limit: int) -> int:

@@ -35,14 +35,19 @@ class Reactor:
         self._longest_wait_s = longest_wait_s
         self._readiness = Readiness()
         self.used = self._readiness.used
-        """Call this whenever a socket added with `is_told=True` is used outside its handler."""
+        """Reports a send or receive outside a socket's handler, so that the event loop rechecks the socket.
+
+        It must be called for sockets that were added with `is_told=True`.
+        """
         self._handlers: dict[Source, tuple[Handler, int]] = {}
         self._stopped = False
 
     def add(self, source: Source, handler: Handler, quantum: int, *, is_told: bool = False) -> None:
         """Call `handler(quantum)` whenever the socket or file descriptor (not a regular file) is readable.
 
-        With `is_told=True` (see `Readiness.add`), the handler may be called with nothing to read.
+        `quantum` is the maximum number of messages to read per call. `is_told=True` makes polling cheaper,
+        but the caller must then report its own sends and receives to `used`, and the handler may find no
+        message.
         """
         self._readiness.add(source, is_told=is_told)
         self._handlers[source] = (handler, quantum)

@@ -25,14 +25,14 @@ _CHECK_ALL_S: Final = 1.0
 
 
 def nobody_to_tell(_: "zmq.Socket[bytes]") -> None:
-    """Do nothing. This is the default `used` callback, for sockets whose use need not be reported."""
+    """Do nothing. This is the default callback for notifying a poller that a socket was used."""
 
 
 class Readiness:
-    """Waits until ZeroMQ sockets or file descriptors are readable. `clock` returns monotonic seconds.
+    """A poller that waits until ZeroMQ sockets or file descriptors are readable.
 
-    Call `used(socket)` after each send or receive on a socket added with `is_told=True`. Call
-    `seen_empty(socket)` if you found the socket empty and have not used it since.
+    A send or receive can consume a socket's notification. Call `used(socket)` after each one if the socket
+    was added with `is_told=True`. Call `seen_empty(socket)` if the last operation found the socket empty.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -49,9 +49,10 @@ class Readiness:
         self.seen_empty = self._to_check.discard
 
     def add(self, source: Source, *, is_told: bool = False) -> None:
-        """Register a socket or a file descriptor.
+        """Register a socket or a file descriptor for polling.
 
-        Set `is_told` if every user of the socket calls `used`. Other sockets are checked before every wait.
+        Set `is_told` if every send and receive on the socket is reported by calling `used`. The poller can
+        then skip the socket while it is idle; other sockets are checked before every wait.
         """
         descriptor = source if isinstance(source, int) else int(source.getsockopt(zmq.FD))
         self._epoll.register(descriptor, select.EPOLLIN)
@@ -73,14 +74,14 @@ class Readiness:
         self._unreported.discard(source)
 
     def wait(self, timeout_s: float) -> list[Source]:
-        """Wait up to `timeout_s` and return the readable sources.
+        """Wait up to `timeout_s` and return the readable sockets and file descriptors.
 
-        A socket added with `is_told=True` may be returned for another event and have nothing to read.
+        For sockets added with `is_told=True`, false positives are possible: there may be nothing to read.
         """
         return self.listen(self.ask(), timeout_s)
 
     def ask(self) -> list[Source]:
-        """Return the sockets that are readable but may not signal it. This is the first half of `wait`."""
+        """Return, without blocking, the sockets with waiting messages that epoll might not report."""
         ask = self._to_check
         # Ignore sockets that were reported as used but are not registered.
         ask &= self._reported
@@ -95,9 +96,10 @@ class Readiness:
         return found
 
     def listen(self, found: list[Source], timeout_s: float) -> list[Source]:
-        """Wait on epoll and add the ready sources to `found`. This is the second half of `wait`.
+        """Wait on epoll and append the readable sockets and descriptors to `found`, the result of `ask`.
 
-        Other threads may meanwhile use or remove sockets added with `is_told=True`; it does not touch them.
+        This does not touch sockets added with `is_told=True`, so other threads may use or remove them
+        meanwhile.
         """
         asked = {None, *found}
         # Fetch all events, or a request could time out although its reply has already arrived.

@@ -19,11 +19,11 @@ from patterns.zeromq.sockets import Monitor
 
 @dataclass(frozen=True)
 class Rotating:
-    """A `Secure` function whose key can change from one call to the next.
+    """A callable that sets a client socket's CURVE keys, fetching the current key pair on each call.
 
     Args:
-        server: the public key of the peers, which does not change.
-        current: returns the socket's own key pair.
+        server: The public key of the servers, which does not change.
+        current: Returns the client's current key pair.
     """
 
     server: bytes
@@ -34,12 +34,10 @@ class Rotating:
 
 
 class RekeyingMonitor(Monitor):
-    """A connection monitor that also detects when its socket has to connect again with a new key.
+    """A connection monitor that also detects when its socket must reconnect with a rotated CURVE key.
 
-    Create it before the socket connects, and call `rekey` after each `drain`.
-
-    Args:
-        secure: the socket's keys. Unless they are `Rotating`, `rekey` always returns False.
+    Create it before the socket connects, and call `rekey` after each `drain`. `secure` sets the socket's
+    keys. If they cannot rotate, `rekey` always returns False.
     """
 
     def __init__(self, socket: "zmq.Socket[bytes]", secure: Secure | None) -> None:
@@ -64,7 +62,7 @@ class RekeyingMonitor(Monitor):
         return self._is_down and self._update_key()
 
     def _update_key(self) -> bool:
-        """Give the socket the current key, and return True if it had a different one."""
+        """Set the current CURVE key pair on the socket, and return True if the socket had a different one."""
         if not isinstance(self._secure, Rotating) or (key := self._secure.current()) == self._key:
             return False
         dial(self._watched, self._secure.server, key)

@@ -31,13 +31,13 @@ Refuse = Callable[[bytes, bytes, str], None]
 
 
 class Service:
-    """Reads requests from a ROUTER socket, passes them to `answer`, and sends the replies.
+    """Reads requests from a ROUTER socket, passes them to the `answer` callback, and sends the replies.
 
     Args:
-        used: Called with the socket on each send. See `Readiness.used`.
-        knows_users: Set this if the socket uses CURVE. The `user` attribute then holds the user id that the
-            ZAP handler assigned to the sender of the current request.
-        to_req: The error text sent to REQ sockets, or b"" to send nothing.
+        used: Called with the socket on each send, so that the poller rechecks it.
+        knows_users: Set this if the socket uses CURVE authentication. The `user` attribute then holds the
+            authenticated user id of the current request's sender.
+        to_req: The error text for clients that use an unsupported REQ socket, or b"" to send nothing.
     """
 
     def __init__(
@@ -117,8 +117,9 @@ class Service:
             self.counters["reply-dropped-gone"] += 1
 
     def _reject_req(self, peer: bytes) -> None:
-        """Send the error text to a REQ socket, which accepts only replies that start with an empty frame."""
+        """Send an error text to a client that uses an unsupported REQ socket."""
         if self._to_req:
+            # A REQ socket accepts only replies that start with an empty frame.
             self.send(peer, b"", self._to_req)
 
     def _skip_rest(self) -> None:

@@ -35,7 +35,7 @@ _READABLE: Final = int(zmq.POLLIN)
 
 
 def make_context() -> "zmq.Context[zmq.Socket[bytes]]":
-    """Return a context with room for SOCKETS_MAX sockets."""
+    """Return a ZeroMQ context whose limit on open sockets is raised above libzmq's default."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
     return context
@@ -82,7 +82,7 @@ def is_readable(socket: "zmq.Socket[bytes]") -> bool:
 
 
 class Monitor:
-    """Reports when a socket connects or disconnects. `also` is a mask of extra events for `events`."""
+    """Reports when a socket connects or disconnects. `also` is a bit mask of more ZeroMQ events to watch."""
 
     def __init__(self, socket: "zmq.Socket[bytes]", also: int = 0) -> None:
         self._watched = socket

@@ -28,9 +28,9 @@ class Writer(Generic[Job, Result]):
 
     Args:
         execute: Takes a batch of jobs and returns one result per job, in order.
-        classes: The job classes, as for `FairQueue`, with costs in bytes.
-        batch_bytes: A batch is closed once its jobs reach this size.
-        used: Called with `socket` whenever the loop sends on it. See `Readiness.used`.
+        classes: Maps each class of jobs to (bytes served per turn, queue limit in bytes), for fair queueing.
+        batch_bytes: No more jobs are added to a batch once it reaches this size.
+        used: Called with `socket` whenever the event loop sends on it, so that the poller rechecks it.
         rest: Called in the thread when idle. Returns the seconds until it should be called again, or None to
             wait until after the next job.
     """
@@ -62,7 +62,7 @@ class Writer(Generic[Job, Result]):
         self._lock = threading.Lock()
         self._queue: FairQueue[Job] = FairQueue(classes)
         self._is_awake = False
-        """True if the thread is awake or about to be woken."""
+        """True if the background thread is running jobs or is about to be woken for them."""
         self._wake_due = False
         self._done: deque[tuple[Job, Result]] = deque()
         self._failure: BaseException | None = None
@@ -71,9 +71,10 @@ class Writer(Generic[Job, Result]):
         self._thread.start()
 
     def submit(self, name: str, job: Job, cost_bytes: int, *, ring: bool = True) -> bool:
-        """Queue a job and return True, or return False if the queue of its class is full.
+        """Queue a job in the job class `name`. Return False instead if that class's queue is full.
 
-        To batch several jobs together, pass `ring=False` for each and then call `ring`.
+        To batch jobs, pass `ring=False` so that the thread is not woken yet, and call `ring()` after the
+        last.
         """
         with self._lock:
             accepted = self._queue.offer(name, job, cost_bytes)
@@ -84,7 +85,7 @@ class Writer(Generic[Job, Result]):
         return accepted
 
     def ring(self) -> None:
-        """Wake the thread if there are queued jobs that it has not been notified of."""
+        """Wake the background thread if there are queued jobs that it has not been notified of."""
         if self._wake_due:
             self._wake_due = False
             self._used(self.socket)

@@ -31,7 +31,7 @@ _REFUSED: Final = b"400"
 
 
 def answered(request: Sequence[bytes], admit: Admit) -> list[bytes]:
-    """Return the ZAP reply frames for a ZAP request."""
+    """Decide a ZeroMQ authentication (ZAP) request with the `admit` callback. Return the reply frames."""
     _, number, domain, address, _, mechanism, *credentials = request
     user, status = "", _HANG_UP
     if mechanism == _CURVE and credentials:
@@ -44,7 +44,10 @@ def answered(request: Sequence[bytes], admit: Admit) -> list[bytes]:
 
 
 class ZapHandler:
-    """Answers a context's ZAP requests. Create it before binding; call `drain` when `socket` is readable."""
+    """Answers a ZeroMQ context's authentication (ZAP) requests, to admit or reject connecting peers.
+
+    Create it before binding any CURVE socket, and call `drain` whenever `socket` is readable.
+    """
 
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", admit: Admit) -> None:
         self._admit = admit
