@@ -208,12 +208,12 @@ class Gate(InRealm):
             raise RemoteError(f"not a job frame: it starts with {frame[:4].hex()}", self._history)
         if realm != self._realm or epoch != self._epoch or incarnation != self._incarnation:
             self.counters["not-for-us"] += 1
-            self._history.append(f"not for us: epoch {epoch} incarnation {incarnation} number {number}")
+            self._history.append(f"misaddressed job {number}: epoch {epoch}, incarnation {incarnation}")
             return None
         if number <= self._last_accepted:
             self.counters["passed"] += 1
-            self._history.append(f"passed before: {number}")
+            self._history.append(f"late or duplicate job {number}")
             return None
         self._last_accepted = number
-        self._history.append(f"let through {number}")
+        self._history.append(f"accepted job {number}")
         return memoryview(frame)[HEADER_BYTES:]

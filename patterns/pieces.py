@@ -34,14 +34,14 @@ class Pieces:
     def __init__(self, transfer: Transfer) -> None:
         self.transfer = transfer
         self._partials: dict[int, _Partial] = {}
-        self._wanted: deque[tuple[int, int]] = deque()  # (offset, length); no range spans two chunks
-        self._asked: dict[int, int] = {}
+        self._to_request: deque[tuple[int, int]] = deque()  # (offset, length); no range spans two chunks
+        self._in_flight: dict[int, int] = {}
 
     def ask(self, share: Share) -> list[tuple[int, int]]:
         """Return the (offset, length) ranges to request now, and charge them to the send window `share`."""
         asked = []
         while (piece := self._next(share)) is not None:
-            self._asked[piece[0]] = piece[1]
+            self._in_flight[piece[0]] = piece[1]
             share.ask(piece[1])
             asked.append(piece)
         return asked
@@ -49,22 +49,22 @@ class Pieces:
     @property
     def is_asked(self) -> bool:
         """True if every byte range of the transfer has been requested and none is waiting for a retry."""
-        return not self._wanted and self.transfer.is_asked
+        return not self._to_request and self.transfer.is_asked
 
     def _next(self, share: Share) -> tuple[int, int] | None:
         if self.is_asked or share.room() <= 0:
             return None
         while True:
-            if not self._wanted:
+            if not self._to_request:
                 for offset, length in self.transfer.ask(1):
                     self._partials[offset] = _Partial(length)
-                    self._wanted.append((offset, length))
-                if not self._wanted:
+                    self._to_request.append((offset, length))
+                if not self._to_request:
                     return None
-            offset, length = self._wanted.popleft()
+            offset, length = self._to_request.popleft()
             piece_bytes = min(length, share.line.piece_bytes)
             if length > piece_bytes:
-                self._wanted.appendleft((offset + piece_bytes, length - piece_bytes))
+                self._to_request.appendleft((offset + piece_bytes, length - piece_bytes))
             chunk = self._chunk_of(offset)
             partial = self._partials.get(chunk)
             # Skip a range that was reported lost but has arrived since.
@@ -74,8 +74,8 @@ class Pieces:
     def came(self, offset: int, data: Chunk, source: int = 0) -> tuple[int, Chunk, set[int]] | None:
         """Store a received byte range. If that completes a chunk, return (offset, data, ids of senders)."""
         # A late piece may be shorter than a newer request for the same offset.
-        if len(data) >= self._asked.get(offset, 0):
-            self._asked.pop(offset, None)
+        if len(data) >= self._in_flight.get(offset, 0):
+            self._in_flight.pop(offset, None)
         chunk = self._chunk_of(offset)
         partial = self._partials.get(chunk)
         if partial is None:
@@ -96,8 +96,8 @@ class Pieces:
 
     def lost(self) -> None:
         """Mark all unanswered byte ranges as lost, so that they are requested again before new ones."""
-        self._wanted.extendleft(sorted(self._asked.items(), reverse=True))
-        self._asked.clear()
+        self._to_request.extendleft(sorted(self._in_flight.items(), reverse=True))
+        self._in_flight.clear()
 
     def _chunk_of(self, offset: int) -> int:
         return offset - offset % self.transfer.chunk_bytes
@@ -106,7 +106,7 @@ class Pieces:
         """Assert that every missing byte of a partly received chunk is requested or queued for request."""
         self.transfer.check()
         assert len(self._partials) <= self.transfer.outstanding
-        spans = [*self._wanted, *self._asked.items()]
+        spans = [*self._to_request, *self._in_flight.items()]
         for chunk, partial in self._partials.items():
             covered = 0
             for offset, length in spans:

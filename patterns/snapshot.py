@@ -97,7 +97,7 @@ class Follower:
         negative.
         """
         if number < 0:
-            raise RemoteError(f"summaries have a negative update number: {number}", self._history)
+            raise RemoteError(f"publisher sent a negative update number: {number}", self._history)
         parts = deque(differing)
         self._step("summaries differ" if parts else "summaries agree")
         self._parts = parts

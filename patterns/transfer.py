@@ -52,7 +52,7 @@ class Transfer:
                 "chunk_bytes must be in [1, credit_bytes], and start a non-negative multiple of chunk_bytes"
             )
         if size is not None and size < start:
-            raise LocalError(f"size {size} is less than the start offset {start}")
+            raise LocalError(f"object size {size} is less than the start offset {start} of the transfer")
         self.size = size
         self.position = start
         """The offset up to which all data has been delivered to the consumer."""
@@ -111,9 +111,9 @@ class Transfer:
         Raise LocalError if more data was already delivered, or if a different size is already known.
         """
         if size < self.position:
-            raise LocalError(f"size {size} is less than the current offset {self.position}", self._history)
+            raise LocalError(f"object size {size} is below the delivered size {self.position}", self._history)
         if self.size not in (None, size):
-            raise LocalError(f"size {size} differs from the known size {self.size}", self._history)
+            raise LocalError(f"object size {size} differs from the known size {self.size}", self._history)
         for offset in [offset for chunks in self._by_state.values() for offset in chunks if offset >= size]:
             self._step(offset, "end before it")
         self.size = size

@@ -23,7 +23,7 @@ MEASURED_S: Final = 2.0
 MESSAGES: Final = 20_000
 BATCH: Final = 100
 #: A queue limit large enough for all messages that are sent before they are served.
-ROOM: Final = 1_000
+QUEUE_MAX: Final = 1_000
 
 
 def measure(rates: dict[str, int]) -> tuple[Broker, int]:
@@ -46,7 +46,7 @@ def measure(rates: dict[str, int]) -> tuple[Broker, int]:
 
 def floods() -> None:
     capacity = len(WORKERS) / SERVICE_S
-    print(f"fair: each class sends {RATE} requests/s, or {FLOOD} if it floods; capacity: {capacity:.0f}")
+    print(f"fair: each client sends {RATE} requests/s ({FLOOD} if flooding); workers serve {capacity:.0f}/s")
     print(
         f"  {'floods':8}"
         + "".join(f"{name + ': served/s':>18}{'refused/s':>11}{'worst ms':>10}" for name in CLASSES)
@@ -84,12 +84,12 @@ def growth() -> None:
 def throughput(parent: Parent, *, queued: bool) -> float:
     """Return the messages per second over PUSH/PULL, served directly or through a three-class fair queue."""
     push, pull = (
-        make_socket(parent.context, kind, frame_max_bytes=FRAME_MAX_BYTES, hwm=ROOM)
+        make_socket(parent.context, kind, frame_max_bytes=FRAME_MAX_BYTES, hwm=QUEUE_MAX)
         for kind in (zmq.PUSH, zmq.PULL)
     )
     pull.bind(parent.endpoint("pull"))
     push.connect(parent.endpoint("pull"))
-    queue: FairQueue[bytes] = FairQueue(dict.fromkeys(CLASSES, (BATCH, ROOM)))
+    queue: FairQueue[bytes] = FairQueue(dict.fromkeys(CLASSES, (BATCH, QUEUE_MAX)))
     names = [name.encode() for name in CLASSES]
     served = 0
     began = time.perf_counter()
@@ -112,7 +112,7 @@ def throughput(parent: Parent, *, queued: bool) -> float:
 
 def run() -> None:
     with Parent(MODULE, "bench", quiet=True) as parent:
-        print("fair: small messages over PUSH–PULL, served directly (baseline) or through the queue")
+        print("fair: small messages over PUSH–PULL, served directly (baseline) or through a fair queue")
         beside(
             "3 classes",
             lambda: throughput(parent, queued=False),

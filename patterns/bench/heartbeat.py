@@ -108,11 +108,11 @@ def run() -> None:
         share, beats = measured(parent, listener)
         alive = sum(listener.watcher.state(peer) == ALIVE for peer in listener.alive)
         bare_share, bare_beats = bare(socket)
-        print(f"  bare SUB: {bare_share:.1%} of a core for {bare_beats / MEASURED_S:,.0f} beats/s")
+        print(f"  plain SUB socket: {bare_share:.1%} of a core for {bare_beats / MEASURED_S:,.0f} heartbeats/s")
         print(
-            f"  watcher: {share:.1%} of a core for {beats / MEASURED_S:,.0f} beats/s, "
-            f"{alive} of {PEERS} alive, {listener.watcher.counters['lost-beats']} beats lost; "
-            f"must stay under {MUST_STAY_UNDER:.0%}: {verdict(share < MUST_STAY_UNDER)}"
+            f"  failure detector: {share:.1%} of a core for {beats / MEASURED_S:,.0f} heartbeats/s, "
+            f"{alive} of {PEERS} peers alive, {listener.watcher.counters['lost-beats']} heartbeats lost; "
+            f"CPU target under {MUST_STAY_UNDER:.0%}: {verdict(share < MUST_STAY_UNDER)}"
         )
         socket.close(0)
 

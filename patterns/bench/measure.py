@@ -24,9 +24,9 @@ def beside(
     rounds = [(bare(), pattern()) for _ in range(ROUNDS)]
     base, measured = max(rate for rate, _ in rounds), max(rate for _, rate in rounds)
     middle = statistics.median(pattern_rate / bare_rate for bare_rate, pattern_rate in rounds)
-    wanted = "" if at_least is None else f"; target {at_least:.0%}: {verdict(middle >= at_least)}"
+    target = "" if at_least is None else f"; target {at_least:.0%}: {verdict(middle >= at_least)}"
     print(
-        f"  {title}: {middle:.0%} of baseline{wanted}; "
+        f"  {title}: {middle:.0%} of baseline{target}; "
         f"best rates: baseline {base:,.0f} {unit}, pattern {measured:,.0f}",
         flush=True,
     )

@@ -45,7 +45,7 @@ def run(sizes: Iterable[int] = SIZES, seconds: float = SECONDS) -> None:
     size = min(SOCKET_SIZES)
     print(f"\nToken ring against a plain ring (baseline) of {size} processes, {seconds:g} s per run:")
     beside(
-        f"token passes per second, n = {size}",
+        f"lock token passes per second, {size} processes",
         lambda: bare_ring(size, seconds),
         lambda: socket_group(TOKEN_RING, size, ALL, seconds)[1],
         "passes/s",
@@ -53,8 +53,8 @@ def run(sizes: Iterable[int] = SIZES, seconds: float = SECONDS) -> None:
 
 
 def virtual(sizes: Iterable[int]) -> None:
-    print(f"Virtual time, {ENTRIES} entries (lock acquisitions) per run, seed {SEED}. Messages take 1 ms on")
-    print("average, and the lock is held for no time. wait: time from request to grant, in message delays.")
+    print(f"Simulated time, {ENTRIES} entries (lock acquisitions) per run, seed {SEED}. Messages take 1 ms.")
+    print("The lock is released at once. wait: time from lock request to grant, in mean message delays.")
     for load in LOADS:
         print(
             f"\n| {load}: n |"
@@ -76,7 +76,7 @@ def virtual(sizes: Iterable[int]) -> None:
 def over_sockets(sizes: Iterable[int], seconds: float) -> None:
     print(f"\nReal sockets (ipc), one process per member, medians of {ROUNDS} runs of {seconds:g} s each.")
     host_load = f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f} at the start"
-    print(f"The lock is held for no time. {host_load}.")
+    print(f"Each member releases the lock as soon as it gets it. Host: {host_load}.")
     print("\n| load | n | algorithm | messages per entry (theory) | wait, ms | entries/s |")
     print("| --- | ---: | --- | ---: | ---: | ---: |")
     for load in (ALL, ALONE):

@@ -43,7 +43,7 @@ def run() -> None:
         rendezvous.set_weight("one more", 1.0)
         moved = sum(rendezvous.owner(key) != owner for key, owner in zip(KEYS, before, strict=True))
         print(
-            f"  {count:2} groups: the fullest has {max(counts.values()) / even:.3f} times the mean, "
-            f"the emptiest {min(counts.values()) / even:.3f}; adding a group moves {moved / len(KEYS):.1%} "
+            f"  {count:2} groups: keys per group are {min(counts.values()) / even:.3f} to "
+            f"{max(counts.values()) / even:.3f} times the mean; adding a group moves {moved / len(KEYS):.1%} "
             f"of the keys (minimum possible: {1 / (count + 1):.1%})"
         )

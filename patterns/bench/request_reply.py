@@ -66,14 +66,14 @@ class Client:
 
     def __init__(self, parent: Parent, endpoint: str) -> None:
         self.replied = 0
-        self._asked = self._count = 0
+        self._sent = self._count = 0
         self._endpoint = endpoint
         self._requester: Requester[None] = Requester(1)
         self._calls = Calls(parent.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES)
         self._loop = Reactor(self._requester.wake_at, self._expire)
 
     def run(self, window: int, count: int) -> None:
-        self._count = self._asked + count
+        self._count = self._sent + count
         for _ in range(window):
             self._ask()
         while self.replied < self._count:
@@ -83,7 +83,7 @@ class Client:
         self._calls.close()
 
     def _ask(self) -> None:
-        self._asked += 1
+        self._sent += 1
         self._calls.call(self._endpoint, BODY, None, time.monotonic() + TIMEOUT_S)
 
     def _on_socket(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
@@ -98,7 +98,7 @@ class Client:
             if self._calls.receive(socket) is None:
                 return
             self.replied += 1
-            if self._asked < self._count:
+            if self._sent < self._count:
                 self._ask()
 
     def _expire(self, now: float) -> None:

@@ -125,7 +125,7 @@ class Publisher:
 
 
 def run() -> None:
-    print(f"snapshot: updates of {UPDATE.size} bytes in batches of {BATCH}, each answered before the next")
+    print(f"snapshot: replicating {UPDATE.size}-byte updates in batches of {BATCH}, one batch at a time")
     with Parent(__name__, "publisher", quiet=True) as parent:
         parent.start("bare_follower", "bare", parent.endpoint("bare"))
         parent.start("follower", "follower", parent.endpoint("follower"))

@@ -51,7 +51,7 @@ class Asker:
         self._calls.close()
 
     def _on_socket(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
-        assert self._loop is not None, "call join() before sending a request"
+        assert self._loop is not None, "no event loop is set; call Asker.join(loop) before sending a request"
         if added:
             self._loop.add(socket, lambda limit: self._drain(socket, limit), QUANTUM)
         else:

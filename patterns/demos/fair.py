@@ -24,7 +24,7 @@ SERVICE_S: Final = 0.005
 RATE: Final = 100
 FLOOD: Final = 3000
 #: Maximum number of queued requests per class. A longer queue would only add latency.
-BOUND: Final = 30
+QUEUE_MAX: Final = 30
 TIMEOUT_S: Final = 5.0
 
 
@@ -41,16 +41,16 @@ def client(child: Child, endpoint: str, rate: str) -> None:
     """Send requests at a fixed rate regardless of replies (an open loop), like many independent users."""
     asker = Asker(child.context, lambda *_reply: None, lambda _tag: None)
     began = time.monotonic()
-    asked = 0
+    sent = 0
 
     def on_round(now: float) -> None:
-        nonlocal asked
+        nonlocal sent
         asker.expire(now)
-        for _ in range(min(QUANTUM, int((now - began) * float(rate)) - asked)):
+        for _ in range(min(QUANTUM, int((now - began) * float(rate)) - sent)):
             asker.ask(endpoint, child.who.encode(), None, TIMEOUT_S)
-            asked += 1
+            sent += 1
 
-    loop = child.reactor(lambda: began + (asked + 1) / float(rate), on_round)
+    loop = child.reactor(lambda: began + (sent + 1) / float(rate), on_round)
     asker.join(loop)
     loop.run()
     asker.close()
@@ -61,7 +61,7 @@ class Broker:
 
     def __init__(self, parent: Parent) -> None:
         self.endpoint = parent.endpoint("broker")
-        self.queue: FairQueue[tuple[str, int, float]] = FairQueue(dict.fromkeys(CLASSES, (1, BOUND)))
+        self.queue: FairQueue[tuple[str, int, float]] = FairQueue(dict.fromkeys(CLASSES, (1, QUEUE_MAX)))
         self.served: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
         self.longest_s: dict[str, float] = {}
@@ -124,10 +124,11 @@ def run(fault: bool) -> None:
         if fault:
             parent.kill("lookup")
             parent.start("client", "lookup", broker.endpoint, FLOOD)
-            parent.say(f"lookup now sends {FLOOD} requests/s; the capacity is {len(WORKERS) / SERVICE_S:.0f}")
+            capacity = len(WORKERS) / SERVICE_S
+            parent.say(f"client 'lookup' now sends {FLOOD} requests/s; the workers serve only {capacity:.0f}")
             run_until(broker.loop, lambda: broker.refused["lookup"], "a full queue")
             _report_each_second(parent, broker, 3)
-        parent.say(f"{parent.running('worker')} workers, as at the beginning")
+        parent.say(f"the load started no new workers: {parent.running('worker')} workers, as at the beginning")
         broker.close()
 
 

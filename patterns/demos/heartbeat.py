@@ -49,8 +49,8 @@ class Watching:
     def __init__(self, parent: Parent, endpoint: str) -> None:
         self.watcher = Watcher(SUSPECT_S, DOWN_DEAD_S, DEAD_S)
         self.names = {peer_id(name): name for name in NAMES}
-        self.heard = self.told = 0
-        self.lives: dict[str, int] = {}
+        self.heard = self.reported = 0
+        self.incarnations: dict[str, int] = {}
         """Each peer's incarnation (a number that rises with each restart), from its latest heartbeat."""
         self.socket = make_socket(parent.context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES)
         self.socket.setsockopt(zmq.SUBSCRIBE, b"")
@@ -65,12 +65,12 @@ class Watching:
     def take(self, frame: bytes, now: float) -> None:
         _, key, incarnation, sequence, _ = parse(frame)
         self.heard += 1
-        self.lives[self.names[key]] = incarnation
+        self.incarnations[self.names[key]] = incarnation
         before = self.watcher.counters.copy()
         # Only a peer's first incarnation joins implicitly. The parent process registers later ones.
         if self.watcher.state(key) is None:
             self._report(self.watcher.join(key, incarnation, now))
-            self._parent.say(f"{self.names[key]} is new: {ALIVE}")
+            self._parent.say(f"peer {self.names[key]} is new: {ALIVE}")
         self._report(self.watcher.beat(key, incarnation, sequence, now))
         for what, count in (self.watcher.counters - before).items():
             self._parent.say(f"heartbeat {incarnation}.{sequence} of {self.names[key]}: {what} +{count}")
@@ -93,8 +93,8 @@ class Watching:
 
     def _report(self, changes: Iterable[tuple[bytes, str]]) -> None:
         for key, state in changes:
-            self.told += 1
-            self._parent.say(f"{self.names[key]} is {state}")
+            self.reported += 1
+            self._parent.say(f"peer {self.names[key]} is {state}")
 
 
 def run(fault: bool) -> None:
@@ -105,10 +105,10 @@ def run(fault: bool) -> None:
             parent.start("peer", name, endpoint, 1)
         for name in NAMES:
             watching.wait_until(name, ALIVE)
-        heard, told = watching.heard, watching.told
+        heard, reported = watching.heard, watching.reported
         run_for(watching.loop, 2)
-        beats, changes = watching.heard - heard, watching.told - told
-        parent.say(f"after 2 s: {beats} heartbeats, {changes} state changes; only changes are reported")
+        beats, changes = watching.heard - heard, watching.reported - reported
+        parent.say(f"in 2 s the watcher received {beats} heartbeats and reported {changes} peer state changes")
         if fault:
             _hang(parent, watching)
             _restart(parent, watching, endpoint)
@@ -118,11 +118,11 @@ def run(fault: bool) -> None:
 def _hang(parent: Parent, watching: Watching) -> None:
     parent.pause("red")
     watching.wait_until("red", SUSPECT)
-    parent.say(f"{SUSPECT_S:g} s of silence does not prove a crash, but red should get no new work")
+    parent.say(f"{SUSPECT_S:g} s of silence does not prove a crash, but peer red should get no new work")
     watching.wait_until("red", DEAD)
     parent.resume("red")
     watching.wait_until("red", ALIVE)
-    parent.say("red was only paused: silence does not prove that a peer has stopped")
+    parent.say("peer red was only paused: silence does not prove that a peer has stopped")
 
 
 def _restart(parent: Parent, watching: Watching, endpoint: str) -> None:
@@ -130,13 +130,13 @@ def _restart(parent: Parent, watching: Watching, endpoint: str) -> None:
     parent.kill("blue")
     watching.wait_until("blue", DEAD)
     parent.start("peer", "blue", endpoint, 2)
-    parent.say("blue registers as incarnation 2 (a real system would send a request)")
+    parent.say("peer blue has restarted and is registered as incarnation 2 (its second run)")
     watching.watcher.join(peer_id("blue"), 2, time.monotonic())
-    run_until(watching.loop, lambda: watching.lives["blue"] == 2, "a heartbeat from the restarted blue")
+    run_until(watching.loop, lambda: watching.incarnations["blue"] == 2, "a heartbeat from the restarted peer")
     watching.wait_until("blue", ALIVE)
-    parent.say("a heartbeat from blue's first incarnation arrives late")
+    parent.say("a heartbeat that peer blue sent before its restart arrives late")
     watching.take(late, time.monotonic())
-    parent.say(f"blue is {watching.states()['blue']}; only its second incarnation counts")
+    parent.say(f"peer blue is {watching.states()['blue']}; only its heartbeats since the restart count")
 
 
 if __name__ == "__main__":

@@ -32,12 +32,12 @@ PATTERNS: Final = (
     ),
     Pattern(
         "heartbeat",
-        "each change between alive, suspect and dead is reported once; a paused watcher blames no peer",
+        "reports each peer's change between alive, suspect and dead once; ignores the watcher's own pauses",
         "patterns/heartbeat.py",
         "PUB–SUB",
         f"tests/patterns/test_heartbeat.py {_SOCKET_TESTS}",
         "Paranoid Pirate",
-        "sequence numbers reveal dropped messages; incarnations distinguish a restart from a short outage",
+        "sequence numbers reveal dropped heartbeats; a restart counter separates restarts from outages",
     ),
     Pattern(
         "jobs",
@@ -65,7 +65,7 @@ PATTERNS: Final = (
         "DEALER–ROUTER",
         "tests/patterns/test_snapshot.py tests/patterns/test_zeromq_replicas.py",
         "Clone",
-        "only the parts that differ are loaded; updates are acknowledged, so none is lost silently",
+        "a replica loads only the data that differs; updates are acknowledged, so none is lost silently",
     ),
     Pattern(
         "fair",
@@ -74,7 +74,7 @@ PATTERNS: Final = (
         "any",
         "tests/patterns/test_fair.py tests/patterns/test_writer.py tests/patterns/test_zeromq_replicas.py",
         "Load Balancing Broker",
-        "each class has its own queue and share, and a full queue rejects work instead of growing",
+        "each class of work has its own queue and share; a full queue rejects work instead of growing",
     ),
     Pattern(
         "pool",
@@ -83,20 +83,20 @@ PATTERNS: Final = (
         "DEALER–ROUTER",
         "tests/patterns/test_pool.py",
         "Load Balancing Broker",
-        "workers take concurrent requests up to their capacity; a lost worker's unstarted ones are retried",
+        "workers take several requests at once; if one dies, its unanswered requests are retried",
     ),
     Pattern(
         "rendezvous",
-        "all nodes compute the same owners for a key; adding or removing a group moves only its own keys",
+        "all nodes map a key to the same server groups; adding or removing a group moves only its keys",
         "patterns/rendezvous.py",
         "any",
         "tests/patterns/test_rendezvous.py tests/patterns/test_zeromq_replicas.py",
-        "none (Majordomo keeps a table of services)",
-        "every node computes the owners itself instead of asking a central broker",
+        "none (the guide's Majordomo broker routes with a lookup table instead)",
+        "every node computes which servers own a key, instead of asking a central broker",
     ),
     Pattern(
         "mutex",
-        "the resource never accepts two lock holders, because each grant has an increasing fencing token",
+        "two lock holders never use a shared resource at once, because it rejects old fencing tokens",
         "patterns/mutex/coordinator.py patterns/mutex/ricart_agrawala.py patterns/mutex/token_ring.py "
         "patterns/mutex/resource.py",
         "PUSH–PULL",
@@ -104,7 +104,7 @@ PATTERNS: Final = (
         "tests/patterns/mutex/test_token_ring.py tests/patterns/mutex/test_group.py "
         "tests/patterns/mutex/test_zeromq_mutex.py",
         "none; the algorithms are by Lamport, by Ricart and Agrawala, and by Le Lann",
-        "the resource checks fencing tokens, so a paused lock holder does no harm when it resumes",
+        "the shared resource checks fencing tokens, so a paused lock holder does no harm when it resumes",
     ),
 )
 
@@ -118,5 +118,5 @@ def listing() -> str:
     for pattern in PATTERNS:
         lines.append(f"{pattern.name:<{width}}  {pattern.guarantee}")
         lines.append(f"{'':<{width}}  {', '.join(pattern.machine.split())}, over {pattern.sockets} sockets")
-    lines += ["", "python -m patterns demo NAME [--fault] runs one of them over real sockets."]
+    lines += ["", "python -m patterns demo NAME [--fault] runs one of these patterns over real sockets."]
     return "\n".join(lines)

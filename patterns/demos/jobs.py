@@ -40,7 +40,7 @@ def worker(child: Child, jobs: str, reports: str, incarnation: str, forgotten: s
         time.sleep(WORK_S)
         if job in forgets:
             forgets.remove(job)
-            child.say(f"did {job}; its report is lost")
+            child.say(f"finished {job}, but its completion report is lost")
         else:
             outgoing.send_multipart([child.who.encode(), _DONE, job.encode()], zmq.NOBLOCK)
 
@@ -53,7 +53,7 @@ class Dispatching:
     def __init__(self, parent: Parent) -> None:
         self.reports = parent.endpoint("reports")
         self.done: list[str] = []
-        self.lives: dict[str, int] = {}
+        self.incarnations: dict[str, int] = {}
         """Each worker's latest incarnation, a number that rises with each restart of the worker."""
         self.dispatchers: dict[str, Dispatcher[str]] = {}
         self.loop = Reactor(self._wake_at, self._push)
@@ -93,7 +93,7 @@ class Dispatching:
             for frame in dispatcher.poll(now):
                 self._pushes[name].send(frame, zmq.NOBLOCK)
             if dispatcher.counters["overdue"] > overdue:
-                self._parent.say(f"a job of worker {name} timed out and is reissued with a new number")
+                self._parent.say(f"a job for worker {name!r} timed out and is sent again")
 
     def _drain(self, limit: int) -> None:
         for _ in range(limit):
@@ -104,8 +104,8 @@ class Dispatching:
             name, job = who.decode(), value.decode()
             if what == _HELLO:
                 self.dispatchers[name].worker(int(value))
-                self.lives[name] = int(value)
-                self._parent.say(f"{name} registers as incarnation {int(value)}")
+                self.incarnations[name] = int(value)
+                self._parent.say(f"worker {name!r} has started and registers as incarnation {int(value)}")
             elif self.dispatchers[name].done(job):
                 self.done.append(job)
                 self._parent.say(f"{job} is done, {len(self.done)} in total")
@@ -124,9 +124,9 @@ def run(fault: bool) -> None:
             run_until(dispatching.loop, lambda: dispatching.done, "a first report")
             parent.kill("left")
             dispatching.lose("left")
-            parent.say("the unfinished jobs of worker left are requeued; plain PUSH would have lost them")
+            parent.say("the killed worker's unfinished jobs are requeued; a plain PUSH socket would lose them")
             dispatching.start("left", 2)
-            run_until(dispatching.loop, lambda: dispatching.lives.get("left") == 2, "restart of worker left")
+            run_until(dispatching.loop, lambda: dispatching.incarnations.get("left") == 2, "a worker restart")
         run_until(dispatching.loop, lambda: len(dispatching.done) == JOBS, "all reports")
         issued = sum(each.counters["issued"] for each in dispatching.dispatchers.values())
         parent.say(f"{JOBS} jobs done; {issued} sent, including reissues")

@@ -42,7 +42,7 @@ class Story:
         if not accepted:
             self.refused.add(member)
             highest = self.group.resource.highest
-            self._parent.say(f"rejects {who} with fencing token {fence:#x}: already saw {highest:#x}")
+            self._parent.say(f"rejects {who}: its fencing token {fence:#x} is older than {highest:#x}")
         elif is_last:
             self.inside = None
             self.left.append(member)
@@ -75,7 +75,7 @@ class Story:
         killed = self._seize_the_holder(self._parent.kill)
         before = len(self.left)
         self.wait(lambda: len(self.left) >= before + MEMBERS, "lock acquisitions by the other members")
-        self._parent.say(f"the other members continue without {self.group.name(killed)}")
+        self._parent.say(f"the other processes keep acquiring the lock without {self.group.name(killed)}")
 
 
 def run(fault: bool) -> None:

@@ -98,7 +98,7 @@ class Member:
         # The next scheduled step, as (time, action).
         self._next: tuple[float, Callable[[], None]] | None = None
         self._fence = 0
-        self._asked_at = 0.0
+        self._requested_at = 0.0
         self._count_at = 0.0
         self._stop_at = 0.0
         self._sent_before: int | None = None
@@ -135,12 +135,12 @@ class Member:
             self._after((self._count_at if now < self._count_at else self._stop_at) - now, self._think)
 
     def _ask(self) -> None:
-        self._asked_at = time.monotonic()
+        self._requested_at = time.monotonic()
         self.node.request()
 
     def _granted(self, fence: int, _until: float | None) -> None:
         self._fence = fence
-        self._waits_s.append(time.monotonic() - self._asked_at)
+        self._waits_s.append(time.monotonic() - self._requested_at)
         # Defer the next step, because the code that granted the lock is still running.
         self._after(0.0, lambda: self._use(False) if self._work.uses else self._after_use(False))
 
@@ -236,11 +236,11 @@ class Processes:
         self._service.socket.close(0)
 
     def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
-        asked = json.loads(bytes(body))
-        if asked["what"] == "use":
-            self._service.reply(peer, frame, json.dumps(self._used(asked)).encode())
-        elif asked["what"] == "report":
-            self.reports.append(asked)
+        request = json.loads(bytes(body))
+        if request["what"] == "use":
+            self._service.reply(peer, frame, json.dumps(self._used(request)).encode())
+        elif request["what"] == "report":
+            self.reports.append(request)
             self._service.reply(peer, frame, b"{}")
         else:
             self.ready += 1
@@ -250,13 +250,13 @@ class Processes:
                     self._service.send(*self._replier.resolve(token, b"{}"))
                 self._waiting.clear()
 
-    def _used(self, asked: dict[str, Any]) -> dict[str, Any]:
+    def _used(self, request: dict[str, Any]) -> dict[str, Any]:
         try:
-            accepted = self.resource.use(asked["fence"])
+            accepted = self.resource.use(request["fence"])
         except RemoteError:
             accepted = False
         self.uses["accepted" if accepted else "refused"] += 1
-        self._on_use(asked["member"], asked["fence"], asked["last"], accepted)
+        self._on_use(request["member"], request["fence"], request["last"], accepted)
         return {"accepted": accepted, "highest": self.resource.highest}
 
 

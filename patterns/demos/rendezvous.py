@@ -50,12 +50,12 @@ class Keeper:
         self._parent.start("group", name, self._parent.endpoint(name))
         self.rendezvous.set_weight(name, weight)
 
-    def ask(self, what: bytes, asked: list[tuple[bytes, str]]) -> Counter[str]:
+    def ask(self, what: bytes, pairs: list[tuple[bytes, str]]) -> Counter[str]:
         """Send a store or lookup command for each (key, server name) pair. Count the replies by text."""
         self._answers.clear()
-        for key, name in asked:
+        for key, name in pairs:
             self.asker.ask(self._parent.endpoint(name), what + b" " + key, key, TIMEOUT_S)
-        run_until(self._loop, lambda: self._answers.total() == len(asked), f"{len(asked)} answers")
+        run_until(self._loop, lambda: self._answers.total() == len(pairs), f"{len(pairs)} answers")
         return self._answers
 
     def keep(self) -> None:
@@ -78,7 +78,7 @@ def run(fault: bool) -> None:
             keeper.add(name, weight)
         keeper.keep()
         before = keeper.owners()
-        parent.say(f"{len(KEYS)} keys on {COPIES} groups each; group large has weight 2, the others 1")
+        parent.say(f"{len(KEYS)} keys, each on {COPIES} server groups; group 'large' has weight 2, the rest 1")
         parent.say(f"first owners: {shares(before)}")
         if fault:
             parent.kill("middle")
@@ -93,7 +93,7 @@ def run(fault: bool) -> None:
         if not fault:
             keeper.keep()
         found = keeper.ask(b"have", [(key, after[key]) for key in KEYS])
-        parent.say(f"looked up each key on its first owner: {found['yes']} of {len(KEYS)} found")
+        parent.say(f"looked up each key on its highest-ranked group: {found['yes']} of {len(KEYS)} found")
         keeper.asker.close()
 
 

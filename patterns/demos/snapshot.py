@@ -32,7 +32,7 @@ LOG_MAX: Final = 1000
 Table = dict[str, int]
 #: A follower's request: None for the summaries, an int for the entries of that part, or {"part": number} for
 #: one change in that part, after which the publisher pauses until the next request for summaries.
-Wish = int | dict[str, int] | None
+Query = int | dict[str, int] | None
 
 
 def part_of(key: str) -> int:
@@ -89,7 +89,7 @@ class Publisher:
         self._log.append((self._feed.number, key, self.table[key]))
 
     def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
-        query: Wish = json.loads(bytes(body))
+        query: Query = json.loads(bytes(body))
         if isinstance(query, dict):
             self._change([key for key in self.table if part_of(key) == query["part"]])
             self._change_at = math.inf
@@ -149,10 +149,10 @@ class Replica:
         self.rests_at = None
         self._ask({"part": part})
 
-    def _ask(self, query: Wish) -> None:
+    def _ask(self, query: Query) -> None:
         self.asker.ask(self._publisher, json.dumps(query).encode(), query, within_s=10)
 
-    def _on_reply(self, query: Wish, body: bytes, _data: bytes) -> None:
+    def _on_reply(self, query: Query, body: bytes, _data: bytes) -> None:
         answer = json.loads(body)
         if isinstance(query, dict):
             self.rests_at = answer
@@ -161,7 +161,7 @@ class Replica:
             number, theirs = answer
             ours = summaries(self.table)
             differing = [at for at in range(PARTS) if theirs[at] != ours[at]]
-            self._parent.say(f"summaries at update {number}: {len(differing)} of {PARTS} parts differ")
+            self._parent.say(f"table checksums at update {number}: {len(differing)} of {PARTS} parts differ")
             self.follower.compare(number, differing)
         else:
             kept = {key: value for key, value in self.table.items() if part_of(key) != query}
@@ -170,9 +170,9 @@ class Replica:
         if self.follower.part is not None:
             self._ask(self.follower.part)
         elif self.follower.state == LIVE:
-            self._parent.say(f"is live at update {self.follower.applied}")
+            self._parent.say(f"the replica is in sync at update {self.follower.applied}")
 
-    def _on_expired(self, query: Wish) -> None:
+    def _on_expired(self, query: Query) -> None:
         self._ask(query)
 
     def _updates(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
@@ -186,7 +186,7 @@ class Replica:
         self._service.reply(peer, frame, json.dumps(applied).encode())
         agrees = number != self.follower.applied or theirs == summaries(self.table)
         if self.follower.seen(number, agrees, time.monotonic()):
-            self._parent.say(f"summaries differ from the publisher's at update {number}; starting a resync")
+            self._parent.say(f"checksums differ from the publisher's at update {number}; starting a resync")
             self.begin()
 
 
@@ -199,20 +199,21 @@ def run(fault: bool) -> None:
         if fault:
             _lose_updates(parent, replica)
             _damage(parent, replica)
-        parent.say(f"ends live at update {replica.follower.applied}; {dict(replica.follower.counters)}")
+        follower = replica.follower
+        parent.say(f"the replica ends in sync at update {follower.applied}; counters: {dict(follower.counters)}")
         replica.close()
 
 
 def _follow(parent: Parent, replica: Replica, updates: int) -> None:
     follower = replica.follower
     run_until(replica.loop, lambda: follower.state == LIVE, "a live replica")
-    wanted = follower.applied + updates
-    run_until(replica.loop, lambda: follower.applied >= wanted, f"{updates} updates")
-    parent.say(f"has applied updates up to {follower.applied}, in order, each once")
+    target = follower.applied + updates
+    run_until(replica.loop, lambda: follower.applied >= target, f"{updates} updates")
+    parent.say(f"the replica has applied updates up to {follower.applied}, in order and once each")
 
 
 def _lose_updates(parent: Parent, replica: Replica) -> None:
-    parent.say("for half a second all updates are lost")
+    parent.say("injected fault: all updates to the replica are lost for half a second")
     replica.deaf = True
     run_for(replica.loop, 0.5)
     replica.deaf = False
@@ -227,7 +228,7 @@ def _damage(parent: Parent, replica: Replica) -> None:
     # Add a key that the publisher does not have, because an update could repair any existing key.
     replica.table["stray"] = 1
     compared = replica.follower.counters["compared"]
-    parent.say("corrupts its own copy with a stray entry, bypassing replication")
+    parent.say("injected fault: an extra entry is written to the replica, bypassing replication")
     replica.ask_for_one_change(part)
     run_until(replica.loop, lambda: replica.follower.counters["compared"] > compared, "a new comparison")
     _follow(parent, replica, 20)

@@ -66,7 +66,7 @@ def heartbeat() -> Sequence:
     beater = Beater(_REALM, b"P" * 16, incarnation=1)
     watcher = Watcher(suspect_s=0.75, down_dead_s=3, dead_s=15, asleep_s=20)
 
-    def tell(now: float, changes: list[tuple[bytes, str]]) -> None:
+    def note_changes(now: float, changes: list[tuple[bytes, str]]) -> None:
         for _, state in changes:
             drawn.note("watcher", f"{now:g} s: {state}")
 
@@ -75,7 +75,7 @@ def heartbeat() -> Sequence:
         drawn.sent("peer", "watcher", frame)
         _, peer, incarnation, sequence, _ = parse(frame)
         lost = watcher.counters["lost-beats"]
-        tell(now, watcher.beat(peer, incarnation, sequence, now))
+        note_changes(now, watcher.beat(peer, incarnation, sequence, now))
         if watcher.counters["lost-beats"] > lost:
             drawn.note("watcher", f"{watcher.counters['lost-beats'] - lost} heartbeat was lost")
 
@@ -87,7 +87,7 @@ def heartbeat() -> Sequence:
     beat(0.75)
     drawn.note("peer", "hangs")
     for now in (1.0, 1.5, 5.0, 10.0, 15.75):
-        tell(now, watcher.poll(now))
+        note_changes(now, watcher.poll(now))
     drawn.note("peer", "resumes")
     beat(16.0)
     return drawn
@@ -116,7 +116,7 @@ def jobs() -> Sequence:
         dispatcher.add(job, job.encode())
     first, second = dispatcher.poll(0.0)
     report(let_in(first))
-    drawn.note("worker", "is killed and restarts while the next job is in flight")
+    drawn.note("worker", "the worker is killed and restarts while the next job is in flight")
     gate = Gate(_REALM, incarnation=2)
     gate.welcome(_REALM, 1)
     drawn.sent("worker", "dispatcher", "registration, incarnation 2")
@@ -141,13 +141,14 @@ def transfer() -> Sequence:
         for offset, length in chunks:
             drawn.sent("reader", source, f"read {length} bytes at {offset}")
         if not moving.ask():
-            drawn.note("reader", f"{moving.outstanding} in flight: no credit or no chunks left")
+            drawn.note("reader", f"{moving.outstanding} chunks in flight; no more can be requested now")
         return [offset for offset, _ in chunks]
 
     def arrive(source: str, offset: int) -> None:
         drawn.sent(source, "reader", f"bytes at {offset}")
         ready = moving.arrive(offset)
-        drawn.note("reader", f"delivers {ready}" if ready else f"buffers {offset}: earlier data is missing")
+        buffered = f"buffers the chunk at offset {offset} until earlier chunks arrive"
+        drawn.note("reader", f"delivers {ready}" if ready else buffered)
 
     ask("first")
     arrive("first", 10)
@@ -191,14 +192,14 @@ def snapshot() -> Sequence:
 
     def compare(differing: list[int]) -> None:
         follower.begin()
-        drawn.sent("follower", "publisher", "summaries?")
+        drawn.sent("follower", "publisher", "checksums?")
         feed.follow(feed.number)
-        drawn.sent("publisher", "follower", f"summaries at number {feed.number}")
+        drawn.sent("publisher", "follower", f"data checksums as of update {feed.number}")
         follower.compare(feed.number, differing)
         state()
         while follower.part is not None:
             drawn.sent("follower", "publisher", f"part {follower.part}?")
-            drawn.sent("publisher", "follower", f"all of part {follower.part}")
+            drawn.sent("publisher", "follower", f"the contents of snapshot part {follower.part}")
             follower.loaded()
             state()
 
@@ -212,7 +213,7 @@ def snapshot() -> Sequence:
     drawn.sent("publisher", "follower", "update 12, out of order")
     drawn.note("follower", f"{follower.update(12)}: at {follower.applied}")
     push(2.0)
-    drawn.sent("publisher", "follower", f"heartbeat: at update {feed.number}, with a different summary")
+    drawn.sent("publisher", "follower", f"heartbeat: update {feed.number}, checksum differs from the replica's")
     if follower.seen(feed.number, False, 3.0):
         compare([5])
     return drawn
@@ -266,17 +267,17 @@ def pool() -> Sequence:
     drawn.note("gateway", f"{pooled.waiting} request is queued: all workers are full")
     for request in ("A", "B"):
         worker = pooled.worker_of(request) or ""
-        drawn.sent(worker, "gateway", f"start of the response to {request}")
+        drawn.sent(worker, "gateway", f"start of the response to request {request}")
         pooled.began(request)
     drawn.note("left", "hangs, while right continues")
-    drawn.sent("right", "gateway", "end of the response to B")
+    drawn.sent("right", "gateway", "end of the response to request B")
     apply_effects(pooled.ended("B", now))
     while pooled.state("left") != pools.LOST:
         now = pooled.wake_at() or now
         pooled.heard("right", now)
         apply_effects(pooled.tick(now))
     drawn.note("gateway", f"{now:g} s: left is {pooled.state('left')}")
-    drawn.sent("right", "gateway", "complete response to D")
+    drawn.sent("right", "gateway", "complete response to request D")
     apply_effects(pooled.ended("D", now))
     return drawn
 
@@ -286,13 +287,13 @@ def rendezvous() -> Sequence:
     drawn = Sequence("client", "red", "green", "blue")
     groups = Rendezvous({"red": 1, "green": 1, "blue": 1})
     owners = groups.owners(b"/index.html", 2)
-    drawn.note("client", f"/index.html belongs to {' and '.join(owners)}")
+    drawn.note("client", f"/index.html is assigned to servers {' and '.join(owners)}")
     for owner in owners:
         drawn.sent("client", owner, "store /index.html")
     groups.remove(owners[0])
     drawn.note(owners[0], "is gone")
     heir = groups.owner(b"/index.html")
-    drawn.note("client", f"the first owner is now {heir}, which already has a copy")
+    drawn.note("client", f"the key's primary server is now {heir}, which already has a copy")
     drawn.sent("client", heir, "read /index.html")
     drawn.sent(heir, "client", "/index.html")
     return drawn
@@ -336,9 +337,9 @@ class _Group:
 
     def use(self, who: str, now: float) -> None:
         fence = self.fences[who]
-        self.drawn.sent(who, "resource", f"use with token {fence}")
+        self.drawn.sent(who, "resource", f"access with fencing token {fence}")
         if not self.resource.use(fence):
-            self.drawn.sent("resource", who, f"rejected, already saw token {self.resource.highest}")
+            self.drawn.sent("resource", who, f"rejected: fencing token is older than {self.resource.highest}")
             self.apply_effects(who, self.member(who).refused(self.resource.highest, now), now)
 
 
@@ -348,10 +349,10 @@ def mutex() -> Sequence:
     group.apply_effects("first", group.member("first").request(0.0), 0.0)
     group.use("first", 0.0)
     group.apply_effects("second", group.member("second").request(0.5), 0.5)
-    group.drawn.note("first", "is paused, and does not renew its lease")
+    group.drawn.note("first", "the lock holder is paused and does not renew its lease")
     group.poll("coordinator", 5.0)
     group.use("second", 5.0)
-    group.drawn.note("first", "resumes, and assumes that it still holds the lock")
+    group.drawn.note("first", "the paused process resumes and assumes that it still holds the lock")
     group.use("first", 6.0)
     group.apply_effects("first", group.member("first").release(6.0), 6.0)
     group.apply_effects("second", group.member("second").release(6.5), 6.5)

@@ -54,7 +54,7 @@ class Fetch:
         self.loop = Reactor(self.asker.requester.wake_at, self._round)
         self.asker.join(self.loop)
         self.digest = blake2b()
-        self.asked = 0
+        self.requests = 0
         self.most_bytes = 0
         self._parent = parent
         self._sources = sources
@@ -70,7 +70,7 @@ class Fetch:
 
     def _ask(self) -> None:
         for offset, length in self.transfer.ask():
-            self.asked += 1
+            self.requests += 1
             # Tag the request with its source, so that a late failure is attributed to the right source.
             tag = (offset, self._sources[0])
             self.asker.ask(self._parent.endpoint(tag[1]), b"%d %d" % (offset, length), tag, CHUNK_TIMEOUT_S)
@@ -83,15 +83,15 @@ class Fetch:
             self.digest.update(self._held.pop(offset))
         if self.transfer.position >= self._reported_bytes + SIZE_BYTES // 4:
             self._reported_bytes = self.transfer.position
-            self._parent.say(f"has the first {self._reported_bytes / 1e6:.1f} MB; latest source: {tag[1]}")
+            self._parent.say(f"received {self._reported_bytes / 1e6:.1f} MB so far, from source {tag[1]!r}")
 
     def _failed(self, tag: tuple[int, str]) -> None:
-        offset, asked = tag
+        offset, name = tag
         self.transfer.fail(offset)
-        self._parent.say(f"chunk at offset {offset} timed out on source {asked}; retrying it first")
-        if asked == self._sources[0] and len(self._sources) > 1:
+        self._parent.say(f"chunk at offset {offset} timed out on source {name!r}; requesting it again")
+        if name == self._sources[0] and len(self._sources) > 1:
             del self._sources[0]
-            self._parent.say(f"switches source from {asked} to {self._sources[0]}")
+            self._parent.say(f"switches source from {name} to {self._sources[0]}")
 
 
 def run(fault: bool) -> None:
@@ -109,8 +109,8 @@ def run(fault: bool) -> None:
         right = fetch.digest.digest() == blake2b(large_object()).digest()
         parent.say(f"transfer complete; the digest is {'right' if right else 'WRONG'}")
         parent.say(
-            f"{-(-SIZE_BYTES // CHUNK_BYTES)} chunks, {fetch.asked} requests, "
-            f"at most {fetch.most_bytes >> 20} MiB in flight or buffered, of {CREDIT_BYTES >> 20} MiB credit"
+            f"{-(-SIZE_BYTES // CHUNK_BYTES)} chunks, {fetch.requests} requests, "
+            f"peak of {fetch.most_bytes >> 20} MiB in flight or buffered (limit: {CREDIT_BYTES >> 20} MiB)"
         )
         fetch.asker.close()
 

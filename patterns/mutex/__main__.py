@@ -19,7 +19,7 @@ def sizes_of(text: str) -> tuple[int, ...]:
     except ValueError:
         raise argparse.ArgumentTypeError(f"expected a list of numbers such as 2,4,8, got {text!r}") from None
     if not all(2 <= size <= SIZE_MAX for size in sizes):
-        raise argparse.ArgumentTypeError(f"each group must have 2 to {SIZE_MAX} members, got {text}")
+        raise argparse.ArgumentTypeError(f"each lock group must have 2 to {SIZE_MAX} members, got {text}")
     return sizes
 
 
@@ -41,7 +41,7 @@ def main(arguments: list[str] | None = None) -> int:
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     bench = commands.add_parser("bench", help="measure messages per lock acquisition, latency and throughput")
-    bench.add_argument("--sizes", type=sizes_of, help="group sizes to measure (default: 2,4,8,16,32,64)")
+    bench.add_argument("--sizes", type=sizes_of, help="process counts to measure (default: 2,4,8,16,32,64)")
     bench.add_argument("--seconds", type=seconds_of, help="duration of each run over sockets (default: 1)")
     bench.add_argument("--virtual", action="store_true", help="run only the simulation, without sockets")
     chosen = parser.parse_args(arguments)

@@ -254,7 +254,7 @@ class Member:
         """
         self._step("refused")
         self._highest = max(self._highest, highest)
-        return [Lost(self._fence, "the resource has seen a higher number")]
+        return [Lost(self._fence, "the shared resource has seen a newer fencing token")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
         """Handle a lock grant or renewal and return the caller's actions. Raise RemoteError if invalid."""
@@ -264,7 +264,7 @@ class Member:
                 self._history,
             )
         if message.number > self._number:
-            raise RemoteError(f"received a grant for unknown request {message.number}", self._history)
+            raise RemoteError(f"received a lock grant for unknown request {message.number}", self._history)
         if not 0 < message.fence <= FENCE_MAX:
             raise RemoteError(f"received a grant with invalid fencing token {message.fence}", self._history)
         if message.number < self._number or self.state == IDLE:

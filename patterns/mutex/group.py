@@ -130,7 +130,7 @@ class Node:
         self.mutex: Mutex | None = None
         self._starts = 0
         self._links: dict[int, Socket] = {}
-        self._asked_at = 0.0
+        self._requested_at = 0.0
         self._wake_at: float | None = None
 
     def start(self) -> None:
@@ -156,14 +156,14 @@ class Node:
 
     def _received(self, peer: int, frames: Frames) -> None:
         message: Message = frames[0]
-        self._carry_out(self.machine.receive(message, self.group.clock.now))
+        self._apply_effects(self.machine.receive(message, self.group.clock.now))
 
     def _poll(self, when: float) -> None:
         if when == self._wake_at:
             self._wake_at = None
-            self._carry_out(self.machine.poll(self.group.clock.now))
+            self._apply_effects(self.machine.poll(self.group.clock.now))
 
-    def _carry_out(self, effects: list[Effect]) -> None:
+    def _apply_effects(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Send(to, message):
@@ -192,11 +192,11 @@ class Node:
 
     def _ask(self) -> None:
         assert self.mutex is not None
-        self._asked_at = self.group.clock.now
-        self._carry_out(self.mutex.request(self._asked_at))
+        self._requested_at = self.group.clock.now
+        self._apply_effects(self.mutex.request(self._requested_at))
 
     def _granted(self, fence: int) -> None:
-        self.group.waits_s.append(self.group.clock.now - self._asked_at)
+        self.group.waits_s.append(self.group.clock.now - self._requested_at)
         self._use(fence, is_last=False)
 
     def _use(self, fence: int, is_last: bool) -> None:
@@ -222,8 +222,8 @@ class Node:
         assert self.mutex is not None
         now = self.group.clock.now
         if not accepted and self.mutex.state == HELD:
-            self._carry_out(self.mutex.refused(highest, now))
-        self._carry_out(self.mutex.release(now))
+            self._apply_effects(self.mutex.refused(highest, now))
+        self._apply_effects(self.mutex.release(now))
         self.host.after(self.group.think_s(self.group.rng), self._ask)
 
     def _travel_s(self) -> float:

@@ -129,10 +129,11 @@ class RicartAgrawala:
         if the lock is not held or `highest` is out of range.
         """
         if not 0 <= highest >> _TIME_SHIFT < _CLOCK_MAX:
-            raise LocalError(f"{highest:#x} is not a valid request stamp for this lock", self._history)
+            raise LocalError(f"{highest:#x} is not a valid fencing token for this lock", self._history)
         self._step("refused")
         self._clock = max(self._clock, highest >> _TIME_SHIFT)
-        return [Lost(self._stamp, "the resource has seen a higher number"), *self._send_deferred()]
+        lost = Lost(self._stamp, "the shared resource has seen a newer fencing token")
+        return [lost, *self._send_deferred()]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
         """Handle a peer's lock message and return the caller's actions. Raise RemoteError if invalid."""
@@ -212,15 +213,17 @@ class RicartAgrawala:
         if kind not in (REQUEST, REPLY, WAIT):
             raise RemoteError(f"member {sender} sent unknown message kind {kind}", self._history)
         if not 0 < stamp >> _TIME_SHIFT <= clock <= _CLOCK_MAX:
-            raise RemoteError(f"member {sender} sent invalid stamp {stamp:#x} (clock {clock})", self._history)
+            problem = f"lock member {sender} sent invalid stamp {stamp:#x} (its Lamport clock is {clock})"
+            raise RemoteError(problem, self._history)
         its_name, name = stamp & _NAME_MASK, self._name
         if kind == REQUEST:
             if its_name & MEMBER_MAX != sender:
-                raise RemoteError(f"member {sender} used another member's stamp {stamp:#x}", self._history)
+                problem = f"member {sender} requested the lock with another member's Lamport stamp {stamp:#x}"
+                raise RemoteError(problem, self._history)
         elif (
             its_name & MEMBER_MAX != self._me or its_name > name or (its_name == name and stamp > self._stamp)
         ):
-            raise RemoteError(f"member {sender} replied to unknown request {stamp:#x}", self._history)
+            raise RemoteError(f"member {sender} replied to unknown lock request {stamp:#x}", self._history)
 
     def _step(self, event: str) -> None:
         after = TRANSITIONS.get((self.state, event))

@@ -163,7 +163,7 @@ class TokenRing:
         self._step("refused")
         self._highest = max(self._highest, highest - highest % _PASS)
         self._timeout_from = now
-        return [Lost(self._fence, "the resource has seen a higher number")]
+        return [Lost(self._fence, "the shared resource has seen a newer fencing token")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
         """Handle a peer's lock message and return the caller's actions. Raise RemoteError if invalid."""
@@ -246,7 +246,7 @@ class TokenRing:
             return []
         self.counters["dropped"] += 1
         self._step("newer known")
-        return [Lost(self._fence, "a newer token was made")] if self.state == LOST else []
+        return [Lost(self._fence, "another process created a newer lock token")] if self.state == LOST else []
 
     def _record_sighting(self, seen_at: float) -> None:
         self._step_watch("heard of it")
@@ -316,7 +316,7 @@ class TokenRing:
                 raise RemoteError(f"member {sender} sent an invalid token for ring {members}", self._history)
         elif kind == ANSWER:
             if number > self._search:
-                raise RemoteError(f"member {sender} replied to unknown token search {number}", self._history)
+                raise RemoteError(f"member {sender} replied to unknown lost-token search {number}", self._history)
         elif kind != PROBE:
             raise RemoteError(f"member {sender} sent unknown message kind {kind}", self._history)
 

@@ -288,7 +288,7 @@ class Socket:
         """Bind the socket to an endpoint. Raise LocalError if the endpoint is in use."""
         bound = self.host.network.bound
         if endpoint in bound:
-            raise LocalError(f"{endpoint} is in use by {bound[endpoint].host.name}")
+            raise LocalError(f"endpoint {endpoint} is in use by simulated host {bound[endpoint].host.name}")
         bound[endpoint] = self
         self.endpoint = endpoint
 
@@ -418,12 +418,12 @@ class Outgoing:
             return
         self.up = True
         if self.socket.on_link is not None:
-            self.socket.host.after(0.0, self._tell, True)
+            self.socket.host.after(0.0, self._notify_link, True)
         queue, self._queue = self._queue, deque()
         for frames in queue:
             connection.there.send(frames)
 
-    def _tell(self, came_up: bool) -> None:
+    def _notify_link(self, came_up: bool) -> None:
         if not self.socket.closed and self.socket.on_link is not None:
             self.socket.on_link(came_up)
 
@@ -435,7 +435,7 @@ class Outgoing:
         was_up, self.up = self.up, False
         self.socket.connections.pop(connection, None)
         if was_up and self.socket.on_link is not None:
-            self.socket.host.after(0.0, self._tell, False)
+            self.socket.host.after(0.0, self._notify_link, False)
         self._network.clock.after(self._pause_s * (0.5 + self._network.rng.random()), self._try)
 
 

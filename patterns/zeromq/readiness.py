@@ -82,17 +82,17 @@ class Readiness:
 
     def ask(self) -> list[Source]:
         """Return, without blocking, the sockets with waiting messages that epoll might not report."""
-        ask = self._to_check
+        to_check = self._to_check
         # Ignore sockets that were reported as used but are not registered.
-        ask &= self._reported
-        ask |= self._unreported
+        to_check &= self._reported
+        to_check |= self._unreported
         now = self._clock()
         if now >= self._check_all_at:
             # An unreported use is a bug. This turns the resulting hang into a delay of one second.
-            ask |= self._reported
+            to_check |= self._reported
             self._check_all_at = now + _CHECK_ALL_S
-        found: list[Any] = [socket for socket, _ in zmq_poll([(socket, _READABLE) for socket in ask], 0)]
-        ask.clear()
+        found: list[Any] = [socket for socket, _ in zmq_poll([(socket, _READABLE) for socket in to_check], 0)]
+        to_check.clear()
         return found
 
     def listen(self, found: list[Source], timeout_s: float) -> list[Source]:
@@ -101,12 +101,12 @@ class Readiness:
         This does not touch sockets added with `is_told=True`, so other threads may use or remove them
         meanwhile.
         """
-        asked = {None, *found}
+        known = {None, *found}
         # Fetch all events, or a request could time out although its reply has already arrived.
         at_most = len(self._by_descriptor) or 1
         for descriptor, _ in self._epoll.poll(0 if found else timeout_s, at_most):
             source: Any = self._by_descriptor.get(descriptor)
-            if source not in asked and (source not in self._unreported or is_readable(source)):
+            if source not in known and (source not in self._unreported or is_readable(source)):
                 found.append(source)
         return found
 
