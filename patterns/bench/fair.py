@@ -23,7 +23,7 @@ MEASURED_S: Final = 2.0
 MESSAGES: Final = 20_000
 BATCH: Final = 100
 #: A queue limit large enough for all messages that are sent before they are served.
-QUEUE_MAX: Final = 1_000
+ROOM: Final = 1_000
 
 
 def measure(rates: dict[str, int]) -> tuple[Broker, int]:
@@ -84,12 +84,12 @@ def growth() -> None:
 def throughput(parent: Parent, *, queued: bool) -> float:
     """Return the messages per second over PUSH/PULL, served directly or through a three-class fair queue."""
     push, pull = (
-        make_socket(parent.context, kind, frame_max_bytes=FRAME_MAX_BYTES, hwm=QUEUE_MAX)
+        make_socket(parent.context, kind, frame_max_bytes=FRAME_MAX_BYTES, hwm=ROOM)
         for kind in (zmq.PUSH, zmq.PULL)
     )
     pull.bind(parent.endpoint("pull"))
     push.connect(parent.endpoint("pull"))
-    queue: FairQueue[bytes] = FairQueue(dict.fromkeys(CLASSES, (BATCH, QUEUE_MAX)))
+    queue: FairQueue[bytes] = FairQueue(dict.fromkeys(CLASSES, (BATCH, ROOM)))
     names = [name.encode() for name in CLASSES]
     served = 0
     began = time.perf_counter()

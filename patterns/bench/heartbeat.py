@@ -108,7 +108,7 @@ def run() -> None:
         share, beats = measured(parent, listener)
         alive = sum(listener.watcher.state(peer) == ALIVE for peer in listener.alive)
         bare_share, bare_beats = bare(socket)
-        print(f"  plain SUB socket: {bare_share:.1%} of a core for {bare_beats / MEASURED_S:,.0f} heartbeats/s")
+        print(f"  plain SUB: {bare_share:.1%} of a core for {bare_beats / MEASURED_S:,.0f} heartbeats/s")
         print(
             f"  failure detector: {share:.1%} of a core for {beats / MEASURED_S:,.0f} heartbeats/s, "
             f"{alive} of {PEERS} peers alive, {listener.watcher.counters['lost-beats']} heartbeats lost; "

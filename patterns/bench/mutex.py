@@ -53,8 +53,9 @@ def run(sizes: Iterable[int] = SIZES, seconds: float = SECONDS) -> None:
 
 
 def virtual(sizes: Iterable[int]) -> None:
-    print(f"Simulated time, {ENTRIES} entries (lock acquisitions) per run, seed {SEED}. Messages take 1 ms.")
-    print("The lock is released at once. wait: time from lock request to grant, in mean message delays.")
+    print(f"Simulated time, {ENTRIES} entries (lock acquisitions) per run, seed {SEED}.")
+    print("Messages take 1 ms on average, and each process releases the lock as soon as it gets it.")
+    print("wait: the time from a lock request to its grant, in multiples of the mean message delay.")
     for load in LOADS:
         print(
             f"\n| {load}: n |"

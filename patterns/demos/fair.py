@@ -24,7 +24,7 @@ SERVICE_S: Final = 0.005
 RATE: Final = 100
 FLOOD: Final = 3000
 #: Maximum number of queued requests per class. A longer queue would only add latency.
-QUEUE_MAX: Final = 30
+BOUND: Final = 30
 TIMEOUT_S: Final = 5.0
 
 
@@ -61,7 +61,7 @@ class Broker:
 
     def __init__(self, parent: Parent) -> None:
         self.endpoint = parent.endpoint("broker")
-        self.queue: FairQueue[tuple[str, int, float]] = FairQueue(dict.fromkeys(CLASSES, (1, QUEUE_MAX)))
+        self.queue: FairQueue[tuple[str, int, float]] = FairQueue(dict.fromkeys(CLASSES, (1, BOUND)))
         self.served: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
         self.longest_s: dict[str, float] = {}
@@ -128,7 +128,7 @@ def run(fault: bool) -> None:
             parent.say(f"client 'lookup' now sends {FLOOD} requests/s; the workers serve only {capacity:.0f}")
             run_until(broker.loop, lambda: broker.refused["lookup"], "a full queue")
             _report_each_second(parent, broker, 3)
-        parent.say(f"the load started no new workers: {parent.running('worker')} workers, as at the beginning")
+        parent.say(f"no workers were added: {parent.running('worker')} workers, as at the beginning")
         broker.close()
 
 

@@ -49,8 +49,8 @@ class Watching:
     def __init__(self, parent: Parent, endpoint: str) -> None:
         self.watcher = Watcher(SUSPECT_S, DOWN_DEAD_S, DEAD_S)
         self.names = {peer_id(name): name for name in NAMES}
-        self.heard = self.reported = 0
-        self.incarnations: dict[str, int] = {}
+        self.heard = self.told = 0
+        self.lives: dict[str, int] = {}
         """Each peer's incarnation (a number that rises with each restart), from its latest heartbeat."""
         self.socket = make_socket(parent.context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES)
         self.socket.setsockopt(zmq.SUBSCRIBE, b"")
@@ -65,7 +65,7 @@ class Watching:
     def take(self, frame: bytes, now: float) -> None:
         _, key, incarnation, sequence, _ = parse(frame)
         self.heard += 1
-        self.incarnations[self.names[key]] = incarnation
+        self.lives[self.names[key]] = incarnation
         before = self.watcher.counters.copy()
         # Only a peer's first incarnation joins implicitly. The parent process registers later ones.
         if self.watcher.state(key) is None:
@@ -93,7 +93,7 @@ class Watching:
 
     def _report(self, changes: Iterable[tuple[bytes, str]]) -> None:
         for key, state in changes:
-            self.reported += 1
+            self.told += 1
             self._parent.say(f"peer {self.names[key]} is {state}")
 
 
@@ -105,10 +105,10 @@ def run(fault: bool) -> None:
             parent.start("peer", name, endpoint, 1)
         for name in NAMES:
             watching.wait_until(name, ALIVE)
-        heard, reported = watching.heard, watching.reported
+        heard, told = watching.heard, watching.told
         run_for(watching.loop, 2)
-        beats, changes = watching.heard - heard, watching.reported - reported
-        parent.say(f"in 2 s the watcher received {beats} heartbeats and reported {changes} peer state changes")
+        beats, changes = watching.heard - heard, watching.told - told
+        parent.say(f"in 2 s the watcher got {beats} heartbeats and reported {changes} peer state changes")
         if fault:
             _hang(parent, watching)
             _restart(parent, watching, endpoint)
@@ -132,7 +132,7 @@ def _restart(parent: Parent, watching: Watching, endpoint: str) -> None:
     parent.start("peer", "blue", endpoint, 2)
     parent.say("peer blue has restarted and is registered as incarnation 2 (its second run)")
     watching.watcher.join(peer_id("blue"), 2, time.monotonic())
-    run_until(watching.loop, lambda: watching.incarnations["blue"] == 2, "a heartbeat from the restarted peer")
+    run_until(watching.loop, lambda: watching.lives["blue"] == 2, "a heartbeat from the restarted peer")
     watching.wait_until("blue", ALIVE)
     parent.say("a heartbeat that peer blue sent before its restart arrives late")
     watching.take(late, time.monotonic())

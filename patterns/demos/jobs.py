@@ -53,7 +53,7 @@ class Dispatching:
     def __init__(self, parent: Parent) -> None:
         self.reports = parent.endpoint("reports")
         self.done: list[str] = []
-        self.incarnations: dict[str, int] = {}
+        self.lives: dict[str, int] = {}
         """Each worker's latest incarnation, a number that rises with each restart of the worker."""
         self.dispatchers: dict[str, Dispatcher[str]] = {}
         self.loop = Reactor(self._wake_at, self._push)
@@ -104,7 +104,7 @@ class Dispatching:
             name, job = who.decode(), value.decode()
             if what == _HELLO:
                 self.dispatchers[name].worker(int(value))
-                self.incarnations[name] = int(value)
+                self.lives[name] = int(value)
                 self._parent.say(f"worker {name!r} has started and registers as incarnation {int(value)}")
             elif self.dispatchers[name].done(job):
                 self.done.append(job)
@@ -124,9 +124,9 @@ def run(fault: bool) -> None:
             run_until(dispatching.loop, lambda: dispatching.done, "a first report")
             parent.kill("left")
             dispatching.lose("left")
-            parent.say("the killed worker's unfinished jobs are requeued; a plain PUSH socket would lose them")
+            parent.say("the killed worker's unfinished jobs are requeued; plain PUSH would have lost them")
             dispatching.start("left", 2)
-            run_until(dispatching.loop, lambda: dispatching.incarnations.get("left") == 2, "a worker restart")
+            run_until(dispatching.loop, lambda: dispatching.lives.get("left") == 2, "a worker restart")
         run_until(dispatching.loop, lambda: len(dispatching.done) == JOBS, "all reports")
         issued = sum(each.counters["issued"] for each in dispatching.dispatchers.values())
         parent.say(f"{JOBS} jobs done; {issued} sent, including reissues")

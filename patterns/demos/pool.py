@@ -18,7 +18,7 @@ from patterns.zeromq.sockets import make_socket
 
 WORKERS: Final = ("left", "middle", "right")
 #: The number of concurrent requests per worker.
-CAPACITY: Final = 3
+ROOM: Final = 3
 REQUESTS: Final = 12
 TEXT: Final = "an answer comes word by word"
 WORD_S: Final = 0.05
@@ -42,7 +42,7 @@ def worker(child: Child, endpoint: str) -> None:
                 return
             if kind == _PROBE:
                 socket.send_multipart([peer, _HERE, b"", b""], zmq.NOBLOCK)
-            elif len(at_work) == CAPACITY:
+            elif len(at_work) == ROOM:
                 socket.send_multipart([peer, _REFUSED, request, b""], zmq.NOBLOCK)
             else:
                 at_work[peer, request] = (time.monotonic() + WORD_S, words.split())
@@ -69,7 +69,7 @@ class Gateway:
     def __init__(self, parent: Parent) -> None:
         self.pool: Pool[int, str] = Pool()
         self.loop = Reactor(self.pool.wake_at, lambda now: self._apply_effects(self.pool.tick(now)))
-        self.submitted = self.whole = self.outdated = 0
+        self.asked = self.whole = self.outdated = 0
         self._parent = parent
         self._sockets: dict[str, zmq.Socket[bytes]] = {}
         self._words: dict[int, list[str]] = {}
@@ -86,14 +86,14 @@ class Gateway:
     def ask(self, count: int) -> None:
         now = time.monotonic()
         for _ in range(count):
-            self.submitted += 1
-            self._words[self.submitted] = []
-            self._apply_effects(self.pool.submit(self.submitted, now + DEADLINE_S, now))
+            self.asked += 1
+            self._words[self.asked] = []
+            self._apply_effects(self.pool.submit(self.asked, now + DEADLINE_S, now))
         self._parent.say(f"{count} requests: {count - self.pool.waiting} sent, {self.pool.waiting} queued")
 
     def wait_for_answers(self) -> None:
         run_until(self.loop, lambda: not len(self.pool), "all requests to finish")
-        self._parent.say(f"{self.whole} of {self.submitted} callers have a complete response")
+        self._parent.say(f"{self.whole} of {self.asked} callers have a complete response")
 
     def wait_until(self, name: str, state: str) -> None:
         run_until(self.loop, lambda: self.pool.state(name) == state, f"{name} {state}")
@@ -127,7 +127,7 @@ class Gateway:
             if kind != _HERE:
                 self._on_response(name, kind, int(request), word.decode(), now)
             elif self.pool.state(name) is None:
-                self._apply_effects(self.pool.add(name, CAPACITY, now))
+                self._apply_effects(self.pool.add(name, ROOM, now))
 
     def _on_response(self, name: str, kind: bytes, request: int, word: str, now: float) -> None:
         if self.pool.worker_of(request) != name:

@@ -78,7 +78,7 @@ def run(fault: bool) -> None:
             keeper.add(name, weight)
         keeper.keep()
         before = keeper.owners()
-        parent.say(f"{len(KEYS)} keys, each on {COPIES} server groups; group 'large' has weight 2, the rest 1")
+        parent.say(f"{len(KEYS)} keys, each on {COPIES} server groups; group 'large' has double weight")
         parent.say(f"first owners: {shares(before)}")
         if fault:
             parent.kill("middle")

@@ -32,7 +32,7 @@ LOG_MAX: Final = 1000
 Table = dict[str, int]
 #: A follower's request: None for the summaries, an int for the entries of that part, or {"part": number} for
 #: one change in that part, after which the publisher pauses until the next request for summaries.
-Query = int | dict[str, int] | None
+Wish = int | dict[str, int] | None
 
 
 def part_of(key: str) -> int:
@@ -89,7 +89,7 @@ class Publisher:
         self._log.append((self._feed.number, key, self.table[key]))
 
     def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
-        query: Query = json.loads(bytes(body))
+        query: Wish = json.loads(bytes(body))
         if isinstance(query, dict):
             self._change([key for key in self.table if part_of(key) == query["part"]])
             self._change_at = math.inf
@@ -149,10 +149,10 @@ class Replica:
         self.rests_at = None
         self._ask({"part": part})
 
-    def _ask(self, query: Query) -> None:
+    def _ask(self, query: Wish) -> None:
         self.asker.ask(self._publisher, json.dumps(query).encode(), query, within_s=10)
 
-    def _on_reply(self, query: Query, body: bytes, _data: bytes) -> None:
+    def _on_reply(self, query: Wish, body: bytes, _data: bytes) -> None:
         answer = json.loads(body)
         if isinstance(query, dict):
             self.rests_at = answer
@@ -172,7 +172,7 @@ class Replica:
         elif self.follower.state == LIVE:
             self._parent.say(f"the replica is in sync at update {self.follower.applied}")
 
-    def _on_expired(self, query: Query) -> None:
+    def _on_expired(self, query: Wish) -> None:
         self._ask(query)
 
     def _updates(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
@@ -199,8 +199,8 @@ def run(fault: bool) -> None:
         if fault:
             _lose_updates(parent, replica)
             _damage(parent, replica)
-        follower = replica.follower
-        parent.say(f"the replica ends in sync at update {follower.applied}; counters: {dict(follower.counters)}")
+        counters = dict(replica.follower.counters)
+        parent.say(f"the replica ends in sync at update {replica.follower.applied}; counters: {counters}")
         replica.close()
 
 

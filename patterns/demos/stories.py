@@ -213,7 +213,7 @@ def snapshot() -> Sequence:
     drawn.sent("publisher", "follower", "update 12, out of order")
     drawn.note("follower", f"{follower.update(12)}: at {follower.applied}")
     push(2.0)
-    drawn.sent("publisher", "follower", f"heartbeat: update {feed.number}, checksum differs from the replica's")
+    drawn.sent("publisher", "follower", f"heartbeat: update {feed.number}, with a different checksum")
     if follower.seen(feed.number, False, 3.0):
         compare([5])
     return drawn

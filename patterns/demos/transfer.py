@@ -54,7 +54,7 @@ class Fetch:
         self.loop = Reactor(self.asker.requester.wake_at, self._round)
         self.asker.join(self.loop)
         self.digest = blake2b()
-        self.requests = 0
+        self.asked = 0
         self.most_bytes = 0
         self._parent = parent
         self._sources = sources
@@ -70,7 +70,7 @@ class Fetch:
 
     def _ask(self) -> None:
         for offset, length in self.transfer.ask():
-            self.requests += 1
+            self.asked += 1
             # Tag the request with its source, so that a late failure is attributed to the right source.
             tag = (offset, self._sources[0])
             self.asker.ask(self._parent.endpoint(tag[1]), b"%d %d" % (offset, length), tag, CHUNK_TIMEOUT_S)
@@ -109,7 +109,7 @@ def run(fault: bool) -> None:
         right = fetch.digest.digest() == blake2b(large_object()).digest()
         parent.say(f"transfer complete; the digest is {'right' if right else 'WRONG'}")
         parent.say(
-            f"{-(-SIZE_BYTES // CHUNK_BYTES)} chunks, {fetch.requests} requests, "
+            f"{-(-SIZE_BYTES // CHUNK_BYTES)} chunks, {fetch.asked} requests, "
             f"peak of {fetch.most_bytes >> 20} MiB in flight or buffered (limit: {CREDIT_BYTES >> 20} MiB)"
         )
         fetch.asker.close()

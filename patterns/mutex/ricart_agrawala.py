@@ -233,8 +233,7 @@ class RicartAgrawala:
         self.state = after
 
     def check(self) -> None:
-        """Assert that we await replies only while requesting the lock, and withhold ours only until unlock.
-        """
+        """Assert that only a requester of the lock awaits replies, and only it or a holder defers any."""
         assert bool(self._awaited) == (self.state == WAITING)
         assert self.state in (WAITING, HELD) or not self._deferred
         assert not self._awaited & self._suspects

@@ -316,7 +316,7 @@ class TokenRing:
                 raise RemoteError(f"member {sender} sent an invalid token for ring {members}", self._history)
         elif kind == ANSWER:
             if number > self._search:
-                raise RemoteError(f"member {sender} replied to unknown lost-token search {number}", self._history)
+                raise RemoteError(f"member {sender} replied to unknown token search {number}", self._history)
         elif kind != PROBE:
             raise RemoteError(f"member {sender} sent unknown message kind {kind}", self._history)
 

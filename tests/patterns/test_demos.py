@@ -31,7 +31,7 @@ TOLD = {
     ],
     "jobs": ["kills left", "as incarnation 2", "8 jobs done"],
     "transfer": ["kills first", "switches source from first to second", "the digest is right"],
-    "snapshot": ["is live", "resending them", "starting a resync", "1 of 8 parts differ", "ends live"],
+    "snapshot": ["is in sync", "resending them", "starting a resync", "1 of 8 parts differ", "ends in sync"],
     "fair": ["sends 3000 requests/s", "upload:", "2 workers, as at the beginning"],
     "pool": [
         "kills left",
@@ -92,7 +92,7 @@ def test_the_heartbeat_demo_ends_alive_however_long_a_process_takes_to_start(tmp
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True
     )
-    assert done.stdout.splitlines()[-1].endswith("blue is alive; only its second incarnation counts")
+    assert done.stdout.splitlines()[-1].endswith("blue is alive; only its heartbeats since the restart count")
 
 
 def test_the_processes_of_a_demo_end_with_it_even_if_it_is_killed() -> None:

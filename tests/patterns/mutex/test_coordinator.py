@@ -290,7 +290,7 @@ def test_a_grant_of_a_request_given_up_is_given_back() -> None:
 def test_a_refused_member_tells_the_number_with_its_next_request() -> None:
     made = member()
     TO_STATE[HELD](made)
-    assert made.refused(40, 1.0) == [Lost(1, "the resource has seen a higher number")]
+    assert made.refused(40, 1.0) == [Lost(1, "the shared resource has seen a newer fencing token")]
     assert made.release(1.0) == [Send(SERVER, leave(A, 1, 1))]
     assert made.request(1.0) == [Send(SERVER, ask(A, 2, fence=40))]
     assert made.receive(grant(39, number=2), 1.1) == []  # of no use: it asks again

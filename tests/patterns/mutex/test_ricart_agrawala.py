@@ -198,7 +198,7 @@ def test_a_refused_member_lets_go_at_once_and_asks_under_a_higher_stamp() -> Non
     mine = enter(made)
     made.receive(ask(B, 12), 0.0)
     effects = made.refused(stamp(30, C), 0.0)
-    assert effects[0] == Lost(mine, "the resource has seen a higher number")
+    assert effects[0] == Lost(mine, "the shared resource has seen a newer fencing token")
     assert sent(effects) == [(B, REPLY, stamp(12, B))]
     made.release(0.0)
     assert sent(made.request(0.0))[0][2] > stamp(30, C)

@@ -253,7 +253,7 @@ def test_a_holder_that_hears_of_a_newer_token_loses_its_own() -> None:
     made = member()
     TO_STATE[HELD](made)
     effects = made.receive(probe(B, fence=number(2)), 1.0)
-    assert effects[0] == Lost(FIRST, "a newer token was made")
+    assert effects[0] == Lost(FIRST, "another process created a newer lock token")
     assert made.release(1.1) == []
 
 
@@ -262,7 +262,7 @@ def test_a_newer_token_that_comes_to_a_holder_goes_on_to_the_next() -> None:
     TO_STATE[HELD](made)
     newer = number(2, maker=C)
     assert made.receive(token(newer), 1.0) == [
-        Lost(FIRST, "a newer token was made"), Send(B, token(newer + PASS, sender=A))
+        Lost(FIRST, "another process created a newer lock token"), Send(B, token(newer + PASS, sender=A))
     ]  # fmt: skip
     assert made.state == LOST
 
@@ -270,7 +270,7 @@ def test_a_newer_token_that_comes_to_a_holder_goes_on_to_the_next() -> None:
 def test_a_refused_token_is_dropped_and_the_next_one_is_above_the_number() -> None:
     made = member()
     TO_STATE[HELD](made)
-    assert made.refused(number(5), 1.0) == [Lost(FIRST, "the resource has seen a higher number")]
+    assert made.refused(number(5), 1.0) == [Lost(FIRST, "the shared resource has seen a newer fencing token")]
     assert made.release(1.0) == []
     made.request(1.0)
     made.poll(1.0 + LOST_S)

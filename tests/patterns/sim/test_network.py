@@ -354,7 +354,7 @@ def test_push_and_pull() -> None:
 
 def test_our_own_mistakes_are_told_apart() -> None:
     pair = Pair()
-    with pytest.raises(LocalError, match="in use by far"):
+    with pytest.raises(LocalError, match="in use by simulated host far"):
         pair.bind()
     with pytest.raises(LocalError, match="already connected"):
         pair.client.connect("far:2")
