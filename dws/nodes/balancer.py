@@ -64,7 +64,7 @@ def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
 
 
 def _rebuild(settings: BalancerSettings, host: str) -> bool:
-    """Build a new catalog from the web servers' inventories. Return False if interrupted."""
+    """Rebuild the catalog from the lists of pages that the web servers hold. Return False if interrupted."""
     epoch, expected = 0, []
     if LmdbCatalogStore.exists(settings.data):
         old = LmdbCatalogStore(settings.data)
@@ -93,5 +93,5 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
 def local_log(
     commit: Callable[[Sequence[Decision]], Sequence[int]], rest: Callable[[], float | None] = lambda: None
 ) -> MakeLog:
-    """Return a factory for a single balancer's decision log. See `LocalLog` for the arguments."""
+    """Return a factory for the log that writes catalog updates to the local disk, outside HA mode."""
     return lambda context, handle, used, endpoint: LocalLog(context, commit, handle, used, rest)

@@ -105,7 +105,7 @@ class _Incarnation:
         return leader.endpoint if leader is not None else ""
 
     def run(self) -> EndRun | None:
-        """Run the node. Return the Leave effect that ended the run, or None if a signal stopped it."""
+        """Run the balancer until it must step down or exit. Return the reason, or None after a signal."""
         pages = len(self._standby.catalog.pages)
         try:
             self._node.run(f"on standby, sharing {self._settings.peers} with its peers; {pages} pages")

@@ -175,7 +175,8 @@ class _Link:
         self._monitor.close()
 
     def silent(self) -> None:
-        """Check for a key mismatch after a timeout. A connected balancer is just on standby or hung."""
+        """Handle a request timeout: if the connection is down, check for a mismatch of the cluster's keys. If
+        it is up, the balancer is just on standby or hung."""
         if self._is_up:
             return
         self._refusals.silent(self.endpoint)

@@ -81,11 +81,11 @@ class BalancerSettings(Struct):
 def make_balancer(
     settings: BalancerSettings, store: CatalogStore, now: float, warm: WarmState | None = None
 ) -> "tuple[Balancer, Recorder | None]":
-    """Create the balancer's state machine, and its recorder if recording is enabled. A recorded balancer
-    ignores `warm` and starts from the catalog alone, as it will in `dws sim replay`."""
+    """Create the balancer's state machine, and its event recorder if `--record` is set."""
     if settings.record is not None:
         from dws.nodes.recording import recorded_balancer
 
+        # Ignore the standby's in-memory state (`warm`) and load the catalog, as `dws sim replay` will.
         recorded = recorded_balancer(settings.record, store, settings.config, now)
         if recorded is not None:
             return recorded
@@ -96,7 +96,7 @@ def make_balancer(
 
 
 class _Link:
-    """The monitored PUSH socket that sends jobs to one web server. `Calls` owns the DEALER socket."""
+    """The balancer's PUSH socket that sends jobs to one web server, with its connection monitor."""
 
     def __init__(self, push: "zmq.Socket[bytes]", monitor: RekeyingMonitor, connect: Connect) -> None:
         self.push = push
@@ -110,7 +110,7 @@ class BalancerNode:
 
     Args:
         machine: The state machine: a Balancer, or the Rebuild or Standby that precedes it.
-        cluster: The cluster id, which is the realm in every frame.
+        cluster: The cluster id, which every message header carries.
         recorder: If given, all events pass through this recorder on their way to the state machine.
     """
 
@@ -213,7 +213,7 @@ class BalancerNode:
         self._set_machine(machine, recorder)
 
     def join(self, cluster: bytes) -> None:
-        """Set the cluster id (realm) for all frames from now on."""
+        """Set the cluster id that this balancer sends and expects in message headers from now on."""
         self.cluster = cluster
         for service in self._services:
             service.replier.realm = cluster
@@ -232,7 +232,7 @@ class BalancerNode:
         _log.info("balancer is stopping")
 
     def close(self) -> None:
-        """Flush the pending decisions, then release all resources, even if the flush fails."""
+        """Write the pending catalog updates, then release all resources, even if that write fails."""
         try:
             self._log.close()
         finally:

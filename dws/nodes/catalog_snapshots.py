@@ -1,4 +1,4 @@
-"""Transfer of catalog snapshots to a balancer that is too far behind to catch up from the shared log.
+"""Transfer of catalog snapshots to a balancer that is too far behind to catch up from the log in etcd.
 
 A snapshot is a file next to the catalog. Only one exists at a time, and all requesting balancers share it. It
 is deleted when it has not been requested for a while.
@@ -31,7 +31,7 @@ _REPLY_TIMEOUT_S: Final = 5.0
 
 
 class CatalogSnapshots:
-    """The sending side of catalog snapshots. Call `answer` and `close` only from the node's event loop."""
+    """Serves snapshots of this balancer's catalog to other balancers. Use it only in the event loop."""
 
     def __init__(self, store: SharedLmdbCatalogStore) -> None:
         self._store = store
@@ -101,8 +101,8 @@ class _Snapshot:
 
 
 def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], bool]) -> Iterator[bytes]:
-    """Download another balancer's catalog and yield it in chunks. `endpoint` is its port for web servers.
-    Raise the balancer's error, or TimedOut if the download stalls or `is_wanted` returns False."""
+    """Download another balancer's catalog and yield it in chunks. Raise that balancer's error, or TimedOut if
+    the download stalls or is cancelled because the callback `is_wanted` returns False."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     poller = zmq.Poller()
     requester: Requester[None] = Requester(random.getrandbits(63), learn_realm=True)
@@ -113,6 +113,7 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
     try:
         copy, offset, size, data_at = b"", 0, 1, time.monotonic()
         while offset < size:
+            # `endpoint` is the port on which that balancer accepts requests from web servers.
             answer, data = _request(calls, poller, endpoint, ReadCatalog(copy, offset))
             if not is_wanted():
                 raise TimedOut("the download was cancelled because the balancer is stopping")

@@ -21,11 +21,13 @@ Handle = Callable[[Any], None]
 
 
 class DecisionLog(Protocol):
-    """A durable log that emits a `Persisted` event per decision, in order. Use it only in the event loop."""
+    """A durable log of catalog updates, which reports each one in order once it is persisted. Use it only in
+    the event loop."""
 
     @property
     def refusal(self) -> Callable[[], Error | None] | None:
-        """A function that returns the error with which to reject clients now. None if it never rejects."""
+        """A function that returns an error while this balancer must reject clients, for example on standby.
+        None for a log that never requires this."""
 
     def attend(self, reactor: Reactor) -> None:
         """Register the log's sockets with the node's event loop."""
@@ -33,17 +35,16 @@ class DecisionLog(Protocol):
     def submit(self, decision: Decision) -> None: ...
 
     def wake_at(self) -> float | None:
-        """Return the time.monotonic() value at which `on_round` next has work, or None."""
+        """Return the time.monotonic() value at which the log's next timer is due, or None."""
 
     def on_round(self) -> None: ...
 
     def close(self) -> None:
-        """Flush the pending decisions, and raise any error that prevents this."""
+        """Write the pending catalog updates, and raise any error that prevents this."""
 
 
 class LocalLog:
-    """The decision log of a single balancer, which writes directly to the local catalog. The writer thread
-    calls `commit` to persist decisions and get their numbers, and calls `rest` when idle."""
+    """The log of catalog updates for a single balancer, which writes directly to the local catalog."""
 
     refusal: Callable[[], Error | None] | None = None
 
@@ -56,6 +57,7 @@ class LocalLog:
         rest: Callable[[], float | None],
     ) -> None:
         self._handle = handle
+        # The writer thread calls `commit`, which returns the decisions' numbers, and `rest` when idle.
         self._writer: Writer[Decision, int] = Writer(
             context, "dws-writer", commit, {"decisions": (1, QUEUE_DECISIONS)}, _BATCH_DECISIONS, used, rest
         )

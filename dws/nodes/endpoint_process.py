@@ -33,7 +33,7 @@ _READ_EXPIRY_EVERY_S: Final = 5.0
 
 
 class HttpSettings(Struct, frozen=True):
-    """The settings of a web server's HTTP endpoint. Port -1 turns it off; 0 picks a port and keeps it."""
+    """The settings of a web server's HTTP endpoint."""
 
     port: int = -1
     listings: bool = False
@@ -76,7 +76,7 @@ class EndpointProcess:
         self._start_at: float | None = None
         self._read_expiry_at = 0.0
         self.certificate: dict[str, int] = {}
-        """The certificate's expiry, for the web server's statistics; empty without HTTPS."""
+        """The TLS certificate's expiry time, for the web server's statistics; empty without HTTPS."""
 
     @property
     def pid(self) -> int | None:

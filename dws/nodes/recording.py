@@ -50,7 +50,7 @@ class RecordSettings(Struct, frozen=True):
 
 
 class RecordingFile:
-    """A recording sink that writes to a new file. Creating it may raise ConfigError or OSError."""
+    """A new file that `--record` writes a node's events to. Creating it may raise ConfigError or OSError."""
 
     def __init__(self, path: Path, max_bytes: int) -> None:
         if max_bytes < BYTES_MIN:
@@ -93,7 +93,7 @@ class RecordingFile:
 
 
 def open_file(settings: RecordSettings, name: str, start: int) -> RecordingFile | None:
-    """Open the recording file for this start of a node. At the directory's limit, log it and return None."""
+    """Open the `--record` file for this run of a node, or log and return None if there are too many."""
     path = settings.path
     if path.is_dir():
         name = re.sub(r"[^A-Za-z0-9._-]", "_", name)
@@ -112,7 +112,7 @@ def open_file(settings: RecordSettings, name: str, start: int) -> RecordingFile 
 def recorded_balancer(
     settings: RecordSettings, store: CatalogStore, config: Config, now: float
 ) -> tuple[Balancer, Recorder] | None:
-    """Return a balancer state machine and its recorder, or None if the limit on recordings is reached."""
+    """Return a balancer state machine and its event recorder, or None if too many recordings exist."""
     file = open_file(settings, "balancer", store.head.epoch)
     if file is None:
         return None
@@ -138,7 +138,7 @@ def recorded_webserver(
     now: float,
     balancers: int,
 ) -> tuple[WebServer, Recorder] | None:
-    """Return a web server state machine and its recorder, or None if the limit on recordings is reached."""
+    """Return a web server state machine and its event recorder, or None if too many recordings exist."""
     file = open_file(settings, name, store.identity.incarnation >> 32)
     if file is None:
         return None

@@ -96,7 +96,7 @@ class _EtcdPool:
 
 
 class SharedLog:
-    """The DecisionLog of a high-availability balancer, which is stored in etcd.
+    """The log of catalog updates that high-availability balancers share in etcd.
 
     Args:
         shared: The etcd client, which this log closes.
@@ -169,8 +169,8 @@ class SharedLog:
             self._perform(self._election.poll(now))
 
     def close(self) -> None:
-        """Close the log, discarding decisions that are not in etcd yet. A leader resigns first, so that the
-        other balancers need not wait for its lease to expire."""
+        """Close the log, discarding catalog updates that are not in etcd yet. A leader resigns first, so that
+        the other balancers need not wait for its lease to expire."""
         self._perform(self._election.resign(lease_clock()))
         try:
             self._writer.close()

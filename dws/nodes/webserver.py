@@ -197,7 +197,7 @@ class _CpuShare:
 
 
 class _DiskThreads:
-    """The disk writer and checker threads, with their pending operations. `used` is passed to Writer."""
+    """A web server's two disk threads: one writes to the store, and the other verifies stored pages."""
 
     def __init__(
         self,
@@ -222,7 +222,7 @@ class _DiskThreads:
         self.written_socket, self.inspected_socket = self._writer.socket, self._checker.socket
 
     def write(self, effect: Write) -> bool:
-        """Queue a write, which starts at the next `begin`. Return False if the write queue is full."""
+        """Queue a disk write without starting it yet. Return False if the write queue is full."""
         accepted = self._writer.submit(effect.kind, effect, max(1, effect.cost_bytes), ring=False)
         if accepted:
             self._pending_writes.submitted(time.monotonic())
@@ -363,7 +363,8 @@ class _StateMachine:
 def _make_state_machine(
     settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints, balancers: int
 ) -> "tuple[WebServer, Recorder | None]":
-    """Create the state machine and its recorder, which is None if recording is off or at its file limit."""
+    """Create the state machine and its event recorder (None without `--record`, or if too many files exist).
+    """
     now = time.monotonic()
     if settings.record is not None:
         from dws.nodes.recording import recorded_webserver

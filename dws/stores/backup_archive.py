@@ -64,10 +64,11 @@ class BackupEntry(Struct, omit_defaults=True):
 
 
 class BackupFooter(Struct):
-    """The last line of a backup manifest. `one_moment` is True if the backup is a consistent snapshot."""
+    """The last line of a backup manifest: the backup's page count and total size."""
 
     pages: int
     bytes: int
+    # True if the backup is a consistent snapshot of the cluster.
     one_moment: bool
 
 
@@ -123,7 +124,7 @@ class Archive:
             return _decoded(msgspec.json.Decoder(BackupFooter).decode, last, f"{file.name}, last line")
 
     def baseline(self) -> str:
-        """Return the name that `set_baseline` stored, or an empty string."""
+        """Return the name of the backup that new backups are compared with, or "" if none is set."""
         return self._baseline.read_text("ascii", "replace").strip() if self._baseline.exists() else ""
 
     def _manifest(self, backup: str) -> Path:
@@ -136,7 +137,7 @@ class Archive:
         return self._objects / digest[:2] / digest
 
     def check(self, digest: str) -> Path:
-        """Verify an object's digest and return its path. Raises IntegrityError if it is missing or damaged.
+        """Return the path of the content file with this digest. Raises IntegrityError if missing or damaged.
         """
         path = self.path(digest)
         try:
@@ -148,7 +149,7 @@ class Archive:
         return path
 
     def read(self, digest: str) -> bytes:
-        """Return the bytes of a small object. Raises IntegrityError if it is missing or damaged."""
+        """Return the backed-up content with this digest. Raises IntegrityError if missing or damaged."""
         return self.check(digest).read_bytes()
 
 
@@ -169,7 +170,7 @@ class WritableArchive(Archive):
         return self._waiting[digest].read_bytes() if digest in self._waiting else super().read(digest)
 
     def add(self, data: bytes) -> None:
-        """Store `data` as an object, unless the archive already has it."""
+        """Store page content in the backup directory, unless identical content is already there."""
         digest: str = blake3(data).hexdigest()
         if not self.has(digest):
             path = self.new_path()
@@ -177,11 +178,11 @@ class WritableArchive(Archive):
             self.take(path, digest, len(data))
 
     def new_path(self) -> Path:
-        """Return a new temporary path. Write an object of any size there, then pass it to `take`."""
+        """Return a new temporary path in the backup directory, for content to be added with `take`."""
         return self._incoming / secrets.token_hex(8)
 
     def take(self, path: Path, digest: str, size: int) -> None:
-        """Store the file at `path`, which came from `new_path`, as the object with this digest."""
+        """Move a temporary file (from `new_path`) into the backup directory, named by its content digest."""
         if self.has(digest):
             path.unlink()
             return
@@ -192,7 +193,7 @@ class WritableArchive(Archive):
             self._flush()
 
     def _flush(self) -> None:
-        """Sync the pending objects, rename them to their final names, and sync their directories."""
+        """Fsync the newly added content files and move them from temporary to final names."""
         _sync(self._waiting.values())
         folders = set()
         for digest, path in self._waiting.items():
@@ -218,7 +219,7 @@ class WritableArchive(Archive):
         return path, end
 
     def finish(self, manifest: Path, end: BackupFooter) -> str:
-        """Make the pending objects durable, then publish the manifest. Return the new backup's name."""
+        """Complete a backup: fsync its content files, then publish its manifest. Return its name."""
         with manifest.open("ab") as file:
             file.write(msgspec.json.encode(end) + b"\n")
         self._flush()
@@ -240,7 +241,7 @@ class WritableArchive(Archive):
         _sync([self.directory])
 
     def keep(self, count: int) -> int:
-        """Keep the newest `count` backups and the objects they use. Return the number of backups deleted."""
+        """Delete all but the newest `count` backups, and unused content. Return how many were deleted."""
         backups = self.backups()
         old = backups[:-count]
         if not old:
@@ -257,7 +258,7 @@ class WritableArchive(Archive):
         return len(old)
 
     def set_aside(self, digest: str) -> Path:
-        """Move a damaged object to `damaged/`, so that a good copy can be added. Return its new path."""
+        """Move a corrupt content file to `damaged/`, so that it can be replaced. Return its new path."""
         aside = self.directory / "damaged" / digest
         aside.parent.mkdir(exist_ok=True)
         return self.path(digest).replace(aside)
@@ -270,7 +271,10 @@ class WritableArchive(Archive):
 
 @contextmanager
 def writable(directory: Path) -> Iterator[WritableArchive]:
-    """Lock a backup directory, creating it if needed. Raises ConfigError if in use or it has other files."""
+    """Lock a backup directory for writing, creating it if needed.
+
+    Raises ConfigError if another process has locked it, or if it is neither empty nor a backup directory.
+    """
     manifests = directory / "manifests"
     if not manifests.is_dir() and directory.exists() and any(directory.iterdir()):
         raise ConfigError(f"{directory} is not empty and not a backup directory; use a new or empty one")
@@ -315,7 +319,7 @@ def _decoded(decode: Callable[[bytes], _Line], line: bytes, where: str) -> _Line
 
 
 def _until(text: str) -> str:
-    """Convert a time (UTC by default) or a date (its last second) into the format of backup names."""
+    """Convert an ISO time (UTC by default) to a backup name. A date alone means the end of that day."""
     try:
         moment = datetime.fromisoformat(text.strip())
     except ValueError:

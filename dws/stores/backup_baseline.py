@@ -14,9 +14,9 @@ from dws.temporary_pages import is_temporary
 
 
 def baseline_for(archive: Archive, backup: str) -> str | None:
-    """Return the backup that `backup` is compared with, or None if there is no other.
+    """Return the name of the backup against which a new backup is checked for lost pages, or None.
 
-    If the directory names no baseline, or that backup was deleted, the one with the most pages is used.
+    This is the last accepted backup. If that is unknown or was deleted, it is the one with the most pages.
     """
     backups = archive.backups()
     if (named := archive.baseline()) in backups:
@@ -34,10 +34,10 @@ def describe_loss(archive: Archive, baseline: str, backup: str) -> str:
 
 
 def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: float) -> tuple[int, int]:
-    """Return how many pages of `old` are missing from `new`, and how many were compared.
+    """Return (pages missing from the `new` backup, pages compared), comparing with `old` by page name.
 
-    Pages are compared by name. Expired and temporary pages are left out. Deploys replace a site's blobs,
-    so a blob counts as lost only if its whole site is gone.
+    Expired and temporary pages are left out. Each deploy of a website replaces its files, so those count as
+    lost only if the whole site is gone.
     """
     names = {page_key(entry.name) for entry in new}
     lost = total = 0

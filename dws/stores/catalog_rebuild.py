@@ -1,7 +1,7 @@
-"""Build a new catalog from the web servers' records, and swap it in for the old one.
+"""Rebuild a balancer's catalog (its page metadata) from the pages that the web servers hold.
 
-A closed catalog is a single file, CATALOG_NAME, in a locked directory. It is replaced by one rename, so a
-crash leaves either the old catalog or the new one.
+A closed catalog is a single file in a locked directory. It is replaced by one rename, so a crash leaves
+either the old catalog or the new one.
 """
 
 import itertools
@@ -48,11 +48,7 @@ def write_rebuilt(
     starts: Iterable[tuple[int, int]] = (),
     map_bytes: int = MAP_BYTES,
 ) -> Path | None:
-    """Replace the catalog in `path` with a new one. Return the path of the old catalog's backup, if any.
-
-    `epoch` is that of the new catalog's first start; opening the catalog increments it. `records` has one
-    record per name. `decision` and `starts` are the highest decision number and the (epoch, nonce) pairs that
-    the servers know. A server rejects a catalog that is behind its decision number or lacks its start.
+    """Write a new catalog into the directory `path`. Return the path of the old catalog's backup, if any.
 
     Raises Refused if the directory is in use, or Full. After any error the old catalog is unchanged.
     """
@@ -64,13 +60,17 @@ def write_rebuilt(
         environment, tables = open_catalog(path / _REBUILDING, map_bytes)
         try:
             with environment.begin(write=True) as txn:
+                # Opening the catalog later increments this epoch.
                 head = standalone_head(cluster, epoch, rebuilt=True)
                 write_start(txn, tables, head, new_nonce(random_bytes))
+                # A web server rejects a catalog that lacks the last decision number or balancer start (epoch,
+                # nonce) that it has seen, so store the ones that the servers reported.
                 txn.put(b"decision", number_key(decision), db=tables.meta)
                 for start in starts:
                     txn.put(start_key(*start), b"", db=tables.starts)
                 for server in servers:
                     put_server(txn, tables, server)
+            # `records` has one record per page name.
             remaining = (replace(each, expires=expiry_after_rebuild(each)) for each in records)
             while some := list(itertools.islice(remaining, _RECORDS_PER_TRANSACTION)):
                 with environment.begin(write=True) as txn:

@@ -1,8 +1,8 @@
-"""A CatalogStore implemented with LMDB and a write-ahead journal.
+"""A balancer's catalog (its page metadata) on disk, implemented with LMDB and a write-ahead journal.
 
-An LMDB commit writes about ten scattered disk pages and syncs twice. Decisions are therefore made durable in
-the journal first, and checkpointed to LMDB in bulk: when the writer is idle, when the journal is full, and on
-close. Opening the catalog after a crash replays the journal.
+An LMDB commit writes about ten scattered disk pages and syncs twice. Catalog updates (decisions) are
+therefore made durable in the journal first, and copied to LMDB in bulk: when the writer is idle, when the
+journal is full, and on close. Opening the catalog after a crash replays the journal.
 """
 
 import os
@@ -68,7 +68,7 @@ _decode_batch = msgspec.msgpack.Decoder(RememberedBatch).decode
 
 
 class DecisionGroup(Struct, array_like=True):
-    """Decisions that were committed together, and the wall-clock time of the commit."""
+    """Catalog updates that were committed together, and the wall-clock time of the commit."""
 
     at: float
     decisions: list[Decision]
@@ -82,7 +82,7 @@ def _remembered(decision: Decision, decided_at: float) -> RememberedBatch:
 
 
 class _JournalOnly:
-    """Decisions that are only in the journal. Replaced rather than cleared, because readers take no lock."""
+    """Catalog updates that are in the write-ahead journal but not yet in LMDB."""
 
     def __init__(self) -> None:
         self.groups: list[DecisionGroup] = []
@@ -90,10 +90,9 @@ class _JournalOnly:
 
 
 class LmdbCatalogStore:
-    """A catalog stored in a directory. Opening it locks the directory and fsyncs a new start.
+    """A balancer's catalog in a directory. Opening it locks the directory and durably begins a new epoch.
 
-    `leaves_peers` allows a catalog that was used in HA mode to be opened by a single balancer. Only the
-    writer thread may call `commit`. Any thread may read concurrently.
+    Only the writer thread may call `commit`. Any thread may read concurrently.
     """
 
     head: CatalogHead
@@ -107,8 +106,9 @@ class LmdbCatalogStore:
         map_bytes: int = MAP_BYTES,
         leaves_peers: bool = False,
     ) -> None:
-        """Open or create the catalog. Raises Refused (in use, not a catalog, or out of epochs), ConfigError
-        (`map_bytes` is too large), OSError or lmdb.Error."""
+        """Open or create the catalog. Raises OSError, lmdb.Error, ConfigError if `map_bytes` is too large, or
+        Refused if the directory is in use, is not a catalog, or its epoch counter would overflow."""
+        # True lets a single balancer open a catalog that was used in HA mode.
         self._leaves_peers = leaves_peers
         self.path = path
         self._wall_clock = wall_clock
@@ -145,7 +145,7 @@ class LmdbCatalogStore:
             self._lock.close()
 
     def load(self) -> Iterator[Record]:
-        """Yield all records in arbitrary order, from a snapshot taken when iteration starts."""
+        """Yield the metadata of all pages in any order, from a snapshot taken when iteration starts."""
         with self._checkpoint_lock:
             groups, txn = list(self._pending.groups), self._environment.begin()
         pending: dict[str, Record | None] = {}
@@ -161,7 +161,7 @@ class LmdbCatalogStore:
         yield from (each for each in pending.values() if each is not None)
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
-        """Return the result of a committed batch, or None if the batch is unknown or past its `forget_at`."""
+        """Return the version that an upload batch was committed as, or None if unknown or expired."""
         remembered = self._pending.outcomes.get(batch)
         if remembered is None:
             with self._environment.begin() as txn:
@@ -172,16 +172,16 @@ class LmdbCatalogStore:
         return remembered if remembered.forget_at > self._wall_clock() else None
 
     def knows_start(self, epoch: int, nonce: int) -> bool:
-        """Return True if this catalog, or the one that it was rebuilt from, had this balancer start."""
+        """Return True if the catalog's history includes a balancer startup with this epoch and nonce."""
         with self._environment.begin() as txn:
             return txn.get(start_key(epoch, nonce), db=self._tables.starts) is not None
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Durably apply the decisions in order, either all or none.
+        """Durably apply the catalog updates in order, either all or none.
 
-        Raises Stale if the catalog has a later start than `epoch`, or Full if the disk or the LMDB map is
-        full. Nothing is written in either case. Raises lmdb.Error if the disk fails, and then Refused on
-        every later call until the catalog is reopened.
+        Raises Stale if a balancer with a later epoch has opened the catalog, or Full if the disk or the LMDB
+        map is full. Nothing is written in either case. Raises lmdb.Error if the disk fails, and then Refused
+        on every later call until the catalog is reopened.
         """
         group = DecisionGroup(self._wall_clock(), list(decisions))
         if self._failure is None and self._append_to_journal(group, epoch):
@@ -192,8 +192,8 @@ class LmdbCatalogStore:
             self._apply(txn, group)
 
     def rest(self) -> float | None:
-        """Checkpoint the journal if the writer has been idle long enough. Return the seconds until the next
-        call, or None if no call is needed before the next commit. Raises the same errors as `commit`."""
+        """Copy the write-ahead journal to LMDB if the writer is idle. Return the seconds until this should be
+        called again, or None if not before the next commit. Raises the same errors as `commit`."""
         if not self._pending.groups or self._failure is not None:
             return None
         wait_s = self._committed_at + _IDLE_S - time.monotonic()
@@ -205,7 +205,7 @@ class LmdbCatalogStore:
     # -- the journal ---------------------------------------------------------------------
 
     def _append_to_journal(self, group: DecisionGroup, epoch: int) -> bool:
-        """Append the decisions to the journal. Return False if they do not fit or there is no journal."""
+        """Append catalog updates to the journal. Return False if they do not fit or there is no journal."""
         text = encode(group)
         if self._journal is None or len(text) > _JOURNAL_RECORD_MAX_BYTES:
             return False
@@ -226,7 +226,6 @@ class LmdbCatalogStore:
         return True
 
     def _checkpoint(self) -> None:
-        """Copy the journal's decisions to LMDB and rewind the journal."""
         if self._journal is not None and self._pending.groups:
             self._flush_journal(self._journal)
             self._journal.rewind()
@@ -234,12 +233,13 @@ class LmdbCatalogStore:
     def _flush_journal(self, journal: Journal, head: StoredHead | None = None) -> None:
         with self._checkpoint_lock:
             self._apply_groups(self._pending.groups, journal.number, head)
+            # Replace the object instead of clearing it, because readers take no lock.
             self._pending = _JournalOnly()
 
     def _apply_groups(
         self, groups: Sequence[DecisionGroup], number: int, head: StoredHead | None = None
     ) -> None:
-        """Write decisions to LMDB, with the last journal record's `number` and an optional new header."""
+        """Write catalog updates from the journal to LMDB. `number` is the last journal record among them."""
         with self._writing([decision for group in groups for decision in group.decisions]) as txn:
             for group in groups:
                 self._apply(txn, group)
@@ -261,7 +261,7 @@ class LmdbCatalogStore:
         path.unlink(missing_ok=True)
 
     def _close_journal(self, journal: Journal) -> None:
-        """Checkpoint and delete the journal. If the disk is full, the next open replays it instead."""
+        """Copy the journal to LMDB and delete it. If the disk is full, keep it for the next startup."""
         journal.close()
         if self._failure is not None:
             return
@@ -274,7 +274,7 @@ class LmdbCatalogStore:
 
     @contextmanager
     def _writing(self, decisions: Sequence[Decision]) -> "Iterator[lmdb.Transaction[bytes]]":
-        """Open a write transaction for these decisions. It also deletes some expired batch ids."""
+        """Open an LMDB write transaction for catalog updates. It also deletes some expired upload ids."""
         if self._failure is not None:
             raise Refused(f"{self.path}: an earlier commit failed ({self._failure}); reopen the catalog")
         try:
@@ -313,7 +313,6 @@ class LmdbCatalogStore:
                 txn.put(b"decision", number_key(decision.number), db=tables.meta)
 
     def _expire_batches(self, txn: "lmdb.Transaction[bytes]", limit: int) -> None:
-        """Delete up to `limit` expired batch ids, oldest first."""
         now = self._wall_clock()
         cursor = txn.cursor(db=self._tables.forget)
         cursor.first()
@@ -327,8 +326,7 @@ class LmdbCatalogStore:
             limit -= 1
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
-        """Durably record a new start and return the catalog's metadata. The first start creates the cluster
-        id."""
+        """Durably increment the epoch and return the catalog's metadata. A new catalog gets a cluster id."""
         tables = self._tables
         with self._environment.begin(write=True) as txn:
             if txn.get(POSITION, db=tables.meta) is not None and not self._leaves_peers:

@@ -132,7 +132,7 @@ def new_nonce(random_bytes: RandomBytes) -> int:
 
 
 def write_start(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, head: StoredHead, nonce: int) -> None:
-    """Write the catalog header and record a balancer start for its epoch."""
+    """Write the catalog header, and add this balancer startup (epoch and nonce) to the catalog's history."""
     if head.epoch >= 1 << EPOCH_BITS:
         raise Refused(f"the catalog has run out of epochs: {head.epoch} does not fit in {EPOCH_BITS} bits")
     txn.put(b"head", encode(head), db=tables.meta)
@@ -165,6 +165,6 @@ def forget_key(forget_at: float, batch: bytes) -> bytes:
 
 
 def last_nonce(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> int:
-    """Return the nonce of the last balancer start, or 0 if there was none."""
+    """Return the random number that identifies the last balancer startup, or 0 if there was none."""
     cursor = txn.cursor(db=tables.starts)
     return int.from_bytes(cursor.key()[8:]) if cursor.last() else 0

@@ -1,7 +1,8 @@
-"""Segment compaction: reclaim space by copying live pages out of the segments with the most garbage.
+"""Compaction of segments, the append-only files that hold small pages, to reclaim deleted pages' space.
 
-A segment without live pages is simply deleted. Once garbage exceeds WASTE_SHARE, pages are moved in steps
-whose size the caller chooses. Pages that a format 2 store keeps inside LMDB are moved to segments too.
+A segment without live pages is simply deleted. Once garbage exceeds WASTE_SHARE, live pages are copied out of
+the segments with the most garbage, in steps whose size the caller chooses. Pages that the older store format
+2 keeps inside LMDB are moved to segments too.
 """
 
 from collections.abc import Iterator
@@ -19,12 +20,13 @@ _SCAN_COST_BYTES: Final = 256
 
 
 class Compactor:
-    """The compactor of a page store's segments. Only `waste` may be called outside the writer thread.
-    `has_inline` is True if LMDB may still hold page content (format 2)."""
+    """Reclaims disk space by moving live pages out of segment files that contain deleted pages. Only the
+    `waste` method may be called outside the writer thread."""
 
     def __init__(self, of: Segments, live: LiveBytes, *, has_inline: bool) -> None:
         self._segments = of
         self._live = live
+        # True if LMDB may still hold page content, as it did in store format 2.
         self._has_inline = has_inline
         # The key at which the scan of pages inside LMDB continues.
         self._inline_after = b""
@@ -43,20 +45,20 @@ class Compactor:
         )
 
     def ends_in_waste(self) -> bool:
-        """Return True if the active segment has enough garbage to be compacted once it is closed."""
+        """Return True if the segment file being appended to has enough garbage to be worth compacting."""
         last = self._segments.end.segment
         size_bytes = self._segments.sizes.get(last, 0)
         return self._live.by_segment.get(last, 0) < size_bytes * (1 - WASTE_SHARE / 2)
 
     def restart_scan(self) -> None:
-        """Restart the scan, because the transaction with the last moves was aborted."""
+        """Restart the search for pages to compact. Call this after a compacting transaction was aborted."""
         self._left = None
         self._inline_after = b""
 
     def move(
         self, edits: Edits, draft: Draft, entry: FrameMetadata, bytes_max: int, *, all_waste: bool = False
     ) -> None:
-        """Copy about `bytes_max` bytes of live pages into the frame that is being built."""
+        """Do one compaction step: copy about `bytes_max` bytes of live pages into the current commit."""
         left_bytes = bytes_max
         while left_bytes > 0:
             if self._left is None:

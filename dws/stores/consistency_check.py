@@ -78,8 +78,8 @@ class CheckFailed(DwsError):
 
 
 def walk(path: Path, within_s: float) -> CheckResult:
-    """Check the store at `path` in a child process. The caller must hold the directory's lock. Raises
-    CheckFailed, or Refused if the store's format is unknown."""
+    """Run a consistency check (like fsck) of the page store at `path`, in a child process. The caller must
+    hold the directory's lock. Raises CheckFailed, or Refused if the store's format is unknown."""
     read, lifeline = os.pipe()
     try:
         child = subprocess.Popen(
@@ -111,7 +111,8 @@ def walk(path: Path, within_s: float) -> CheckResult:
 
 
 def look(path: Path, within_s: float) -> CheckResult:
-    """Check the store in this process, which may crash it. Raises Refused if the format is unknown."""
+    """Run the consistency check in this process, which a damaged store may crash. Raises Refused if the
+    store's format is unknown."""
     try:
         if _was_never_used(path):
             return CheckResult(text="the store was never used")
@@ -135,7 +136,7 @@ def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
 
 
 def _replay(path: Path) -> None:
-    """Replay the segments into the index, so that the index is consistent with the page files."""
+    """Bring the LMDB index up to date with the commits in the segment files."""
     environment = _open(path, readonly=False)
     try:
         tables, segments = open_tables(environment), Segments(path / SEGMENTS_NAME)
@@ -201,7 +202,7 @@ class _Checker:
         return StoreState() if state is None else decode_state(state)
 
     def _walk_records(self, state: StoreState) -> tuple[str, bool]:
-        """Scan the records. Return an error message (empty if none) and whether the scan completed."""
+        """Check the index's page records. Return an error message or "", and whether all were checked."""
         sums = [0] * MANIFEST_BUCKETS
         size_bytes = large = 0
         with self._environment.begin() as txn:
@@ -236,7 +237,8 @@ class _Checker:
             self._note(record)
 
     def _touch_all(self) -> None:
-        """If the LMDB file looks truncated, touch every inline page, so that any SIGBUS happens here."""
+        """If the LMDB file looks truncated, read the pages in it, so that SIGBUS hits this process instead of
+        the server."""
         info, page_bytes = self._environment.info(), self._environment.stat()["psize"]
         if self._size_bytes >= (info["last_pgno"] + 1) * page_bytes:
             return
@@ -247,7 +249,7 @@ class _Checker:
                     return
 
     def _check_extents(self) -> None:
-        """Mark small pages as damaged if their segment is missing or too short."""
+        """Mark small pages as damaged if the segment file that holds them is missing or too short."""
         with self._environment.begin() as txn:
             for number, (key, extent) in enumerate(txn.cursor(db=self._tables.places)):
                 segment, offset, size = unpack_extent(extent)

@@ -19,17 +19,17 @@ _PROBE_BYTES: Final = 4096
 
 
 class DirectReadCheck:
-    """A one-time check that direct reads really reach a disk. It logs a warning if they do not."""
+    """A one-time check that O_DIRECT reads really reach a disk. It logs a warning if they do not."""
 
     def __init__(self) -> None:
         self.is_done = False
 
     def before(self) -> int:
-        """Return this thread's disk read counter, to be passed to `after` following a direct read."""
+        """Return how many bytes this thread has read from disk. Pass it to `after` after an O_DIRECT read."""
         return -1 if self.is_done else _read_from_disks()
 
     def after(self, path: Path, before: int) -> None:
-        """Warn if a successful direct read did not increase this thread's disk read counter."""
+        """Warn if an O_DIRECT read was served without disk I/O, judging by the kernel's read counter."""
         if before >= 0 and _read_from_disks() == before:
             self.warn(path, "serves direct reads from memory or from another host")
         self.is_done = True
@@ -44,10 +44,10 @@ class DirectReadCheck:
 
 
 class DiskReads:
-    """A single-threaded reader for a short series of direct reads.
+    """A single-threaded reader for a short series of file reads that bypass the OS cache (O_DIRECT).
 
     It keeps the last file open, because reopening it for each page would delay the serving thread more than
-    the read itself. If the file system does not support direct reads, the data may come from the cache.
+    the read itself. If the file system does not support O_DIRECT, the data may come from the cache.
     """
 
     def __init__(self, direct_check: DirectReadCheck) -> None:
@@ -64,7 +64,7 @@ class DiskReads:
         self._close()
 
     def read(self, path: Path, offset: int, size: int) -> memoryview:
-        """Return `size` bytes (fewer at end of file), valid until the next call. Raises OSError."""
+        """Read up to `size` bytes of a file into a buffer that the next call reuses. Raises OSError."""
         if not size:
             return memoryview(b"")
         if path != self._path:
@@ -91,7 +91,6 @@ class DiskReads:
         self._descriptor, self._path = -1, None
 
     def _fill(self, path: Path, buffer: memoryview, offset: int) -> int:
-        """Fill `buffer` from `offset` and return the number of bytes read."""
         if not self._is_direct:
             os.posix_fadvise(self._descriptor, offset, len(buffer), os.POSIX_FADV_DONTNEED)
         before = self._direct_check.before()

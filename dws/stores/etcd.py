@@ -166,11 +166,11 @@ class _Member:
         self.session = session
         self.is_local = _is_local(host)
         self.in_flight = 0
-        """The number of requests in flight to this member."""
+        """The number of requests in flight to this etcd member."""
 
 
 class Etcd:
-    """A `SharedStore` backed by etcd. It connects on the first request."""
+    """An etcd client for the state that balancers share in HA mode. It connects on the first request."""
 
     def __init__(self, address: EtcdAddress) -> None:
         try:
@@ -191,7 +191,7 @@ class Etcd:
             self._session.cert = address.cert, address.key
         protocol = "https" if address.is_secure else "http"
         self._lock = threading.Lock()
-        """Protects the order of the members and their in-flight counts."""
+        """Protects the preference order of the etcd members and their counts of requests in flight."""
         self._members = [_Member(host, port, protocol, self._session) for host, port in address.members]
         # Members are in order of preference. A member that fails moves to the end.
         self._members.sort(key=lambda member: not member.is_local)
@@ -269,7 +269,7 @@ class Etcd:
                 self._probe_at = time.monotonic() + _LOCAL_RETRY_S
 
     def _prefer_local(self, timeout_s: float) -> None:
-        """Prefer the member on this host again, once a probe shows that it can reach the other members."""
+        """Switch back to the etcd member on this host after it failed, once a test read from it succeeds."""
         with self._lock:
             if self._local is None or self._members[0] is self._local or time.monotonic() < self._probe_at:
                 return
@@ -319,7 +319,7 @@ class _Unavailable(Exception):
 
 
 def _post(member: _Member, path: str, body: dict[str, Any], connect_s: float, read_s: float) -> _Reply:
-    """Send one request to a member and return its response. Raises _Unavailable, Full or Refused."""
+    """Send one request to an etcd member and return its response. Raises _Unavailable, Full or Refused."""
     from etcd3gw import Etcd3Client
     from etcd3gw.exceptions import Etcd3Exception
     from requests import RequestException

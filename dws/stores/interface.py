@@ -15,7 +15,7 @@ from dws.messages import Change, Dropped, Record
 
 
 class Identity(Struct, frozen=True):
-    """A web server's durable ids, and the latest balancer start and decision number that it knows of."""
+    """A web server's persistent ids, and the newest balancer epoch and catalog update that it has seen."""
 
     server: bytes  # 16 random bytes, generated when the store is created
     incarnation: int  # start counter << 32 | nonce, incremented and fsynced at each open
@@ -26,7 +26,7 @@ class Identity(Struct, frozen=True):
 
 
 class Blob(Struct):
-    """A page to store: its record, and either its content (`data`) or a staged file's handle (`staged`)."""
+    """A page to store: its metadata, and its content either in memory or in a temporary upload file."""
 
     record: Record
     data: bytes | memoryview | None = None
@@ -38,8 +38,8 @@ class Blob(Struct):
 
 
 class StoreBatch(Struct):
-    """An operation that stores all blobs in one transaction, as one change. It fails with Stale unless the
-    store still has this incarnation and start epoch, so that a delayed write is never applied."""
+    """A store operation that adds several pages atomically. It fails with Stale if the server has restarted
+    or the balancer's epoch has changed since it was issued, so that a delayed write is never applied."""
 
     blobs: list[Blob]
     incarnation: int
@@ -48,7 +48,7 @@ class StoreBatch(Struct):
 
 
 class DropRecords(Struct):
-    """An operation that deletes records in one transaction, as one change. Unknown records are skipped."""
+    """A store operation that deletes several pages atomically. Pages that are not stored are skipped."""
 
     records: list[Dropped]
     incarnation: int
@@ -57,7 +57,7 @@ class DropRecords(Struct):
 
 
 class Remember(Struct):
-    """An operation that persists the cluster id, start and decision number last received from a balancer."""
+    """A store operation that saves the balancer's cluster id, epoch and latest catalog update number."""
 
     cluster: bytes
     start_epoch: int
@@ -66,7 +66,7 @@ class Remember(Struct):
 
 
 class WriteStaged(Struct):
-    """An operation that writes at `offset` of a staged file, creating the file if needed. Not yet durable."""
+    """A store operation that writes to a temporary upload file, creating it if needed. Not yet durable."""
 
     handle: int
     offset: int
@@ -74,8 +74,9 @@ class WriteStaged(Struct):
 
 
 class LinkStaged(Struct):
-    """An operation that verifies part of a page file and, after the last part, hard-links it as the read-only
-    staged file `handle`. It fails if the part is not GOOD or the link cannot be created."""
+    """A store operation that verifies part of a stored page's file and, after the last part, hard-links that
+    file as a read-only temporary upload file. It fails if the part is damaged or the link cannot be created.
+    """
 
     handle: int
     part: "Part"
@@ -83,7 +84,7 @@ class LinkStaged(Struct):
 
 
 class DiscardStaged(Struct):
-    """An operation that deletes staged files. Unknown handles are skipped."""
+    """A store operation that deletes temporary upload files. Unknown handles are skipped."""
 
     handles: list[int]
 
@@ -98,7 +99,7 @@ class Damaged(Struct):
 
 
 class SetAside(Struct):
-    """An operation that quarantines damaged pages and removes their records, as one change.
+    """A store operation that atomically removes damaged pages and moves their content to quarantine.
 
     Each bad chunk is verified once more first. A page that passes this check stays in the store.
     """
@@ -107,7 +108,8 @@ class SetAside(Struct):
 
 
 class KeepCursor(Struct):
-    """An operation that durably saves the scrubber's position. It adds nothing to the change log."""
+    """A store operation that saves how far the background corruption scan has got. It is not reported to the
+    balancer as a change."""
 
     cursor: bytes = field(name="place")  # recordings use the old field name
 
@@ -118,7 +120,7 @@ PageStoreOp = (
 
 
 class OpResult(Struct):
-    """The result of one store operation: the change that it made, or a wire error code and message."""
+    """The result of a store operation: the pages that it added or deleted, or an error code and message."""
 
     change: Change | None = None
     code: str = ""
@@ -148,16 +150,16 @@ class PageStore(Protocol):
 
     @property
     def number(self) -> int:
-        """The sequence number of the last durable change."""
+        """The sequence number of the last durable change (an addition or deletion of pages)."""
 
     def get(self, name: str, version: int) -> bytes | None:
         """Return a copy of a whole page of up to GET_MAX_BYTES, or None if it is not stored here."""
 
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
-        """Lazily yield the `get` result for each page, from one snapshot. An exception ends the iteration."""
+        """Lazily yield each page's content or None, from one snapshot. An exception ends the iteration."""
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
-        """Return `length` bytes from `offset` (fewer at the page's end), or None if it is not stored here."""
+        """Return up to `length` bytes of a page from `offset`, or None if the page is not stored here."""
 
     def record(self, name: str, version: int) -> Record | None: ...
 
@@ -165,20 +167,24 @@ class PageStore(Protocol):
         """Return the concatenated 32-byte digests of the page's chunks, or b"" for a single-chunk page."""
 
     def summary(self) -> tuple[int, list[int]]:
-        """Return the change number and the 256 bucket checksums (see names.record_hash) at that change."""
+        """Return the last change's sequence number, and a checksum of the page list for each of the 256 hash
+        buckets (see names.record_hash). The balancer compares these with its own to find differences."""
 
     def manifest(self, bucket: int, after: bytes, limit: int) -> tuple[list[Record], bytes]:
-        """Return a bucket's records after the cursor `after`, and the next cursor (empty at the end). A
-        cursor has 24 bytes: the big-endian version, followed by the page key."""
+        """List the metadata of the pages in one hash bucket, with pagination. Return the records after the
+        cursor `after`, and the next cursor (empty at the end): a big-endian version and a page key, 24 bytes.
+        """
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
-        """Return up to `limit` changes after number `since`, or None if they were trimmed from the log."""
+        """Return up to `limit` change log entries after number `since`, or None if they are no longer kept.
+        """
 
     def usage(self) -> StoreUsage:
         """Return the number of pages, their total size, and the free space."""
 
+    # Do not rename this method: `--record` files contain its name.
     def place(self) -> bytes:
-        """Return the saved scrubber cursor (empty at first). Recordings depend on this method's name."""
+        """Return the saved position of the background corruption scan, or b"" if there is none."""
 
     def commit(self, ops: Sequence[PageStoreOp]) -> list[OpResult]: ...
 
@@ -193,24 +199,22 @@ GOOD, WRONG, UNREADABLE, NOT_THERE = range(4)
 
 
 class Part(Struct):
-    """A range of `chunks` chunks of a page to verify, starting at index `chunk`.
-
-    `doubted` means that a reader saw corrupt data, so the cached copy in memory is verified too.
-    """
+    """A range of a page to verify: `chunks` consecutive chunks, starting at index `chunk`."""
 
     name: str
     version: int
     chunk: int
     chunks: int
+    # True if a reader saw corrupt data, so the OS's cached copy is verified too.
     doubted: bool = False
 
 
 class PageChecker(Protocol):
-    """The checker thread's interface to a page store. It reads every requested byte, bypassing the OS cache
-    where possible, and compares digests with the page's record. Calls may be slow."""
+    """The interface for verifying stored pages against their digests, used by a background thread. It reads
+    every requested byte, bypassing the OS cache where possible. Calls may be slow."""
 
     def check(self, parts: Sequence[Part]) -> list[int]:
-        """Verify the parts and return a verdict for each. Disk errors become verdicts and are not raised."""
+        """Verify ranges of pages and return a result code for each. Disk errors are returned, not raised."""
 
     def read_back(self) -> None:
         """Test the disk with a small read that bypasses the OS cache. Raises OSError."""
@@ -220,8 +224,8 @@ class PageChecker(Protocol):
 
 
 class KnownServer(Struct, frozen=True):
-    """A web server as recorded in the catalog. `draining` means that an operator wants all pages moved off
-    it. `place` is its full failure domain, or empty if unknown."""
+    """A web server as recorded in the balancer's catalog. `draining` means that an operator wants all pages
+    moved off it. `place` is its full failure domain (such as a zone and rack), or empty if unknown."""
 
     number: int
     server: bytes
@@ -231,11 +235,7 @@ class KnownServer(Struct, frozen=True):
 
 
 class Decision(Struct):
-    """One atomic update of the catalog: a batch made visible, a removal, or a change to the server list.
-
-    A record in `puts` whose version is already visible only changes that page's expiry. `server` adds or
-    updates a server. `forget` is the number of a server to remove; that number is never reused.
-    """
+    """One atomic update of the balancer's catalog: publish or remove pages, or change the server list."""
 
     number: int  # the catalog's decision number after this update
     batch: bytes
@@ -248,9 +248,9 @@ class Decision(Struct):
 
 
 class LogEntry(Struct, array_like=True):
-    """An entry of the log that balancers share in HA mode: decisions of one leader that commit together.
+    """An entry of the etcd log that balancers share in HA mode: catalog updates that commit together.
 
-    An entry without decisions marks the start of a leader's epoch. `previous` is the digest of the previous
+    An entry without updates marks the start of a leader's epoch. `previous` is the digest of the previous
     entry, so that two different logs are never confused.
     """
 
@@ -262,7 +262,7 @@ class LogEntry(Struct, array_like=True):
 
 
 class Position(Struct, frozen=True):
-    """A catalog's position in the shared log. `log` is the log's id, or empty if it follows no log."""
+    """How far a catalog has applied the balancers' log in etcd. `log` is that log's id, or empty if none."""
 
     log: bytes = b""
     number: int = 0  # of the last entry
@@ -270,7 +270,7 @@ class Position(Struct, frozen=True):
 
 
 class LogStep(Struct, frozen=True):
-    """A shared log entry, together with the catalog's position after applying it."""
+    """An entry of the balancers' log in etcd, and the catalog's log position after applying the entry."""
 
     position: Position
     entry: LogEntry
@@ -283,7 +283,8 @@ class RememberedBatch(Struct):
 
 
 class CatalogHead(Struct):
-    """A catalog's metadata as of its last start. `last_number` is the highest server number ever used."""
+    """A catalog's metadata when the balancer started. `last_number` is the highest server number ever used.
+    """
 
     cluster: bytes
     epoch: int
@@ -295,11 +296,11 @@ class CatalogHead(Struct):
 
 
 class CatalogStore(Protocol):
-    """A durable store of the visible version of each page. It is the balancer's only source of truth.
+    """A durable store of each page's current version and metadata: the balancer's only source of truth.
 
-    Opening it records and fsyncs a new start (epoch + 1 and a random nonce). `commit` makes all decisions
-    durable in one transaction, or raises. It raises Stale for any epoch but that of the last start, so if two
-    balancers use one catalog, only the later one can write.
+    Opening it durably increments the epoch and draws a random nonce. `commit` makes all updates durable in
+    one transaction, or raises. It raises Stale for any epoch but the newest, so if two balancers use one
+    catalog, only the later one can write.
 
     One thread calls `commit` and `rest` while another reads. A file-based engine raises Refused if a second
     process opens it.
@@ -311,17 +312,19 @@ class CatalogStore(Protocol):
     head: CatalogHead
 
     def load(self) -> Iterator[Record]:
-        """Yield the record of each visible page from one snapshot, in any order."""
+        """Yield the metadata of each page's current version, from one snapshot and in any order."""
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
-        """Return the result of a committed batch, or None if it is not remembered. Never waits for fsync."""
+        """Return the version that an upload batch was committed as, or None if unknown. Never waits for
+        fsync."""
 
     def knows_start(self, epoch: int, nonce: int) -> bool:
-        """Return True if this balancer start is recorded. A server that knows an unrecorded start has seen a
-        newer catalog."""
+        """Return True if the catalog's history includes a balancer startup with this epoch and nonce. If a
+        web server has seen a startup that is missing here, this catalog is outdated."""
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Durably apply consecutively numbered decisions. If Stale or Full is raised, nothing changed."""
+        """Durably apply consecutively numbered catalog updates. If it raises Stale or Full, nothing changed.
+        """
 
     def rest(self) -> float | None:
         """Do idle-time maintenance that does not affect reads. Return the seconds until the next call, or
@@ -332,17 +335,17 @@ class CatalogStore(Protocol):
 
 
 class SharedCatalogStore(CatalogStore, Protocol):
-    """A balancer's catalog in HA mode. Opening it records no start, because the shared log holds them."""
+    """A balancer's catalog in HA mode, which replicates a log in etcd. Opening it begins no new epoch."""
 
     @property
     def position(self) -> Position: ...
 
     def coming(self, steps: Sequence[LogStep]) -> None:
-        """Let `outcome` report the batches of entries that are durable in the log but not yet applied."""
+        """Report the uploads in these etcd log entries as committed, before the entries are applied here."""
 
     def take_in(self, steps: Sequence[LogStep]) -> None:
-        """Durably apply all entries in order and save the new position, or raise and apply none.
+        """Durably apply entries of the balancers' etcd log in order, all or none, and save the log position.
 
-        Raises Refused if the first entry does not follow the last applied one. Afterwards `head` reflects the
-        last start among the entries.
+        Raises Refused if the first entry does not follow the last applied one. Afterwards `head` has the
+        epoch of the last entry.
         """

@@ -32,13 +32,14 @@ _HEAD_BYTES: Final = _DIGEST_BYTES + 4
 
 
 class Journal:
-    """A single-threaded journal writer. It replaces any file at `path`. `key` must be unique to the file."""
+    """A single-threaded journal writer. It replaces any file at `path`."""
 
     def __init__(self, path: Path, key: bytes) -> None:
         """Create and preallocate the journal file. Raises OSError or SyncFailed."""
         self.number = 0
-        """The number of the last record."""
+        """The sequence number of the last record appended to the journal."""
         self._path = path
+        # Mixed into each record's checksum. It must be unique to this file.
         self._key = key
         self._end = 0
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
@@ -63,7 +64,8 @@ class Journal:
         return True
 
     def rewind(self) -> None:
-        """Reuse the file from its start. The store must have durably saved all records and `number` first."""
+        """Start overwriting the journal from its beginning. The caller must first have durably saved all its
+        records elsewhere, with the last record's number."""
         self._end = 0
 
     def close(self) -> None:

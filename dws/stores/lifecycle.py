@@ -68,10 +68,11 @@ class StoreLifecycle:
     """
 
     def __init__(self, path: Path, walk: Walk) -> None:
-        """Start a run. Raises Refused (in use, unknown format, ASIDE_MAX reached), OSError or SyncFailed."""
+        """Lock the data directory and check the store if the last shutdown was unclean. Raises OSError,
+        SyncFailed, or Refused (directory in use, unknown format, or too many damaged stores kept)."""
         self.path = path
         self.set_aside = ""
-        """The reason why the store was moved aside at this start, or an empty string."""
+        """Why the store was moved to `aside/` as damaged during this startup, or an empty string."""
         self.lost: list[tuple[str, int]] = []
         self._faults_file: IO[bytes] | None = None
         self._fault_before: float | None = None
@@ -108,7 +109,7 @@ class StoreLifecycle:
         return json.dumps(content) + "\n"
 
     def tick(self, now: float) -> None:
-        """Forget the previous run's crash once this run has lasted FAULTS_WITHIN_S."""
+        """Stop counting the previous crash towards a crash loop once the server has run for a minute."""
         if self._fault_before is None or now - self._began < FAULTS_WITHIN_S:
             return
         self._fault_before = None
@@ -149,7 +150,8 @@ class StoreLifecycle:
         self.let_go()
 
     def let_go(self) -> None:
-        """Unlock the directory. Unless `end` was called, the next run checks the store first."""
+        """Unlock the data directory without recording a clean shutdown, so the next startup checks the store
+        unless `end` was called before."""
         if self._faults_file is not None:
             faulthandler.disable()
             self._faults_file.close()
@@ -157,7 +159,7 @@ class StoreLifecycle:
         self.lock.close()
 
     def _previous_run(self) -> dict[str, Any] | None:
-        """Return the previous run's marker, or None if it shut down cleanly or there was no previous run."""
+        """Return the content of life.json, which a server leaves behind only after an unclean shutdown."""
         try:
             content = json.loads((self.path / _MARKER).read_bytes())
         except FileNotFoundError:
@@ -202,7 +204,7 @@ class StoreLifecycle:
         )  # fmt: skip
 
     def _finish_setting_aside(self) -> None:
-        """Finish moving a store aside if an earlier run was killed while doing so."""
+        """Finish moving a damaged store to `aside/` if the server was killed while doing so."""
         for target in (self.path / _ASIDE).glob(f"*{_UNFINISHED}"):
             if (target / _REASON).exists():
                 self._move_into(target)
@@ -221,6 +223,6 @@ class StoreLifecycle:
 
 
 def _fault_before(last: dict[str, Any]) -> float | None:
-    """Return the crash timestamp in a run's marker, or None if that run followed no recent crash."""
+    """Return the time of the earlier crash that is recorded in life.json, or None if there is none."""
     mark = last.get("fault_before")
     return float(mark) if isinstance(mark, int | float) else None

@@ -1,6 +1,6 @@
-"""Files for pages that are too large for segments, and the staged files that receive their uploads.
+"""Storage of large pages, one file each, and of the temporary (staged) files that receive uploads.
 
-File names are derived from record keys, never from page names.
+File names are derived from hashes, never directly from page names.
 
     staging/<handle>                            an unfinished upload, deleted when the store is next opened
     pages/<bucket, 2 hex>/<key, 32 hex>-<version, 16 hex>   one immutable page
@@ -25,11 +25,11 @@ _FILE_NAME: Final = re.compile(r"(?P<page>[0-9a-f]{32})-(?P<version>[0-9a-f]{16}
 
 
 class Gap(Exception):
-    """A write cannot be applied to a staged file: it would leave a gap, or the file is a read-only link."""
+    """A write to a temporary upload file was rejected: it starts past the end, or the file is read-only."""
 
 
 class _Staged:
-    """A staged file, with its size and the number of bytes not yet synced."""
+    """A temporary upload file, with its size and the number of bytes not yet synced."""
 
     __slots__ = ("descriptor", "is_link", "path", "size", "unsynced")
 
@@ -70,7 +70,7 @@ class StagedFiles:
             os.unlink(entry.path)
 
     def size(self, handle: int) -> int | None:
-        """Return the size of a staged file, or None if it does not exist."""
+        """Return the size of a temporary upload file, or None if it does not exist."""
         staged = self._files.get(handle)
         return None if staged is None else staged.size
 
@@ -101,7 +101,7 @@ class StagedFiles:
             staged.sync()
 
     def link(self, handle: int, page: Path, size_bytes: int) -> None:
-        """Create a staged file as a hard link to a stored page's file. Raises OSError."""
+        """Create a temporary upload file as a hard link to a stored page's file. Raises OSError."""
         staged = _Staged(self.directory / str(handle))
         os.link(page, staged.path)
         staged.is_link = True
@@ -111,7 +111,7 @@ class StagedFiles:
         self.bytes += size_bytes
 
     def read(self, handle: int) -> bytes:
-        """Return the content of a staged file that is small enough to be stored in a segment."""
+        """Return the whole content of a temporary upload file. Use this only for small pages."""
         staged = self._files[handle]
         self._opened(handle, staged)
         return os.pread(staged.descriptor, staged.size, 0)
@@ -120,7 +120,8 @@ class StagedFiles:
         self._files[handle].sync()
 
     def discard(self, handle: int, *, moved: bool = False) -> None:
-        """Stop tracking a staged file, if it exists. Delete it unless it was `moved` into the page store."""
+        """Forget a temporary upload file, if it exists, and delete it unless it was `moved` into the store.
+        """
         staged = self._files.pop(handle, None)
         if staged is None:
             return
@@ -158,7 +159,7 @@ class _Open:
 
 
 class PageFiles:
-    """The files of large pages, by record key. One thread adds and removes files; any thread may read."""
+    """The files of large pages, one per page. One thread adds and removes files; any thread may read."""
 
     def __init__(self, directory: Path, *, make: bool = True) -> None:
         """Durably create any missing directories. Read-only processes pass `make=False` to skip this."""
@@ -179,8 +180,8 @@ class PageFiles:
         return self._fanout[key[0]] / f"{key[9:].hex()}-{key[1:9].hex()}"
 
     def reconcile(self, number: int, held: set[bytes]) -> set[bytes]:
-        """Delete the files in bucket `number` that a crash left without a record in `held`. Return the keys
-        in `held` whose files are missing."""
+        """Compare one page directory with the keys in the index (`held`) after a crash. Delete the files that
+        are not in the index, and return the keys whose files are missing."""
         missing = {self.path(key).name: key for key in held}
         for entry in os.scandir(self._fanout[number]):
             if missing.pop(entry.name, None) is None:
@@ -188,12 +189,11 @@ class PageFiles:
         return set(missing.values())
 
     def add(self, key: bytes, staged: Path) -> None:
-        """Rename a synced staged file into place as the page's file. `sync_names` makes the rename durable.
-        """
+        """Rename a synced upload file to its final path. The rename is durable only after `sync_names`."""
         staged.rename(self.path(key))
 
     def undo_add(self, key: bytes, staged: Path) -> None:
-        """Move a page's file back to its staging path, undoing `add`."""
+        """Move a page's file back to its temporary upload path, to roll back a failed transaction."""
         self.path(key).rename(staged)
 
     def sync_names(self, keys: Iterable[bytes]) -> None:

@@ -1,8 +1,8 @@
 """The index of a page store: a checkpoint in LMDB, plus newer updates in memory.
 
-A transaction is durable in the segments before it reaches the index. A checkpoint writes many transactions to
-LMDB at once, with the segment position that they reach. LMDB is therefore always consistent, and recovery
-replays the segments from that position.
+A transaction is durable in the append-only segment files before it reaches the index. A checkpoint writes
+many transactions to LMDB at once, with the position in those files that they reach. LMDB is therefore always
+consistent, and recovery replays the files from that position.
 
 Readers check memory first, then LMDB. Updates leave memory only after they are in LMDB, and `PendingIndex` is
 replaced rather than cleared, so a reader that holds the old one misses nothing.
@@ -34,7 +34,7 @@ Layer = dict[bytes, bytes | None]
 
 
 class PendingIndex:
-    """Index updates that are not yet checkpointed to LMDB, by table."""
+    """Page index updates that are in memory but not yet written to LMDB, with one dict per LMDB table."""
 
     __slots__ = ("changes", "inline", "lists", "places", "records")
 
@@ -47,15 +47,15 @@ class PendingIndex:
 
 
 class LiveBytes:
-    """The live bytes in each segment: every page counts its size plus METADATA_BYTES. Only the total,
-    `bytes`, may be read outside the writer thread."""
+    """The bytes that undeleted pages occupy in each segment file, including an estimate for their metadata.
+    Only the total, `bytes`, may be read outside the writer thread."""
 
     def __init__(self, by_segment: dict[int, int]) -> None:
         self.by_segment = by_segment
         self.bytes = sum(by_segment.values())
 
     def add(self, segment: int, size: int) -> None:
-        """Add `size`, which may be negative, to a segment's live bytes."""
+        """Adjust the count of bytes in use in a segment file by `size`, which may be negative."""
         now = self.by_segment.get(segment, 0) + size
         self.by_segment[segment] = now
         self.bytes += size
@@ -71,14 +71,14 @@ class IndexCounters(NamedTuple):
 
 
 class Edits:
-    """The index updates of one transaction. They are invisible to other readers until `merge`."""
+    """The page index updates of one transaction. Other readers see them only after `merge` is called."""
 
     def __init__(
         self, tables: PageTables, txn: "lmdb.Transaction[bytes]", pending: PendingIndex,
         counters: IndexCounters, live: LiveBytes,
     ) -> None:  # fmt: skip
-        """Start a set of updates. `txn` is used to read the checkpoint in LMDB."""
         state, self._oldest = counters
+        # Used only to read the part of the index that is in LMDB.
         self.txn = txn
         self.tables = tables
         self._live = live
@@ -91,7 +91,7 @@ class Edits:
         self._log_bytes = state.log_bytes
         self._sums = list(state.sums)
         self.freed_bytes = 0
-        """The bytes in segments that this transaction turned into garbage."""
+        """The bytes in segment files that this transaction left unused, by deleting or moving pages."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
         for layers in (self._mine, self._pending):
@@ -109,7 +109,7 @@ class Edits:
         return self._live.by_segment.get(segment, 0) + self._growth.get(segment, 0)
 
     def held(self, keys: Iterable[bytes]) -> set[bytes]:
-        """Return the keys that have a record."""
+        """Return those of the given index keys whose pages are stored."""
         known = [self._mine.records, self._pending.records]
         written, found = [], set()
         for key in keys:
@@ -124,7 +124,7 @@ class Edits:
         return found
 
     def add(self, key: bytes, record: Record, encoded: bytes, location: bytes) -> None:
-        """Add a page. `location` is its extent if the page is small, otherwise its list of chunk digests."""
+        """Add a page to the index."""
         self._mine.records[key] = encoded
         if record.size > INLINE_MAX_BYTES:
             self._mine.lists[key] = location
@@ -146,7 +146,7 @@ class Edits:
         return record
 
     def move(self, key: bytes, extent: bytes) -> None:
-        """Record that a small page's content has moved to `extent`."""
+        """Record that compaction moved a small page's content to `extent` (segment file, offset, size)."""
         self._clear_extent(key)
         self._set_extent(key, extent)
 
@@ -179,7 +179,8 @@ class Edits:
         self._bytes += sign * record.size
 
     def merge(self) -> IndexCounters:
-        """Publish the updates to readers and return the new counters. The transaction must be durable."""
+        """Make this transaction's index updates visible to readers, and return the store's new counters. Call
+        this only once the transaction is durable."""
         self._trim_log()
         mine, pending = self._mine, self._pending
         # The order matters to lock-free readers: a record must be visible only while its content is.

@@ -1,6 +1,6 @@
-"""The metadata of a segment frame, which is replayed to update the index after a crash.
+"""The metadata of a frame (one commit in a segment file), which is replayed into the index after a crash.
 
-A frame's data holds the small pages that its changes added, followed by the pages that compaction moved.
+A frame's data holds the small pages that the commit added, followed by the pages that compaction moved.
 """
 
 from collections.abc import Iterator
@@ -17,8 +17,7 @@ from dws.stores.segments import Frame, pack_extent
 
 
 class FrameMetadata(Struct, array_like=True):
-    """The metadata of one frame: encoded changes, the chunk digests of each added large page, and the keys
-    and sizes of moved small pages. `identity` and `cursor` are set only if they changed."""
+    """The metadata of one page store commit, as stored in a segment file."""
 
     changes: list[bytes] = []
     lists: list[bytes] = []
@@ -32,21 +31,21 @@ _decode = msgspec.msgpack.Decoder(FrameMetadata).decode
 
 
 class PageLocation(NamedTuple):
-    """A small page's index key, and the location of its content in a segment."""
+    """A small page's index key, and the location of its content in a segment file."""
 
     key: bytes
     extent: bytes
 
 
 def pages_in(frame: Frame) -> Iterator[PageLocation]:
-    """Yield every small page whose content is in the frame, including pages deleted since."""
+    """Yield the location of each small page that one commit wrote, including pages deleted since."""
     entry = _decode(frame.metadata)
     changes = [decode_change(raw) for raw in entry.changes]
     yield from _locations(frame, entry, changes)
 
 
 def replay_frame(frame: Frame, edits: Edits) -> FrameMetadata:
-    """Apply a frame's metadata to the index and return that metadata. Raises msgspec.DecodeError."""
+    """Replay one stored commit into the page index and return its metadata. Raises msgspec.DecodeError."""
     entry = _decode(frame.metadata)
     changes = [decode_change(raw) for raw in entry.changes]
     located = _locations(frame, entry, changes)

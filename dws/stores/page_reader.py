@@ -59,7 +59,7 @@ class PageChecks:
         self._disk = disk
 
     def small(self, record: Record, extent: bytes, part: Part) -> bool:
-        """Return True if a page that is stored in a segment is intact."""
+        """Return True if a small page, which is stored in a shared segment file, matches its digest."""
         segment, offset, size = unpack_extent(extent)
         data = self._disk.read(self._segments.path(segment), offset, size)
         if not _has_digest(data, record):
@@ -108,7 +108,8 @@ class PageReader:
         self._environment = environment
         self._tables = tables
         self._pending = PendingIndex()
-        """Readers must take a reference to this object before they begin an LMDB transaction."""
+        """Index updates not yet in LMDB. Get this reference before beginning an LMDB transaction, or a
+        concurrent checkpoint could hide updates from the reader."""
         self._files = files
         self._segments = segments
         self._direct_check = DirectReadCheck()
@@ -136,8 +137,8 @@ class PageReader:
         return partial(self._read_extent, key, extent)
 
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
-        """Lazily yield the `get` result for each page. All reads share one transaction, because starting a
-        transaction costs as much as reading a page."""
+        """Lazily yield each page's content, or None if it is not stored. All reads share one transaction,
+        because starting a transaction costs as much as reading a page."""
         pending = self._pending
         extents, table, read = pending.places, self._tables.places, self._read_extent
         with self._environment.begin() as txn:
@@ -163,7 +164,6 @@ class PageReader:
     def _get_file(
         self, name: str, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
     ) -> bytes | None:
-        """Return the content of a page that has its own file, looking up its record in `txn`."""
         raw = self._get("records", key, pending, txn)
         if raw is None:
             return None
@@ -175,7 +175,7 @@ class PageReader:
         return self._read_file(key, record, 0, record.size)
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
-        """Return `length` bytes from `offset` (fewer at the page's end), or None if it is not stored here."""
+        """Return up to `length` bytes of a page from `offset`, or None if the page is not stored here."""
         found = self.look(name, version)
         if found is None:
             return None
@@ -197,7 +197,7 @@ class PageReader:
         return digests
 
     def look(self, name: str, version: int) -> tuple[Record, bytes | None] | None:
-        """Return a page's record and, up to INLINE_MAX_BYTES, its unverified content. None if not stored."""
+        """Return a page's metadata and, if the page is small, its unverified content. None if not stored."""
         key, pending = record_key(name, version), self._pending
         with self._environment.begin() as txn:
             raw = self._get("records", key, pending, txn)
@@ -240,7 +240,7 @@ class PageReader:
     # -- manifests and the change log ---------------------------------------------------
 
     def manifest(self, bucket: int, after: bytes, limit: int) -> tuple[list[Record], bytes]:
-        """Return a bucket's records after the cursor `after`, and the next cursor (empty at the end)."""
+        """List the page metadata in one hash bucket after a cursor. Also return the next cursor, or b""."""
         records: list[Record] = []
         start = last = bytes((bucket,)) + after
         pending = self._pending
@@ -255,9 +255,8 @@ class PageReader:
         return records, b""
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
-        """Return up to `limit` changes after number `since`. Only a single change may exceed
-        CHANGES_MAX_BYTES. Return None if they were trimmed from the log, or `since` is ahead of this store.
-        """
+        """Return up to `limit` change log entries after number `since`, or None if they are no longer kept or
+        `since` is in the future. The result exceeds CHANGES_MAX_BYTES only if it is a single entry."""
         found: list[Change] = []
         size = 0
         pending = self._pending
@@ -296,14 +295,14 @@ class PageReader:
                 more = cursor.next() and cursor.key() <= last
 
     def place(self) -> bytes:
-        """Return the scrubber's saved cursor."""
+        """Return the saved position of the background corruption scan."""
         with self._environment.begin() as txn:
             return txn.get(b"place", db=self._tables.meta) or b""
 
     # -- verification: too slow for the serving thread -----------------------------------------
 
     def check(self, parts: Sequence[Part]) -> list[int]:
-        """Verify the parts against their digests and return a verdict for each (see PageChecker)."""
+        """Verify ranges of pages against their digests, and return a result code such as GOOD for each."""
         found = [NOT_THERE] * len(parts)
         with DiskReads(self._direct_check) as disk:
             checks = PageChecks(self._files, self._segments, disk)
@@ -366,7 +365,7 @@ class PageReader:
         return None if raw is None else decode_record(raw)
 
     def _extent(self, key: bytes) -> bytes | None:
-        """Return the location of a small page in the segments, given its record key."""
+        """Return the packed (segment file, offset, size) of a small page, or None if there is none."""
         pending = self._pending
         with self._environment.begin() as txn:
             return self._get("places", inline_key(key), pending, txn)

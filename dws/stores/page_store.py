@@ -1,7 +1,8 @@
-"""A web server's PageStore, implemented with append-only segments, page files and an LMDB index.
+"""A web server's page storage: append-only segment files for small pages, one file per large page, and an
+LMDB index.
 
-A commit appends one frame to the segments and syncs once. Only the writer thread may call `commit` and
-`rest`. Any thread may read concurrently.
+A commit appends one record (a frame) to a segment file and syncs once. Only the writer thread may call
+`commit` and `rest`. Any thread may read concurrently.
 """
 
 import errno
@@ -101,7 +102,7 @@ class OpGroup:
         self._drops = self._drops or isinstance(op, DropRecords | SetAside)
 
     def must_commit_before(self, op: PageStoreOp) -> bool:
-        """Return True if this group must be committed before `op` runs, because the order matters."""
+        """Return True if `op` conflicts with the operations collected so far, so they must commit first."""
         if isinstance(op, LinkStaged):
             return bool(self.ops)
         if isinstance(op, WriteStaged):
@@ -124,7 +125,7 @@ def _bytes_of(op: Recorded) -> int:
 
 
 class LmdbPageStore(PageReader):
-    """A page store in a directory. Opening it locks the directory and fsyncs a new incarnation number."""
+    """A page store in a directory. Opening it locks the directory and saves a new id for this server run."""
 
     def __init__(
         self,
@@ -197,11 +198,11 @@ class LmdbPageStore(PageReader):
 
     @property
     def number(self) -> int:
-        """The sequence number of the last durable change."""
+        """The sequence number of the last durable change (an addition or deletion of pages)."""
         return self._counters.state.number
 
     def summary(self) -> tuple[int, list[int]]:
-        """Return the change number and the 256 bucket checksums at that change."""
+        """Return the last change's sequence number, and a checksum of the page list in each hash bucket."""
         state = self._counters.state
         return state.number, list(state.sums)
 
@@ -220,7 +221,7 @@ class LmdbPageStore(PageReader):
         return self._is_full
 
     def place(self) -> bytes:
-        """Return the scrubber's saved cursor."""
+        """Return the saved position of the background corruption scan."""
         return self._scrubbed
 
     # -- writing -----------------------------------------------------------------------
@@ -240,8 +241,8 @@ class LmdbPageStore(PageReader):
             return results
 
     def rest(self) -> float | None:
-        """Compact segments or checkpoint the index while the writer is idle. Return the seconds until the
-        next call, or None if no call is needed before the next commit. Raises the same errors as `commit`."""
+        """Reclaim disk space or flush the index to LMDB while the writer is idle. Return the seconds until
+        this should be called again, or None if not before the next commit. Raises like `commit`."""
         if self._failure is not None:
             return None
         with self._stop_on_failure():
@@ -334,7 +335,7 @@ class LmdbPageStore(PageReader):
             self._checkpoint()
 
     def _checkpoint(self) -> None:
-        """Write pending index updates to LMDB, then delete the segments that have no live pages."""
+        """Write pending index updates to LMDB, then delete the segment files that hold only deleted pages."""
         self._written_at = self._clock()
         end = self._segment_log.end
         known = RecoveredState(self._counters, self._live, self._pending, self.identity, self._scrubbed)
@@ -447,7 +448,8 @@ class LmdbPageStore(PageReader):
     # -- opening -------------------------------------------------------------------------
 
     def _recover(self, random_bytes: Callable[[int], bytes]) -> None:
-        """Recover the store's state and identity, and durably increment the incarnation."""
+        """Recover the store's state from disk, and save a new incarnation number (the id of this server run).
+        """
         try:
             known = resume(self._environment, self._tables, self._segment_log)
         except (ValueError, msgspec.DecodeError) as error:
@@ -462,7 +464,7 @@ class LmdbPageStore(PageReader):
         )
 
     def _reconcile_files(self) -> None:
-        """Delete page files that have no record, and list records that have no file as damaged."""
+        """Delete page files that are not in the index, and report indexed pages without a file as damaged."""
         with self._environment.begin() as txn:
             cursor = txn.cursor(db=self._tables.lists)
             more = cursor.first()

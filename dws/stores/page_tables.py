@@ -50,7 +50,7 @@ class StoreState(Struct, frozen=True, array_like=True):
 
 
 class IndexCheckpoint(Struct, frozen=True, array_like=True):
-    """The segment position that the LMDB index covers, and the live bytes of each segment at that point."""
+    """The position in the segment files up to which the LMDB index is current, and their bytes in use."""
 
     segment: int = 0
     offset: int = 0
@@ -93,7 +93,8 @@ def find_tables(environment: lmdb.Environment) -> PageTables:
 
 
 def _check_format(environment: lmdb.Environment, txn: "lmdb.Transaction[bytes]", meta: Any) -> None:
-    """Raise Refused if the format is unknown. Call this first, because other formats have other tables."""
+    """Raise Refused if the store's format is unknown. Call this before opening tables, which vary by format.
+    """
     found = txn.get(b"format", b"", db=meta)
     if found != FORMAT and found not in EARLIER:
         shown, since = found.decode("ascii", "replace"), txn.get(READ_SINCE, db=meta)
@@ -107,12 +108,12 @@ def record_key(name: str, version: int) -> bytes:
 
 
 def inline_key(key: bytes) -> bytes:
-    """Convert a record key into the key of the `places` and `inline` tables."""
+    """Return the key under which a small page's content is indexed: its record key without the first byte."""
     return key[1:]
 
 
 def page_key_of(key: bytes) -> bytes:
-    """Return the page key (the hash of the page name) within a record key."""
+    """Extract the hash of the page's name from the page's key in the index."""
     return key[9:]
 
 

@@ -45,8 +45,7 @@ _RECORD_WRITES: Final = 3
 
 
 class StoreParts(NamedTuple):
-    """The components of a page store that a transaction uses. `check` verifies pages as they were before the
-    transaction. `report_links` is called with the record key of a damaged file before it is quarantined."""
+    """The components of a page store that a transaction uses."""
 
     segments: Segments
     compactor: Compactor
@@ -58,7 +57,7 @@ class StoreParts(NamedTuple):
 
 
 class FreeSpace(NamedTuple):
-    """The free bytes at the start of a transaction. A value may be negative if a limit was lowered."""
+    """The free quota and disk space when a transaction begins, in bytes. Negative if a limit was lowered."""
 
     quota: int  # the quota minus stored and staged bytes
     disk: int
@@ -70,7 +69,7 @@ class PageTransaction:
     def __init__(
         self, parts: StoreParts, edits: Edits, identity: Identity, space: FreeSpace, *, rotate: bool
     ) -> None:
-        """Begin a transaction. With `rotate`, its frame starts a new segment."""
+        """Begin a transaction. With `rotate`, it is written to a new segment file."""
         self._parts = parts
         self._edits = edits
         self._before = identity
@@ -108,8 +107,8 @@ class PageTransaction:
         self._parts.compactor.move(self._edits, self._draft, self._entry, bytes_max, all_waste=all_waste)
 
     def commit(self) -> FrameMetadata | None:
-        """Make the transaction durable and return its metadata, or None if it is empty. Raises like `apply`.
-        """
+        """Make the transaction durable and return its metadata, or None if it is empty. After lmdb.Error,
+        OSError or SyncFailed, the caller must roll it back."""
         if self._added:
             self._parts.files.sync_names(self._added)
             sync_directory(self._parts.staged.directory)
@@ -131,7 +130,7 @@ class PageTransaction:
         return bool(self._added or self._removed)
 
     def finish(self) -> None:
-        """After `commit`, release the staged files that were stored and delete the files of dropped pages."""
+        """Clean up after the commit: release the temporary upload files, and delete removed pages' files."""
         moved = set(self._added.values())
         for handle in self._consumed:
             self._parts.staged.discard(handle, moved=handle in moved)
@@ -139,14 +138,13 @@ class PageTransaction:
             self._parts.files.remove(key)
 
     def abandon(self) -> None:
-        """Roll back after an error that guarantees nothing became durable. Staged files remain staged."""
+        """Roll back a transaction that certainly wrote nothing durable. Temporary upload files are kept."""
         self._parts.compactor.restart_scan()
         for key, handle in self._added.items():
             self._parts.files.undo_add(key, self._parts.staged.path(handle))
 
     def _stale(self, operation: StoreBatch | DropRecords) -> str:
-        """Return an error message if the operation has the wrong incarnation or epoch, else an empty string.
-        """
+        """Return an error message if the write is from an earlier server run or another epoch, else ""."""
         mine = self._identity
         if operation.incarnation != mine.incarnation:
             return f"stale write for incarnation {operation.incarnation:#x}; current is {mine.incarnation:#x}"
@@ -222,14 +220,14 @@ class PageTransaction:
         return True
 
     def _missing(self, blobs: Sequence[Blob]) -> dict[bytes, Blob]:
-        """Return the blobs that are not stored yet, by record key."""
         missing = {record_key(blob.record.name, blob.record.version): blob for blob in blobs}
         for key in self._edits.held(missing):
             del missing[key]
         return missing
 
     def _validate(self, blobs: Collection[Blob]) -> OpResult | None:
-        """Return an error result if any blob does not match its record, otherwise None."""
+        """Return an error result if a page's content has the wrong size or number of digests, otherwise None.
+        """
         used = set(self._consumed)
         for blob in blobs:
             record = blob.record
@@ -254,8 +252,8 @@ class PageTransaction:
         return None
 
     def _reserve_space(self, blobs: Collection[Blob]) -> OpResult | None:
-        """Reserve space for the blobs, or return an error result if they do not fit. Staged files were
-        already charged to the quota when they were written."""
+        """Reserve quota and disk space for new pages, or return an error result if they do not fit. Pages in
+        temporary upload files were already charged to the quota when they were written."""
         wanted = sum(blob.record.size for blob in blobs if blob.data is not None)
         inline = sum(blob.record.size for blob in blobs if blob.record.size <= INLINE_MAX_BYTES)
         extras = sum(len(blob.record.packed_extra) for blob in blobs)

@@ -1,4 +1,4 @@
-"""Page store recovery: load the last index checkpoint, then replay the segment frames written after it."""
+"""Page store recovery: load the index from LMDB, then replay the later commits from the segment files."""
 
 from typing import NamedTuple
 
@@ -22,8 +22,7 @@ from dws.stores.segments import FramePosition, Segments
 
 
 class RecoveredState(NamedTuple):
-    """A page store's in-memory state. `pending` holds the index updates that are not in LMDB yet, `identity`
-    is None in a new store, and `cursor` is the scrubber's position."""
+    """A page store's in-memory state, as rebuilt from disk when the store is opened."""
 
     counters: IndexCounters
     live: LiveBytes
@@ -33,8 +32,8 @@ class RecoveredState(NamedTuple):
 
 
 def resume(environment: lmdb.Environment, tables: PageTables, segments: Segments) -> RecoveredState:
-    """Load the last checkpoint and replay the frames after it. Raises ValueError or msgspec.DecodeError if
-    the store is damaged, and lmdb.Error or OSError on I/O errors."""
+    """Load the page index from LMDB and replay the later commits from the segment files. Raises ValueError or
+    msgspec.DecodeError if the store is damaged, and lmdb.Error or OSError on I/O errors."""
     with environment.begin(db=tables.meta) as txn:
         raw_state, raw_identity, raw_head = txn.get(b"state"), txn.get(b"identity"), txn.get(b"log")
         cursor = txn.get(b"place") or b""
@@ -58,7 +57,7 @@ def resume(environment: lmdb.Environment, tables: PageTables, segments: Segments
 def write_checkpoint(
     environment: lmdb.Environment, tables: PageTables, known: RecoveredState, end: FramePosition
 ) -> None:
-    """Write the state to LMDB, so that the next recovery replays from `end`. Raises lmdb.Error."""
+    """Save the page index to LMDB, so that recovery replays only commits after `end`. Raises lmdb.Error."""
     meta = {
         b"state": encode_state(known.counters.state),
         b"log": encode_head(IndexCheckpoint(*end, known.live.by_segment)),

@@ -50,7 +50,7 @@ _ANY: Final = -1
 
 
 class FramePosition(NamedTuple):
-    """The location of a frame in the segments, and its frame number."""
+    """The location of a frame (one stored commit): its segment file, byte offset and sequence number."""
 
     segment: int = 0
     offset: int = 0
@@ -58,7 +58,7 @@ class FramePosition(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """A stored frame: the position of its data, its encoded metadata, and the position of the next frame."""
+    """One commit as stored in a segment file: where its data starts, its metadata, and where it ends."""
 
     data: FramePosition
     metadata: bytes
@@ -66,7 +66,7 @@ class Frame(NamedTuple):
 
 
 class Draft:
-    """A frame being built in memory, and the position where it will be appended."""
+    """A commit being built in memory, and the position in the segment files where it will be appended."""
 
     def __init__(self, at: FramePosition) -> None:
         self.at = at
@@ -74,7 +74,7 @@ class Draft:
         self.data_bytes = 0
 
     def add(self, data: bytes | memoryview) -> bytes:
-        """Add data to the frame, and return the extent that it will have once the frame is appended."""
+        """Add page content to this commit, and return its future location (segment file, offset, size)."""
         extent = pack_extent(self.at.segment, self.at.offset + _FRONT_BYTES + self.data_bytes, len(data))
         self.pieces.append(data)
         self.data_bytes += len(data)
@@ -106,12 +106,12 @@ class _Open:
 
 
 def sizes_in(directory: Path) -> dict[int, int]:
-    """Return the size in bytes of each segment, by segment number."""
+    """Return the size in bytes of each segment file in the directory, by file number."""
     return {int(entry.name, 16): entry.stat().st_size for entry in os.scandir(directory)}
 
 
 class SegmentReader:
-    """A reader of byte ranges in segments, usable from any thread or process."""
+    """A reader of the append-only segment files that hold small pages, usable from any thread or process."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -121,7 +121,7 @@ class SegmentReader:
         return self.directory / f"{segment:08x}"
 
     def read(self, segment: int, offset: int, size: int) -> bytes:
-        """Return `size` bytes (fewer if the segment is truncated). Raises OSError, including ENOENT."""
+        """Read up to `size` bytes from a segment file. Raises OSError, including ENOENT."""
         found = self._open.get(segment) or self._opened(segment)
         end = offset + size
         if end <= found.size:
@@ -131,7 +131,7 @@ class SegmentReader:
         return os.pread(found.descriptor, size, offset)
 
     def forget(self, segment: int) -> None:
-        """Evict a segment from the page cache, unless another process has it mapped. Raises OSError."""
+        """Evict a segment file from the OS cache, unless another process has it mapped. Raises OSError."""
         self._open.pop(segment, None)
         evict_from_cache(self.path(segment))
 
@@ -149,13 +149,13 @@ class SegmentReader:
 
 
 class Segments(SegmentReader):
-    """A segment reader that also lets one thread append frames.
+    """A page store's append-only segment files. Any thread may read them; one thread appends commits.
 
-    `end` is the position of the next frame. `sizes` has the size of each segment, and `bytes` their total.
+    `end` is the position of the next commit. `sizes` has the size of each file, and `bytes` their total.
     """
 
     def __init__(self, directory: Path) -> None:
-        """Create the directory if needed. Call `resume` before the first `draft`."""
+        """Create the directory if needed. The caller must run recovery (`resume`) before the first write."""
         super().__init__(directory)
         make_directory(directory)
         self.sizes = sizes_in(directory)
@@ -171,14 +171,16 @@ class Segments(SegmentReader):
         super().close()
 
     def draft(self, *, rotate: bool = False) -> Draft:
-        """Start a frame at the end of the log. With `rotate`, start a new segment even if there is space."""
+        """Start building the next commit. With `rotate`, it goes to a new segment file even if it would fit.
+        """
         if self.end.offset >= SEGMENT_BYTES or (rotate and self.end.offset):
             self._end_segment()
             self.end = FramePosition(self.end.segment + 1, 0, self.end.number)
         return Draft(self.end)
 
     def append(self, draft: Draft, metadata: bytes) -> None:
-        """Durably append a frame. On SyncFailed or OSError, the partial frame is removed."""
+        """Durably append a commit to the segment file. On SyncFailed or OSError, the partial write is
+        removed."""
         assert draft.at == self.end
         segment, offset, number = self.end
         head = _HEAD.pack(_MAGIC, number, draft.data_bytes, len(metadata))
@@ -208,7 +210,7 @@ class Segments(SegmentReader):
         self.end = FramePosition(segment, end, number + 1)
 
     def remove(self, segment: int) -> None:
-        """Delete a segment that has no live pages. Reads in progress still complete."""
+        """Delete a segment file whose pages were all deleted or moved. Reads in progress still complete."""
         assert segment != self.end.segment
         self.path(segment).unlink(missing_ok=True)
         self.bytes -= self.sizes.pop(segment)
@@ -223,8 +225,8 @@ class Segments(SegmentReader):
     # -- recovery and scanning ----------------------------------------------------------------
 
     def resume(self, position: FramePosition) -> Iterator[Frame]:
-        """Yield each valid frame from `position` on, then truncate the log after the last one. Raises
-        ValueError if a damaged frame is followed by valid frames."""
+        """Yield each valid commit from `position` on, then truncate any incomplete write after the last one.
+        Raises ValueError if a damaged commit is followed by valid ones."""
         while True:
             frame = self._frame(position, checked=True)
             if frame is None:
@@ -237,14 +239,14 @@ class Segments(SegmentReader):
         self._truncate_log(position)
 
     def frames(self, segment: int) -> Iterator[Frame]:
-        """Yield the frames of a segment without verifying their checksums."""
+        """Yield the commits (frames) stored in a segment file, without verifying their checksums."""
         position = FramePosition(segment, 0, _ANY)
         while frame := self._frame(position, checked=False):
             yield frame
             position = frame.end
 
     def _frame(self, at: FramePosition, *, checked: bool) -> Frame | None:
-        """Return the frame at this position, or None if it is absent or incomplete."""
+        """Return the commit stored at this file position, or None if it is absent or incomplete."""
         segment, offset, number = at
         try:
             descriptor = self._opened(segment).descriptor
@@ -270,7 +272,7 @@ class Segments(SegmentReader):
         return Frame(FramePosition(segment, start, its_number), metadata, end)
 
     def _check_no_gap(self, end: FramePosition) -> None:
-        """Raise ValueError if a valid frame follows `end`, because only the last frame may be incomplete."""
+        """Raise ValueError if a valid commit follows the broken one at `end`, which means disk corruption."""
         last = (end, FramePosition(end.segment + 1, 0, end.number))
         later = [FramePosition(segment, 0, _ANY) for segment in self.sizes if segment > end.segment + 1]
         for at in (*filter(None, map(self._next_position, last)), *later):
@@ -278,8 +280,7 @@ class Segments(SegmentReader):
                 raise ValueError(f"{self.path(end.segment)} is damaged at byte {end.offset:,}")
 
     def _next_position(self, at: FramePosition) -> FramePosition | None:
-        """Return the position after the frame at `at` according to its header, or None if it has no header.
-        """
+        """Return where the commit at `at` ends according to its header, or None if it has no header."""
         if self.sizes.get(at.segment, 0) <= at.offset:
             return None
         head = os.pread(self._opened(at.segment).descriptor, _HEAD.size, at.offset)

@@ -1,7 +1,7 @@
-"""A SharedCatalogStore on LMDB: a balancer's local copy of the state in the shared log (HA mode).
+"""A balancer's local catalog in HA mode: an LMDB replica of the log that the balancers share in etcd.
 
 A catalog copied from another balancer is installed by one rename. The previous catalog is kept as
-CATALOG_NAME.replaced until the next copy arrives.
+catalog.mdb.replaced until the next copy arrives.
 """
 
 import os
@@ -38,7 +38,8 @@ _decode_position = msgspec.msgpack.Decoder(Position).decode
 
 
 class SharedLmdbCatalogStore(LmdbCatalogStore):
-    """An LMDB catalog in HA mode. Opening it records no start. Only the writer thread may call `take_in`."""
+    """A balancer's LMDB catalog in HA mode, updated by the writer thread from the balancers' log in etcd.
+    Opening it begins no new epoch."""
 
     position: Position
 
@@ -55,7 +56,8 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
         return self._unapplied.get(batch) or super().outcome(batch)
 
     def coming(self, steps: Sequence[LogStep]) -> None:
-        """Let `outcome` report the batches of unapplied log entries. Call this on the thread that reads."""
+        """Report the uploads in these etcd log entries as committed, before the entries are applied here.
+        Call this on the thread that reads the catalog."""
         now = self._wall_clock()
         for step in steps:
             for decision in step.entry.decisions:
@@ -63,7 +65,7 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
                     self._unapplied[decision.batch] = RememberedBatch(decision.version, now + decision.keep_s)
 
     def take_in(self, steps: Sequence[LogStep]) -> None:
-        """Durably apply log entries in order, either all or none. Raises the same errors as `commit`."""
+        """Durably apply entries of the balancers' etcd log in order, all or none. Raises like `commit`."""
         position = self.position
         for step in steps:
             expected = position.log, position.number + 1

@@ -16,7 +16,7 @@ class Has(Struct, frozen=True):
 
 
 class Unchanged(Struct, frozen=True):
-    """A transaction condition: the key was last modified in this revision. 0 means that it does not exist."""
+    """An etcd transaction condition: the key was last modified in `revision` (0: the key does not exist)."""
 
     key: str
     revision: int
@@ -45,8 +45,8 @@ class ReadRange(Struct, frozen=True):
 
 
 class Transaction(Struct, frozen=True):
-    """An atomic transaction that runs `then` if all conditions hold, and `otherwise` if not. With `may_lag`,
-    a read-only transaction may be served by a member whose data is stale."""
+    """An atomic etcd transaction that runs `then` if all conditions hold, and `otherwise` if not. With
+    `may_lag`, a read-only transaction may be served by an etcd member whose data is stale."""
 
     conditions: tuple[Has | Unchanged, ...] = ()
     then: tuple[Put | Delete | ReadRange, ...] = ()

@@ -97,7 +97,7 @@ def refuse_foreign(directory: Path, name: str, owner: str) -> None:
 
 
 def wrong_format(path: Path | str, kind: str, found: str, ours: str, since: bytes | None) -> Refused:
-    """Return the error for a store in an unsupported format. `since` is the store's READ_SINCE value."""
+    """Return the error for a store in an unsupported format. `since` is the first release that reads it."""
     text = f"{path} is a {kind} of format {found}, and dws {__version__} reads format {ours}"
     if since is None:
         return Refused(f"{text}: use the dws release that last opened it")

@@ -1,12 +1,13 @@
-"""Server-side assembly: an Assemble request stages an upload from byte ranges (spans) of stored pages.
+"""Assembly: a web server builds new pages from byte ranges (spans) of pages that are already stored.
+
+The client sends an Assemble request instead of uploading the data, and then commits as in any upload.
 
 Guarantees:
-  - The staged data comes from exactly the requested versions, or the request fails. From the Commit on, it is
-    an ordinary upload.
-  - Source addresses come from the balancer, so a client cannot make a server connect to an arbitrary host.
-  - An Assemble may be repeated, even after an error. It resumes after the data that is already staged.
-  - Each loop iteration stages about one chunk per assembly, so reads are served in between.
-  - An Assemble gets a reply within _PROGRESS_S unless the disk hangs. Its client then tries another server.
+- The data comes from exactly the requested versions, or the request fails.
+- Source addresses come from the balancer, so a client cannot make a server connect to an arbitrary host.
+- A request may be repeated, even after an error. It resumes after the data that is already copied.
+- Each loop iteration copies about one chunk per assembly, so reads are served in between.
+- A request gets a reply within _PROGRESS_S unless the disk hangs. Its client then tries another server.
 """
 
 import itertools
@@ -62,13 +63,13 @@ _ABANDONED_S: Final = 5.0
 
 
 class SourcesLookup(Purpose, frozen=True):
-    """The tag of a request to the balancer that locates the source pages of assembly `key`."""
+    """Identifies a request to the balancer for the locations of pages that a new page is built from."""
 
     key: int
 
 
 class SpanWrite(Purpose, frozen=True):
-    """The tag of a write to a staged file of assembly `key`."""
+    """Identifies a disk write of data that was copied from an existing page to build a new page."""
 
     key: int
     batch: bytes
@@ -77,14 +78,17 @@ class SpanWrite(Purpose, frozen=True):
 
 
 class SpanLink(Purpose, frozen=True):
-    """The tag of one step in hard-linking a page of assembly `key`."""
+    """Identifies one step in hard-linking an existing page's file as the content of a new page."""
 
     key: int
     page: int
 
 
 class _Assembly:
-    """The state of one Assemble request. Methods append to `effects`, and raise DwsError to abort it."""
+    """The progress of one client request to build new pages from byte ranges of stored pages.
+
+    Methods raise DwsError to abort the request.
+    """
 
     def __init__(
         self, key: int, peer: bytes, request: Assemble, staging: Staging, reading: SpanReading,
@@ -94,11 +98,11 @@ class _Assembly:
         self.request = request
         self.reading = reading
         self.token: int | None = None
-        """The token of the request that is waiting for a reply, if any."""
+        """The id of the client request that is waiting for a reply, if any."""
         self.asked_at = 0.0
         self.work_at = inf
         self.has_progress = False
-        """True if there was progress since the last reply."""
+        """True if more data was fetched or written since the last reply to the client."""
         self.unwritten_bytes = 0
         self.result: Assembled | Error | None = None
         self._peer = peer
@@ -108,14 +112,16 @@ class _Assembly:
         self.unlocated = [part for part in request.parts if self._is_wanted(part)]
 
     def _is_wanted(self, part: AssemblePart) -> bool:
-        """Return True if the part is not fully staged, or is empty (its source must still be looked up)."""
+        """Return True if this byte range still has to be copied, or is empty: its source must exist anyway.
+        """
         return not part.span.size or self._staged_bytes(part) < part.span.size
 
     def _staged_bytes(self, part: AssemblePart) -> int:
         return min(part.span.size, max(0, self._staging.have(self.request.batch, part.page) - part.offset))
 
     def begin(self, sources: list[SpanOrigin], store: PageStore) -> None:
-        """Start linking or reading the `unlocated` parts, given one source for each."""
+        """Start copying or hard-linking the requested byte ranges, now that their source pages are located.
+        """
         parts, self.unlocated = self.unlocated, []
         for part, source in zip(parts, sources, strict=True):
             start = part.span.start + self._staged_bytes(part)
@@ -140,7 +146,7 @@ class _Assembly:
         del self._links[page]
 
     def work(self, unwritten_max_bytes: int, now: float) -> None:
-        """Stage the data that is available, up to about one chunk."""
+        """Append the source data that is available to the new pages, up to about one chunk per call."""
         self.work_at = inf
         cost_bytes = 0
         while self.unwritten_bytes < unwritten_max_bytes and (piece := self.reading.take(now)):
@@ -206,10 +212,9 @@ class _Assembly:
 
 
 class Assemblies:
-    """The assemblies running on a web server. Event methods record input; `poll` stages data and replies.
+    """A web server's running requests to build new pages from byte ranges of stored pages.
 
-    `place` is this server's failure domain, and `leader` returns the index of the balancer to query. `lines`
-    and `report_corrupt` are passed on to SpanReading.
+    The other methods only record events; `poll` copies the data and replies to the clients.
     """
 
     def __init__(
@@ -240,7 +245,8 @@ class Assemblies:
         return self._collect()
 
     def _assembly(self, peer: bytes, request: Assemble, now: float) -> _Assembly:
-        """Return the assembly for this request, starting it if needed. A batch has at most one at a time."""
+        """Find or start the job that builds this request's pages. It replaces any other job of the same
+        upload."""
         _check_parts(request.parts)
         self._staging.open(peer, request, now)
         known = next((each for each in self._running.values() if each.request.batch == request.batch), None)
@@ -261,7 +267,7 @@ class Assemblies:
         return assembly
 
     def located(self, lookup: SourcesLookup, reply: Any, now: float) -> Effects:
-        """Handle the balancer's reply to a source lookup. `reply` is None after a timeout."""
+        """Handle the balancer's reply with the locations of the source pages (None after a timeout)."""
         if assembly := self._wake(lookup.key, now):
             with _ending_on_error(assembly):
                 spans = [part.span for part in assembly.unlocated]
@@ -302,7 +308,6 @@ class Assemblies:
         return self._collect()
 
     def _wake(self, key: int, now: float) -> _Assembly | None:
-        """Schedule an assembly for work and return it, or return None if it has already ended."""
         assembly = self._running.get(key)
         if assembly is None or assembly.result is not None:
             return None

@@ -1,7 +1,7 @@
-"""The transfer of one copy job: fetch pages from another web server, verify them and stage them.
+"""One replication (copy) job: fetch pages from another web server, verify them and prepare their commit.
 
-Small pages are requested many per Fetch. A page that would monopolize the network link is read in pieces.
-Above CHUNK_BYTES, it is verified and written to a staged file chunk by chunk. A page whose content this
+Small pages are fetched several per request. A page that would monopolize the network link is read in pieces.
+Above CHUNK_BYTES, it is verified and written to a temporary file chunk by chunk. A page whose content this
 server already has under another name is hard-linked instead.
 """
 
@@ -30,7 +30,7 @@ Expected = TypeVar("Expected")
 
 
 class Question(Purpose, frozen=True):
-    """The tag of a request to the source server of copy `key`."""
+    """Identifies a request that replication job `key` sent to the web server that it copies from."""
 
     key: int
     serial: int
@@ -38,13 +38,13 @@ class Question(Purpose, frozen=True):
 
 
 class ChunkWrite(Purpose, frozen=True):
-    """The tag of a chunk write to a staged file of copy `key`."""
+    """Identifies a disk write of a chunk that replication job `key` fetched from another web server."""
 
     key: int
 
 
 class CopyLink(Purpose, frozen=True):
-    """The tag of one step in hard-linking a page of copy `key`."""
+    """Identifies one step in hard-linking a local file, which saves replication job `key` a download."""
 
     key: int
     name: str
@@ -55,7 +55,7 @@ class CopyError(IntegrityError):
 
 
 class _InPieces(Struct):
-    """A page that is being read in pieces. `handle` is its staged file, or 0 if it stays in memory."""
+    """A page that is downloaded in several requests. `handle` is its temporary file, or 0 if in memory."""
 
     record: Record
     reading: PageReading
@@ -64,11 +64,9 @@ class _InPieces(Struct):
 
 
 class Copying:
-    """The transfer state of one Copy job.
+    """The progress of one replication job, which downloads pages from another web server.
 
-    `key` identifies this attempt in tags, because the job may restart with another source. `new_handle`
-    allocates staged file handles, and `line` models the network link from the source. Requests pause while
-    `unwritten_max_bytes` are waiting for the disk, which may be slower than the network.
+    Requests pause while `unwritten_max_bytes` are waiting for the disk, which may be slower than the network.
     """
 
     def __init__(
@@ -89,9 +87,9 @@ class Copying:
         self._unwritten_bytes: deque[int] = deque()
         self._waiting = deque(sorted(records, key=_size))
         self._open: dict[str, _InPieces] = {}
-        """Pages being read in pieces. Only the last one may have pieces that are not requested yet."""
+        """Pages being downloaded in several requests. All but the last are completely requested."""
         self._asked: dict[int, list[Record] | _InPieces | tuple[_InPieces, Read]] = {}
-        """The subject of each request in flight: whole pages, a digest list, or a piece."""
+        """The data that each request in flight will return: whole pages, chunk digests, or part of a page."""
         self._links: dict[str, tuple[Record, Linking]] = {}
         self._serials = itertools.count(1)
         self._has_replied = False
@@ -106,7 +104,7 @@ class Copying:
         return [self.blobs[record.name] for record in self._records]
 
     def link(self, link: Linking) -> Effects:
-        """Start hard-linking a local file, if a page that is not requested yet has the same content."""
+        """Start hard-linking a local file instead of downloading a page with the same content, if any."""
         record = next((each for each in self._waiting if each.digest == link.origin.digest), None)
         if record is None:
             return []
@@ -127,7 +125,7 @@ class Copying:
         return []
 
     def ask(self, now: float) -> Effects:
-        """Return the requests that can be sent now."""
+        """Return the next download requests, as many as the network link and the disk can keep up with."""
         effects: Effects = []
         for page in self._open.values():
             effects += self._request_pieces(page, now)
@@ -168,7 +166,6 @@ class Copying:
             raise CopyError(f"{self.source.name}: {wrong}") from None
 
     def _fetched(self, group: list[Record], answer: Fetched, data: memoryview) -> Effects:
-        """Verify and keep the small pages in a Fetch reply."""
         if len(answer.sizes) != len(group) or sum(max(0, size) for size in answer.sizes) != len(data):
             raise CopyError("the source's reply to a Fetch does not match the requested pages")
         effects: Effects = []
@@ -189,7 +186,7 @@ class Copying:
         return effects
 
     def _keep_ready(self, page: _InPieces) -> Effects:
-        """Keep or write the page's verified chunks. They come in order, as a staged file requires."""
+        """Pass on a page's verified chunks in order: to its temporary file, or to memory if it is small."""
         record, reading = page.record, page.reading
         effects: Effects = []
         while reading.ready:
@@ -209,7 +206,7 @@ class Copying:
         self._unwritten_bytes.popleft()
 
     def hoped_until(self, question: Question) -> float:
-        """Return the request's deadline, which is extended while the source delivers other replies."""
+        """Return when this request times out. Other replies from the same server postpone the timeout."""
         return self._line.silent_at(question.asked_at) if question.serial in self._asked else 0.0
 
     def unanswered(self, question: Question, now: float) -> Effects:
@@ -236,7 +233,7 @@ class Copying:
         return effects + self.ask(now)
 
     def cancel(self) -> None:
-        """Stop waiting for the requests in flight, and release their share of the send window."""
+        """Abandon this job's requests in flight, so that other jobs can use their share of the link."""
         self._share.end()
 
     def check(self) -> None:
@@ -255,7 +252,6 @@ class Copying:
         return sum(self._unwritten_bytes) < self._unwritten_max_bytes and self._share.room() > 0
 
     def _fetch(self, now: float) -> AskPeer:
-        """Return a Fetch request for as many waiting small pages as fit in one reply."""
         most_bytes = min(_GROUP_BYTES, self._line.piece_bytes)
         group = [self._waiting.popleft()]
         size_bytes = group[0].size
@@ -283,7 +279,8 @@ class Copying:
         size_bytes: int | None,
         now: float,
     ) -> AskPeer:
-        """Build and track a request. `size_bytes` is its reply's size, or None if already counted."""
+        """Build a request to the source server and record it as in flight."""
+        # `size_bytes` is the reply's size, or None if it already counts against the send window.
         if size_bytes is not None:
             self._share.ask(size_bytes)
         serial = next(self._serials)

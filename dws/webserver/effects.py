@@ -1,4 +1,4 @@
-"""The effects that a web server's state machine asks its I/O layer to perform."""
+"""The actions (effects) that a web server's state machine returns for its I/O layer to perform."""
 
 from typing import Final
 
@@ -8,7 +8,7 @@ from dws.stores.interface import DiscardStaged, PageStoreOp, Part
 
 
 class AnswerData(Effect):
-    """An effect that sends the reply to request `token`, with a data frame."""
+    """An instruction to reply to the request with id `token`, attaching binary data."""
 
     token: int
     message: object
@@ -16,20 +16,18 @@ class AnswerData(Effect):
 
 
 class Report(Effect, omit_defaults=True):
-    """An effect that sends a request to a balancer. The reply or timeout event carries `tag`.
-
-    `balancer` is an index into the server's list of balancers. Its default is omitted from the encoding, so
-    that effect digests in recordings from before HA mode still match.
-    """
+    """An instruction to send a request to a balancer. `tag` is passed back with the reply or timeout."""
 
     message: object
     tag: Purpose
     timeout_s: float
+    # An index into the server's list of balancers. The default is omitted from the encoding, so that
+    # recordings from before HA mode still replay with the same digests.
     balancer: int = 0
 
 
 class AskPeer(Effect):
-    """An effect that sends a request to another web server. The reply or timeout event carries `tag`."""
+    """An instruction to send a request to another web server. `tag` comes back with the reply or timeout."""
 
     endpoint: str
     message: object
@@ -38,7 +36,8 @@ class AskPeer(Effect):
 
 
 class Write(Effect):
-    """An effect that queues a store operation. `Written` events carry `tag`, in order within each `kind`."""
+    """An instruction to queue a page store write. `tag` is passed back with the result. Writes of the same
+    `kind` complete in order."""
 
     kind: str  # one of write_classes
     op: PageStoreOp
@@ -47,8 +46,8 @@ class Write(Effect):
 
 
 class Inspect(Effect):
-    """An effect that has the checker thread verify parts of pages. The `Inspected` event carries `tag`. With
-    no parts, it only tests that the disk is readable. Only one per tag type may be in progress."""
+    """An instruction to verify page ranges on disk in the background or, without any, to test that the disk
+    is readable. `tag` is passed back with the result. Only one per type of `tag` may be in progress."""
 
     parts: list[Part]
     tag: Purpose
@@ -63,7 +62,7 @@ WRITE_BATCH_BYTES: Final = 16 << 20
 
 
 def write_classes(queue_bytes: int) -> dict[str, tuple[int, int]]:
-    """Return (quantum, queue limit) in bytes for each class of writes that share the writer thread fairly.
+    """Return the fair-queueing settings for each kind of disk write: (bytes per turn, queue limit in bytes).
     `queue_bytes` is Config.write_queue_bytes."""
     # An upload's commit may carry a whole batch, which must fit in the queue along with the chunks.
     limit = 8 * queue_bytes
@@ -71,10 +70,10 @@ def write_classes(queue_bytes: int) -> dict[str, tuple[int, int]]:
 
 
 class FilesDiscard(Purpose, frozen=True):
-    """The tag of a write that deletes staged files that are no longer needed."""
+    """Identifies a disk write that deletes temporary upload files that are no longer needed."""
 
 
 def discard(kind: str, handles: list[int]) -> Effects:
-    """Return the effect that deletes these staged files. Pass the `kind` of their writes to keep the order.
-    """
+    """Return a write that deletes temporary files. Pass the queue (`kind`) in which they were written, so
+    that the deletion runs after those writes."""
     return [Write(kind, DiscardStaged(handles), FilesDiscard(), 0)] if handles else []

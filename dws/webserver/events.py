@@ -1,6 +1,7 @@
 """The input events of a web server's state machine.
 
-`tag` is the tag of the effect that caused the event. `balancer` is an index into the list of balancers.
+A `tag` field identifies the request or write that an event is the result of. A `balancer` field is an index
+into the server's list of balancers.
 """
 
 from typing import Any
@@ -19,16 +20,16 @@ class ProcessMetrics(Struct):
     write_age_s: float = -1.0
     read_age_s: float = -1.0
     write_wait_s: float = 0.0
-    """The time for which the writer thread has had work without finishing any."""
+    """How long the disk writer thread has been stalled: it has had work but finished none."""
     read_wait_s: float = 0.0
-    """The time for which the checker thread has had work without finishing any."""
+    """How long the thread that verifies pages has been stalled: it has had work but finished none."""
     refuses: str = ""
-    """A description of the disk's error if it rejects reads or writes. The matching wait time is set too."""
+    """The error text if the disk rejects all reads or all writes. That also counts as being stalled."""
     disk_full: bool = False
 
 
 class PeerAsked(Struct):
-    """An incoming request, other than Fetch and Read, which bypass the event handler."""
+    """A request to this web server arrived. Page reads (Fetch, Read) take a faster path without events."""
 
     peer: bytes
     token: int
@@ -67,14 +68,14 @@ class Written(Struct):
 
 
 class Inspected(Struct):
-    """The checker thread has finished an Inspect effect, with one verdict for each part."""
+    """A background verification of page ranges on disk has finished, with one result code per range."""
 
     tag: Any
     verdicts: list[int]
 
 
 class Doubted(Struct):
-    """The store found pages whose content is missing or does not match their records."""
+    """The store found pages whose content is missing or does not match their metadata."""
 
     pages: list[tuple[str, int]]
 
@@ -106,7 +107,7 @@ Event = (
 
 
 def answered(asked: Report | AskPeer, body: memoryview, data: memoryview) -> ReportAnswered | PeerAnswered:
-    """Decode the reply to a request into an event. Raises one of messages.MalformedMessage if invalid."""
+    """Decode a balancer's or web server's reply into an event. Raises MalformedMessage if it is invalid."""
     if isinstance(asked, Report):
         return ReportAnswered(asked.tag, messages.decode_server_reply(body), asked.balancer)
     return PeerAnswered(asked.tag, messages.decode_page_reply(body), data)

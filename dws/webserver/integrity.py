@@ -1,4 +1,4 @@
-"""A web server's integrity checks: Verify requests, suspect pages, scrubbing, and disk health probes."""
+"""A web server's corruption checks: on request, after a bad read, by background scan, and disk probes."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -24,26 +24,26 @@ _VERDICT_TEXT: Final = {WRONG: "corrupt", UNREADABLE: "unreadable"}
 
 
 class JobsRead(Purpose, frozen=True):
-    """The tag of a disk read for a verification job in the Readback queue."""
+    """Identifies a disk read that verifies pages on request, or because they are suspected to be corrupt."""
 
 
 class ScrubRead(Purpose, frozen=True):
-    """The tag of a disk read for the scrubber."""
+    """Identifies a disk read of the scrubber, the background scan for corrupt pages."""
 
 
 class SmallRead(Purpose, frozen=True):
-    """The tag of the periodic probe that tests whether the disk is readable."""
+    """Identifies the periodic read that tests whether the disk is readable."""
 
 
 class SmallWrite(Purpose, frozen=True):
-    """The tag of the periodic probe that tests whether the disk is writable."""
+    """Identifies the periodic write that tests whether the disk is writable."""
 
 
 Inspection = JobsRead | ScrubRead | SmallRead
 
 
 class _Verification(Struct, frozen=True):
-    """A Verify request in progress. `held` is the subset of the requested pages that this server stores."""
+    """A running request to check pages for corruption. `held` has those of them that this server stores."""
 
     token: int
     asked: list[Key]
@@ -106,9 +106,9 @@ class Integrity:
         return effects
 
     def _check_disk(self) -> Effects:
-        """Return a write probe and a read probe, omitting any whose previous probe has not finished."""
         write = Write("drop", KeepCursor(self.scrubber.cursor), SmallWrite(), 0)
         read = Inspect([], SmallRead())
+        # Skip a probe whose previous run has not finished.
         effects: Effects = [each for each in (write, read) if each.tag not in self._probes]
         self._probes = {write.tag, read.tag}
         return effects
@@ -133,7 +133,6 @@ class Integrity:
         return effects
 
     def _read(self, job: Job, now: float) -> Effects:
-        """Handle a verification job whose parts have all been read."""
         match job.tag:
             case _Verification():
                 return self._verified(job.tag, job)

@@ -19,25 +19,24 @@ _WAITING_MAX: Final = 64
 
 
 class CopyCommit(Purpose, frozen=True):
-    """The tag of the write that commits all pages fetched by copy `key`."""
+    """Identifies the disk write that commits all pages that replication job `key` downloaded."""
 
     key: int
 
 
 class FailureReport(Purpose, frozen=True):
-    """The tag of a report to the balancer that a copy failed. The reply is ignored."""
+    """Identifies a report to the balancer that a replication job failed. The reply is ignored."""
 
 
 class CopyJobs:
-    """The queued and running copy jobs of a web server. `new_handle` allocates staged file handles, and
-    `leader` returns the index of the balancer that receives failure reports."""
+    """A web server's queued and running replication jobs, which copy pages from other web servers."""
 
     def __init__(
         self, store: PageStore, config: Config, new_handle: Callable[[], int], leader: Callable[[], int]
     ) -> None:
         self.failed = 0
         self.heard: Counter[int] = Counter()
-        """The number of replies received from each source, by server number."""
+        """The number of replies received from each web server that pages are copied from, by its number."""
         self._store = store
         self._incarnation = store.identity.incarnation
         self._config = config
@@ -51,7 +50,7 @@ class CopyJobs:
         """The state of the network link from each source server, by endpoint."""
 
     def begin_epoch(self, epoch: int) -> Effects:
-        """Cancel all jobs from the previous balancer epoch, because their batches will never be committed."""
+        """Cancel all replication jobs after a balancer restart or failover, which makes them obsolete."""
         effects: Effects = []
         for copying in self._running.values():
             copying.cancel()
@@ -111,7 +110,7 @@ class CopyJobs:
         return effects + self._advance(copying, now)
 
     def hoped_until(self, question: Question) -> float:
-        """Return the extended deadline of a request whose timeout has passed, or 0.0 if it is obsolete."""
+        """Return the postponed deadline of a download request that timed out, or 0.0 if its job has ended."""
         copying = self._running.get(question.key)
         return copying.hoped_until(question) if copying is not None else 0.0
 
@@ -125,7 +124,7 @@ class CopyJobs:
             return self._fail(copying, error.code, str(error), now, silent=True)
 
     def written(self, write: ChunkWrite, result: OpResult, now: float) -> Effects:
-        """Handle the result of writing a chunk to a staged file."""
+        """Handle the result of writing a downloaded chunk to a temporary file."""
         copying = self._running.get(write.key)
         if copying is None:
             return []
@@ -139,7 +138,7 @@ class CopyJobs:
         return [] if copying is None else copying.linked(step, result) + self._advance(copying, now)
 
     def stored(self, commit: CopyCommit, result: OpResult, now: float) -> Effects:
-        """Handle the result of committing a copy's pages."""
+        """Handle the result of committing the pages that a replication job downloaded."""
         copying = self._running.get(commit.key)
         if copying is None:
             return []
@@ -157,7 +156,8 @@ class CopyJobs:
     def _fail(
         self, copying: Copying, code: str, text: str, now: float, *, silent: bool = False
     ) -> Effects:
-        """Abort a copy and report it to the balancer. `silent` means that the source did not respond."""
+        """Abort a replication job and report it to the balancer. `silent`: the source server did not respond.
+        """
         self.failed += 1
         job = copying.job
         first = job.records[0]
@@ -168,7 +168,7 @@ class CopyJobs:
         return [effect, Log("warning", text), *self._drop(copying), *self._start(now)]
 
     def _drop(self, copying: Copying) -> Effects:
-        """Cancel a copy and delete its staged files. Later replies for it are ignored."""
+        """Cancel a replication job and delete its temporary files. Later replies for it are ignored."""
         copying.cancel()
         del self._running[copying.key]
         return discard("copy", copying.handles)
@@ -181,5 +181,5 @@ class CopyJobs:
 
 
 def _identity(job: Copy) -> tuple[int, int]:
-    """Return the key that identifies duplicate jobs: the repair job's number, or else the batch's version."""
+    """Return a key for detecting duplicate jobs: a repair's job number, or else the uploaded version."""
     return (job.job, 0) if job.job else (0, job.records[0].version)

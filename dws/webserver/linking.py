@@ -19,7 +19,7 @@ _STEP_CHUNKS: Final = 4
 
 
 class Linking(Struct):
-    """The progress of hard-linking the page `origin` as the staged file `handle`."""
+    """The progress of verifying a stored page's file and hard-linking it as the content of a new page."""
 
     origin: Record
     digest_list: bytes
@@ -28,11 +28,12 @@ class Linking(Struct):
 
     @property
     def is_asked(self) -> bool:
-        """True if the last step has been issued."""
+        """True if the final step, which creates the hard link, has been submitted to the disk writer."""
         return self.asked_bytes == self.origin.size
 
     def step(self, kind: str, tag: Purpose) -> Write:
-        """Return the write for the next step. Call this only after the previous step has succeeded."""
+        """Return the store operation that verifies the next chunks and, at the end, creates the hard link.
+        Call this only after the previous operation has succeeded."""
         origin = self.origin
         part = Part(origin.name, origin.version, self.asked_bytes // CHUNK_BYTES, _STEP_CHUNKS)
         size_bytes = min(_STEP_CHUNKS * CHUNK_BYTES, origin.size - self.asked_bytes)
@@ -41,7 +42,7 @@ class Linking(Struct):
 
 
 def linking_to(store: PageStore, new_handle: Callable[[], int], name: str, version: int) -> Linking | None:
-    """Prepare a hard link to a page, or return None if this server has no separate file for it."""
+    """Prepare a hard link to a page. Return None if the page is not stored here or has no file of its own."""
     record, digest_list = store.record(name, version), store.digest_list(name, version)
     if record is None or digest_list is None or record.size <= INLINE_MAX_BYTES:
         return None

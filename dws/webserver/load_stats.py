@@ -27,7 +27,7 @@ class LoadStats:
         self.visits_last = 0
         self.served = 0
         self.served_by_http = 0
-        """The part of `served` that the HTTP endpoint process served."""
+        """How many of the served pages were served by this web server's HTTP process."""
         self.failed = 0
         self.bytes_sent = 0
         #: A histogram of response times, with one bucket per RESPONSE_BOUNDS_S entry and one for overflow.
@@ -40,7 +40,8 @@ class LoadStats:
         self._waiting = 0
 
     def visit(self, name: str, size_bytes: int, is_first: bool = True) -> None:
-        """Count a served page or chunk. Only a page's first chunk counts as demand. This is a hot path."""
+        """Count a served page or chunk. Only a page's first chunk adds to its popularity. This is a hot path.
+        """
         self.served += 1
         self.visits += 1
         self.bytes_sent += size_bytes
@@ -53,7 +54,7 @@ class LoadStats:
             self.pages[name] = [1, size_bytes, int(is_first)]
 
     def piece(self, name: str, size_bytes: int) -> None:
-        """Count further bytes of a chunk whose start was already counted as a visit."""
+        """Count the bytes of a read that continues a chunk, without counting another visit."""
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
         if counted is not None:
@@ -87,14 +88,14 @@ class LoadStats:
                 self.pages[name][2] += times
 
     def tallies(self) -> tuple[float, ...]:
-        """Return the counters that reads change between events, so that a recording can restore them."""
+        """Return the counters that serving pages updates, so that `--record` can save them for replay."""
         return (
             self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent,
             self._waiting, self._busy_s, self._busy_pages,
         )  # fmt: skip
 
     def set_tallies(self, tallies: Sequence[float]) -> None:
-        """Restore the counters returned by `tallies`. Per-page counts are not restored."""
+        """Restore the load counters from a `--record` file during replay, except for the per-page counts."""
         counts = [int(each) for each in tallies[:6]]
         self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent, self._waiting = counts
         self._busy_s, self._busy_pages = tallies[6:]
@@ -149,7 +150,7 @@ class LoadStats:
         return [(name, visits, size_bytes) for name, (visits, size_bytes, _) in most]
 
     def demand(self, top: int, now: float) -> list[tuple[str, int]]:
-        """Return the pages with the highest demand in a sliding window of `period_s`, with their counts."""
+        """Return the most requested pages of the last `period_s` seconds, with their request counts."""
         periods = (self.pages, 1.0), (self.pages_last, self.left_s(now) / self.period_s)
         visits: Counter[str] = Counter()
         for pages, part in periods:

@@ -29,7 +29,7 @@ Key = tuple[str, int]
 def parts_of(
     record: Record, step: int = GROUP_BYTES // CHUNK_BYTES, *, doubted: bool = False
 ) -> Iterator[tuple[Part, int]]:
-    """Split a page into parts of at most `step` chunks, and yield each part with its cost in bytes."""
+    """Split a page into ranges of at most `step` chunks to verify. Yield each with its read cost in bytes."""
     last = max(1, -(-record.size // CHUNK_BYTES))
     for chunk in range(0, last, step):
         chunks = min(step, last - chunk)
@@ -38,7 +38,7 @@ def parts_of(
 
 
 class Pieces:
-    """A queue of page parts with their costs, which are taken in groups of up to GROUP_BYTES."""
+    """A queue of page ranges to verify, which are taken in groups of up to GROUP_BYTES."""
 
     def __init__(self, parts: Iterable[tuple[Part, int]]) -> None:
         self._parts = iter(parts)
@@ -49,7 +49,7 @@ class Pieces:
         return self._next is None
 
     def group(self) -> tuple[list[Part], int]:
-        """Remove and return the next group of at least one part, with its total cost."""
+        """Remove and return the next page ranges to verify (at least one), with their read cost in bytes."""
         assert self._next is not None
         parts: list[Part] = []
         cost = 0
@@ -72,8 +72,7 @@ class ReadThrottle:
 
 
 class Job(Struct):
-    """A verification job. `tag` identifies its purpose, and `faults` maps each page that failed to its worst
-    verdict and the chunk index."""
+    """A job that checks pages for corruption."""
 
     tag: Any
     pieces: Pieces
@@ -99,14 +98,14 @@ class Readback:
         return len(self._jobs) + (self._running is not None)
 
     def add(self, job: Job) -> None:
-        """Queue a job, which must have at least one part left to read."""
+        """Queue a verification job, which must have at least one page range left to read."""
         self._jobs.append(job)
 
     def wake_at(self) -> float | None:
         return self._throttle.free_at if self._jobs and self._running is None else None
 
     def next(self, now: float) -> list[Part]:
-        """Return the parts to read now, if any."""
+        """Return the page ranges to verify now: none while a read is running or the rate limit is reached."""
         if self._running is not None or not self._jobs or now < self._throttle.free_at:
             return []
         job = self._jobs.popleft()
@@ -116,7 +115,7 @@ class Readback:
         return parts
 
     def found(self, verdicts: list[int]) -> Job | None:
-        """Record the verdicts for the last group of parts. Return their job if it is now complete."""
+        """Record the results for the page ranges just verified. Return their job if it is now complete."""
         assert self._running is not None
         (job, parts), self._running = self._running, None
         job.found(parts, verdicts)
@@ -148,11 +147,11 @@ class Scrubber:
 
     def __init__(self, store: PageStore, config: Config, cursor: bytes, now: float) -> None:
         self.rounds = 0
-        """The number of passes completed since the process started."""
+        """The number of full scans of the store completed since the process started."""
         self.parts = 0
-        """The number of page parts that passed verification."""
+        """The number of page ranges that the background scan found intact."""
         self.cursor = cursor
-        """The scan position. All pages before it have been read in this pass."""
+        """The position of the background scan. All pages before it have been verified in the current scan."""
         self._store = store
         self._config = config
         self._bucket = cursor[0] if cursor else 0
@@ -169,7 +168,7 @@ class Scrubber:
         return self._began if self._is_resting else self._throttle.free_at
 
     def next(self, waiting: int, now: float) -> list[Part]:
-        """Return the parts to read now, if any. `waiting` is the number of queued client reads."""
+        """Return the page ranges to verify now, if any. The scan slows down if client reads are `waiting`."""
         wake_at = self.wake_at()
         if wake_at is None or now < wake_at:
             return []
@@ -205,7 +204,8 @@ class Scrubber:
         self._began = max(now + _REST_S, self._began + self._config.scrub_every_s)
 
     def found(self, verdicts: list[int]) -> list[tuple[Part, int]]:
-        """Record the verdicts for the last group of parts. Return the failed parts with their verdicts."""
+        """Record the results for the page ranges just verified. Return the failed ranges with their results.
+        """
         parts, self._reading = self._reading, []
         faults = [pair for pair in zip(parts, verdicts, strict=True) if pair[1] != GOOD]
         self.parts += len(parts) - len(faults)

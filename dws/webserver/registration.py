@@ -1,7 +1,8 @@
-"""A web server's registration with its balancers (Hello and Welcome), and its reports of store changes.
+"""A web server's registration with its balancers, and its reports to them of added and deleted pages.
 
-The server enters a new epoch only after the store has saved the balancer's start. Otherwise the store would
-reject the epoch's first batches and jobs as stale.
+The server sends a Hello, and the balancer replies with a Welcome that names its epoch (a number that grows
+with each restart or failover). The server enters that epoch only after saving it to disk. Otherwise the store
+would reject the epoch's first uploads and jobs as stale.
 
 In HA mode, standby balancers leave a Hello pending until they become the leader. The next leader can
 therefore reply at once. The server switches to another balancer only for a later epoch.
@@ -45,15 +46,14 @@ class Endpoints(Struct, frozen=True):
 
 
 class Greeting(Purpose, frozen=True):
-    """The tag of a Hello request: the server's epoch when it was sent, and the start nonce that it carried.
-    """
+    """Identifies a registration request (Hello), with the balancer epoch and nonce known when it was sent."""
 
     epoch: int
     nonce: int
 
 
 class ChangesReport(Purpose, frozen=True):
-    """The tag of a report of store changes to the balancer of this epoch."""
+    """Identifies a report of added and deleted pages that was sent to the balancer during `epoch`."""
 
     epoch: int
 
@@ -70,13 +70,14 @@ class _Balancer(Struct):
 
 
 class StartWrite(Purpose, frozen=True):
-    """The tag of the write that saves a Welcome. The new epoch begins when that write is durable."""
+    """Identifies the disk write that saves a balancer's registration reply. The server enters the balancer's
+    epoch when that write is durable."""
 
     welcome: Welcome
 
 
 class Registration:
-    """A web server's registration state. Balancers are identified by index; `balancers` is their number."""
+    """A web server's registration with each of its balancers, which are identified by list index."""
 
     def __init__(
         self, name: str, store: PageStore, endpoints: Endpoints, now: float, balancers: int = 1
@@ -86,7 +87,7 @@ class Registration:
         self.epoch = 0
         """The epoch of the current balancer, or 0 before registration."""
         self.leader = 0
-        """The index of the balancer whose Welcome was accepted last. Its epoch may not have begun yet."""
+        """The index of the balancer that last accepted this server, even if that is not saved to disk yet."""
         self._balancers = [_Balancer(now) for _ in range(balancers)]
         self._name = name
         self._store = store
@@ -100,12 +101,12 @@ class Registration:
         return hello_at if feed_at is None else min(hello_at, feed_at)
 
     def add(self, now: float) -> Effects:
-        """Add a balancer to the list and send it a Hello."""
+        """Add a newly discovered balancer and send it a registration request."""
         self._balancers.append(_Balancer(now))
         return [self.hello(len(self._balancers) - 1, now)]
 
     def poll(self, now: float) -> Effects:
-        """Return the Hello requests that are due."""
+        """Return the registration requests (Hello) that are due to be sent or repeated."""
         due = [index for index, each in enumerate(self._balancers) if now >= each.hello_at]
         return [self.hello(index, now) for index in due]
 
@@ -182,7 +183,7 @@ class Registration:
             leader.hello_at = min(leader.hello_at, now + _REPORT_PAUSE_S)
 
     def _welcomed(self, index: int, message: Any, sent_nonce: int, now: float) -> Effects:
-        """Handle the reply to a Hello. `sent_nonce` is the start nonce that the Hello carried."""
+        """Handle a balancer's reply to a registration request."""
         refusal = _refusal_in(message) if isinstance(message, Error) else self._refuse(message)
         if refusal:
             return self._refused(index, message, refusal, now)
@@ -190,6 +191,7 @@ class Registration:
             return []  # a newer leader has already replied
         balancer = self._balancers[index]
         balancer.refusal = ""
+        # The balancer knows that this server has entered its epoch once a Hello has carried its nonce.
         balancer.is_confirmed = sent_nonce == message.nonce
         self.leader = index
         self.number = message.number
@@ -223,7 +225,7 @@ class Registration:
         return [Log(level, f"{what}: {refusal}")]
 
     def _refuse(self, welcome: Any) -> str:
-        """Return the reason to reject a balancer's Welcome, or an empty string if it is acceptable."""
+        """Return why this server must not register with the balancer that replied, or "" if it may."""
         if not isinstance(welcome, Welcome):
             return f"unexpected reply to Hello: {type(welcome).__name__}"
         identity = self._store.identity
@@ -240,13 +242,13 @@ class Registration:
         return ""
 
     def remembered(self, welcome: Welcome, result: OpResult) -> bool:
-        """Handle the result of saving a Welcome. Return True if it was saved and starts a new epoch."""
+        """Handle the result of saving a balancer's registration reply. Return True if a new epoch begins."""
         self._saving_epoch = 0
         return not result.code and welcome.epoch != self.epoch
 
     def begin(self, welcome: Welcome, now: float) -> Effects:
-        """Enter the saved epoch, and accept only its batches and jobs from now on. The balancer starts using
-        this server after it receives a Hello that carries the new start."""
+        """Switch to the balancer's new epoch, and reject uploads and jobs of other epochs from now on. The
+        balancer starts using this server once the next registration request confirms the switch."""
         self.epoch = welcome.epoch
         for index in range(len(self._balancers)):
             if index != self.leader:
@@ -260,11 +262,11 @@ class Registration:
         return [log, *(self.hello(index, now) for index in unaware)]
 
     def changed(self) -> None:
-        """Update the change feed after a write that may have changed the store."""
+        """Note the store's latest change number after a write, so that new changes get reported."""
         self._feed.number = self._store.number
 
     def push_changes(self, now: float) -> Effects:
-        """Return a report of the changes that the balancer has not seen. Only one is in flight at a time."""
+        """Return a message that reports added and deleted pages to the balancer, unless one is in flight."""
         since = self._feed.poll(now)
         if since is None:
             return []
@@ -275,7 +277,7 @@ class Registration:
 
 
 def changes_after(store: PageStore, since: int) -> list[Change]:
-    """Return as many changes after `since` as fit in one message, or none if the log was trimmed."""
+    """Return as many change log entries after `since` as fit in a message, or none if no longer kept."""
     changes = store.changes(since, _CHANGES_MAX) or []
     records = 0
     for count, change in enumerate(changes):

@@ -29,8 +29,7 @@ _REPORT_TIMEOUT_S: Final = 1.0
 
 
 class SpanQuestion(Purpose, frozen=True):
-    """The tag of a request to a replica for assembly `key`. `attempt` identifies one try at one chunk, or is
-    0 if the reply is to be ignored. `read` is None in a request for the digest list."""
+    """Identifies a request to another web server for source data that a new page is built from."""
 
     key: int
     attempt: int
@@ -39,7 +38,8 @@ class SpanQuestion(Purpose, frozen=True):
 
 
 class SpanOrigin(Struct):
-    """The source page of a span. `holders` lists the other servers that store it, best first."""
+    """A stored page that a byte range is copied from. `holders` lists the other servers with it, best first.
+    """
 
     name: str
     version: int
@@ -57,7 +57,7 @@ class SpanOrigin(Struct):
 
 
 class Piece(Struct):
-    """Data for `offset` of a new page. `cost_bytes` is the size of the chunk that it was cut from."""
+    """Data copied from a stored page, to be written at `offset` of a new page."""
 
     page: int
     offset: int
@@ -87,10 +87,9 @@ class _Attempt(Struct):
 
 
 class SpanReading:
-    """A reader of the spans of one assembly. It appends its requests to `effects`.
+    """A reader of the byte ranges that one request copies from stored pages, local or on other servers.
 
-    `lines` holds the network link state by endpoint. `report_corrupt` schedules a check of a local page.
-    `take`, `answered` and `unanswered` raise IntegrityError or Unreachable if no replica delivers a chunk.
+    Its methods raise IntegrityError or Unreachable if no replica delivers a chunk.
     """
 
     def __init__(
@@ -107,14 +106,14 @@ class SpanReading:
         self._attempts: dict[int, _Attempt] = {}
         self._numbers = itertools.count(1)
         self._failed: set[int] = set()
-        """The numbers of servers that have failed, which are tried last."""
+        """The ids of the web servers from which a read has failed. They are tried last."""
 
     @property
     def done(self) -> bool:
         return not (self._waiting or self._open)
 
     def add(self, source: SpanOrigin, part: AssemblePart, start: int) -> None:
-        """Queue the part's span for reading, from byte `start` of its source page."""
+        """Queue a byte range of a source page for reading, beginning at byte `start` of that page."""
         if start < part.span.end:
             self._waiting.append((source, part, start))
 
@@ -199,7 +198,7 @@ class SpanReading:
         self._effects.append(AskPeer(attempt.holder.endpoint, message, question, patience_s))
 
     def answered(self, question: SpanQuestion, message: Any, data: memoryview, now: float) -> bool:
-        """Handle a replica's reply. Return True if it advanced the chunk that is needed next."""
+        """Handle source data from another web server. Return True if it is for the chunk needed next."""
         attempt = self._attempts.get(question.attempt)
         if attempt is None:
             return False
@@ -230,7 +229,7 @@ class SpanReading:
         return chunk is self._open[0]
 
     def hoped_until(self, question: SpanQuestion) -> float:
-        """Return the request's deadline, which is extended while the replica delivers other replies."""
+        """Return when this request times out. Other replies from the same server postpone the timeout."""
         attempt = self._attempts.get(question.attempt)
         return 0.0 if attempt is None else attempt.share.line.silent_at(question.asked_at)
 

@@ -1,10 +1,10 @@
-"""Upload handling on a web server: stage the data of a batch, then commit it to the store.
+"""Uploads to a web server: hold (stage) the data of a batch of pages, then commit it to the store.
 
 A page arrives in order, in parts whose size the client chooses. No part crosses a chunk boundary. A page
-stays in memory until it exceeds INLINE_MAX_BYTES, and then moves to a staged file. A duplicate or
-out-of-order part is answered with the number of bytes staged so far, so that the client resumes from there.
+stays in memory until it exceeds INLINE_MAX_BYTES, and then moves to a temporary (staged) file. The reply to a
+duplicate or out-of-order part has the number of bytes received so far, so the client resumes from there.
 
-A Stage is acknowledged after its data is written, which limits the sender to the disk's speed. A Commit is
+Data is acknowledged after it is written, which limits the sender to the disk's speed. A commit is
 acknowledged after its batch is durable. A failed write aborts the upload, because it would leave a gap.
 """
 
@@ -53,7 +53,7 @@ class _Page(Struct):
     open_bytes: int = 0
 
     def takes_to_file(self, part: StagePart) -> bool:
-        """Return True if the page is in a staged file, or must move to one with this part."""
+        """Return True if, with this uploaded part, the page is too large for memory and needs a file."""
         return self.handle > 0 or part.offset + part.length > INLINE_MAX_BYTES
 
     def hash(self, data: bytes | memoryview) -> None:
@@ -104,15 +104,15 @@ class Staging:
         return batch in self._uploads
 
     def new_handle(self) -> int:
-        """Return a staged file handle that this process has not used before."""
+        """Return an id for a temporary upload file that this process has not used before."""
         self._next_handle += 1
         return self._next_handle
 
     def stage(
         self, peer: bytes, request: Stage, data: memoryview, now: float
     ) -> tuple[int, int, list[WriteStaged]]:
-        """Stage the request's parts. Return the last page's index, its staged size, and the writes to do.
-        Raises BadRequest, OverBound or TryAgain, in which case nothing from the request is staged."""
+        """Accept uploaded data. Return the index of its last page, that page's bytes received so far, and the
+        disk writes to do. Raises BadRequest, OverBound or TryAgain, and then accepts none of the data."""
         for part in request.parts:
             _check_part(part)
         if sum(part.length for part in request.parts) != len(data):
@@ -145,16 +145,17 @@ class Staging:
         self._upload(peer, request, now).touched = now
 
     def have(self, batch: bytes, page: int) -> int:
-        """Return the number of bytes of a page that are staged."""
+        """Return how many bytes of a page this upload has received so far."""
         upload = self._uploads.get(batch)
         return upload.pages[page].have if upload is not None and page in upload.pages else 0
 
     def digest(self, batch: bytes, page: int) -> bytes:
-        """Return the digest of a page's staged bytes."""
+        """Return the digest of the bytes of a page that this upload has received so far."""
         return self._uploads[batch].pages.get(page, _Page()).digest_so_far()
 
     def adopt(self, batch: bytes, page: int, link: Linking) -> None:
-        """Use a completed hard link as the page's staged content. Raises NotHeld."""
+        """Use a hard link to a stored page as an uploaded page's content. Raises NotHeld if the upload has
+        ended or already has data for the page."""
         if batch not in self._uploads or self.have(batch, page):
             raise NotHeld("the upload changed while one of its pages was being linked")
         size, digest = link.origin.size, link.origin.digest
@@ -193,7 +194,8 @@ class Staging:
         self._memory_by_peer[upload.peer] = peer_bytes + size_bytes
 
     def blobs(self, request: Commit) -> list[Blob]:
-        """Return the blobs to store for a Commit. Raises NotHeld (stage again), IntegrityError or BadName."""
+        """Validate a finished upload and return its pages for storing. Raises IntegrityError, BadName, or
+        NotHeld if data is missing and must be uploaded again."""
         upload = self._uploads.get(request.batch)
         if upload is None or upload.version != request.version:
             raise NotHeld("no data is staged for this batch; upload it again")
@@ -223,7 +225,7 @@ class Staging:
         return Blob(record, None if page.handle else page.data, page.handle, joined)
 
     def end(self, batch: bytes) -> list[int]:
-        """Remove an upload and return its staged file handles, to be discarded unless they were committed."""
+        """Forget an upload and return the ids of its temporary files. The caller deletes uncommitted ones."""
         upload = self._uploads.pop(batch, None)
         if upload is None:
             return []
@@ -236,14 +238,14 @@ class Staging:
         return [page.handle for page in upload.pages.values() if page.handle]
 
     def end_of(self, batch: bytes, handle: int) -> list[int]:
-        """End the batch's upload as `end` does, but only if the staged file `handle` belongs to it."""
+        """Forget an upload only if it owns the temporary file `handle`. Return its temporary files' ids."""
         upload = self._uploads.get(batch)
         if upload is None or all(page.handle != handle for page in upload.pages.values()):
             return []
         return self.end(batch)
 
     def expired(self, now: float, keep_epoch: int) -> list[bytes]:
-        """Return the batch ids of uploads that were idle for `stage_idle_s` or belong to another epoch."""
+        """Return the ids of the uploads that were idle too long or began under another balancer epoch."""
         idle = now - self._config.stage_idle_s
         return [
             upload.batch
@@ -287,7 +289,7 @@ def _new_memory_bytes(upload: Upload, parts: list[StagePart]) -> int:
 
 
 class PartWrite(Purpose, frozen=True):
-    """The tag of a write of uploaded data to a staged file. Only a request's last write has an `answer`."""
+    """Identifies a disk write of uploaded data to a temporary file."""
 
     token: int
     answer: Staged | None
@@ -297,13 +299,13 @@ class PartWrite(Purpose, frozen=True):
 
 
 class BatchCommit(Purpose, frozen=True):
-    """The tag of the write that commits an uploaded batch to the store."""
+    """Identifies the disk write that commits an uploaded batch of pages to the store."""
 
     batch: bytes
 
 
 class Uploads:
-    """The handler of Stage, Commit and Unstage requests. `epoch` returns the current balancer epoch."""
+    """The handler of client requests that upload page data, commit an upload or cancel it."""
 
     def __init__(self, name: str, store: PageStore, config: Config, epoch: Callable[[], int]) -> None:
         self.expired = 0
@@ -361,7 +363,8 @@ class Uploads:
         return [Answer(token, Unstaged()), *self._end(request.batch)]
 
     def fence(self, version: int, incarnation: int) -> None:
-        """Raise Stale if the request is for another incarnation of this server, or another balancer epoch."""
+        """Raise Stale if this server has restarted, or the balancer's epoch changed, since the upload began.
+        """
         epoch = self._epoch()
         if incarnation != self._store.identity.incarnation:
             raise Stale(f"{self._name} has restarted since this batch was placed here")
@@ -389,7 +392,7 @@ class Uploads:
         return answers + (discard("upload", handles) if error else [])
 
     def expire(self, now: float) -> Effects:
-        """Discard uploads that are idle or belong to another epoch."""
+        """Discard uploads that were idle too long or began before a balancer restart or failover."""
         effects: Effects = []
         for batch in self.staging.expired(now, self._epoch()):
             if batch not in self._committing:
@@ -406,7 +409,7 @@ class Uploads:
 
 
 def _stage_of(request: Commit) -> Stage:
-    """Return the Stage request that is equivalent to the inline data of a Commit."""
+    """Convert the page content that came with a commit request into an ordinary upload request."""
     for page in request.pages:
         if page.size > INLINE_MAX_BYTES:
             text = f"{page.size:,} bytes is over the limit of {INLINE_MAX_BYTES:,}: must be staged"

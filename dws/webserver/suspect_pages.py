@@ -41,13 +41,13 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
 
 
 class SuspectCheck(Struct, frozen=True):
-    """The tag of a verification job for one suspect page."""
+    """Identifies the verification job for one page that is suspected to be corrupt."""
 
     key: Key
 
 
 class PageSetAside(Purpose, frozen=True):
-    """The tag of the write that quarantines a damaged page."""
+    """Identifies the disk write that quarantines a damaged page."""
 
     key: Key
     reason: str
@@ -76,7 +76,8 @@ class SuspectPages:
     def doubt(
         self, key: Key, why: str, part: Part | None = None, verdict: int = 0, now: float = 0.0
     ) -> Effects:
-        """Mark a page as suspect. Pass `part` and `verdict` if a check of that part has just failed."""
+        """Mark a page as possibly corrupt, so that it is verified. If a check has just failed, pass the range
+        that it read (`part`) and its result (`verdict`)."""
         if key in self._all or verdict == NOT_THERE:
             return []
         record = self._store.record(*key)
@@ -111,7 +112,7 @@ class SuspectPages:
         return min(waiting, default=None)
 
     def checked(self, job: Job, now: float) -> Effects:
-        """Handle the result of a check: clear the suspect, schedule another check, or quarantine the page."""
+        """Handle a suspect page's verification result: mark it as intact, recheck it, or quarantine it."""
         key = job.tag.key
         suspect = self._all[key]
         verdict, chunk = job.faults.get(key, (0, 0))

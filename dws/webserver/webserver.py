@@ -88,12 +88,11 @@ from patterns.jobs import Gate
 
 
 class PagesDrop(Purpose, frozen=True):
-    """The tag of a write that deletes replicas that the balancer no longer needs."""
+    """Identifies a disk write that deletes replicas that the balancer no longer needs."""
 
 
 class Greeted(Purpose, frozen=True):
-    """The tag of a Ping that tests whether another web server is reachable. `token` identifies the balancer's
-    request, and `heard` is the number of copy replies received from that server so far."""
+    """Identifies a ping that the balancer requested, to test whether another web server is reachable."""
 
     token: int
     server: int
@@ -118,7 +117,7 @@ class WebServer:
         self.book = LoadStats(config.period_s, now)
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
-        """Counters of the I/O layer's sockets, by source, to be included in statistics."""
+        """Counters that the I/O layer keeps, grouped by component, to be included in statistics."""
         self.gate = Gate(store.identity.cluster or bytes(16), store.identity.incarnation)
         self._config = config
         self._beat_s = config.beat_s
@@ -314,8 +313,8 @@ class WebServer:
         return self._copies.unanswered(event.tag, now)
 
     def hoped_until(self, asked: Report | AskPeer) -> float:
-        """Return the extended deadline of a request whose timeout has passed, or 0.0 if there is none. The
-        I/O layer calls this before it reports PeerUnanswered."""
+        """Return a later deadline for a timed-out request to a web server that is slow but still sending, or
+        0.0. The I/O layer calls this before it reports the timeout."""
         if isinstance(asked.tag, SpanQuestion):
             return self._assemblies.hoped_until(asked.tag)
         return self._copies.hoped_until(asked.tag) if isinstance(asked.tag, Question) else 0.0
