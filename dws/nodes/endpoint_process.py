@@ -35,7 +35,7 @@ _READ_EXPIRY_EVERY_S: Final = 5.0
 class HttpSettings(Struct, frozen=True):
     """The settings of a web server's HTTP endpoint."""
 
-    port: int = -1
+    port: int = -1  # -1 turns HTTP off; 0 picks a free port and reuses it after restarts
     listings: bool = False
     tls_cert: Path | None = None
     tls_key: Path | None = None

@@ -240,11 +240,11 @@ class Decision(Struct):
     number: int  # the catalog's decision number after this update
     batch: bytes
     version: int
-    puts: list[Record]
+    puts: list[Record]  # a record whose version is already published only changes that page's expiry
     removes: list[str]
     keep_s: float  # how long the batch id is remembered
-    server: KnownServer | None = None
-    forget: int = 0
+    server: KnownServer | None = None  # a server to add or update
+    forget: int = 0  # the number of a server to remove; that number is never reused
 
 
 class LogEntry(Struct, array_like=True):

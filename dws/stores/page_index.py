@@ -127,9 +127,9 @@ class Edits:
         """Add a page to the index."""
         self._mine.records[key] = encoded
         if record.size > INLINE_MAX_BYTES:
-            self._mine.lists[key] = location
+            self._mine.lists[key] = location  # the chunk digests of a large page
         else:
-            self._set_extent(inline_key(key), location)
+            self._set_extent(inline_key(key), location)  # the segment, offset and size of a small page
         self._count(key, record, 1)
 
     def drop(self, key: bytes) -> Record | None:

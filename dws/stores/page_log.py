@@ -19,11 +19,11 @@ from dws.stores.segments import Frame, pack_extent
 class FrameMetadata(Struct, array_like=True):
     """The metadata of one page store commit, as stored in a segment file."""
 
-    changes: list[bytes] = []
-    lists: list[bytes] = []
-    moved: list[tuple[bytes, int]] = []
-    identity: bytes | None = None
-    cursor: bytes | None = None
+    changes: list[bytes] = []  # encoded additions and deletions of pages
+    lists: list[bytes] = []  # the chunk digests of each added large page
+    moved: list[tuple[bytes, int]] = []  # the key and size of each small page that compaction moved
+    identity: bytes | None = None  # the server's Identity, if it changed
+    cursor: bytes | None = None  # the scrubber's position, if it changed
 
 
 encode_entry = msgspec.msgpack.encode

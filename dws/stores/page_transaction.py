@@ -52,8 +52,8 @@ class StoreParts(NamedTuple):
     files: PageFiles
     staged: StagedFiles
     quarantine: Quarantine
-    check: Callable[[Sequence[Part]], list[int]]
-    report_links: Callable[[bytes], None]
+    check: Callable[[Sequence[Part]], list[int]]  # verifies pages as they were before the transaction
+    report_links: Callable[[bytes], None]  # gets the record key of a damaged file before it is quarantined
 
 
 class FreeSpace(NamedTuple):

@@ -26,9 +26,9 @@ class RecoveredState(NamedTuple):
 
     counters: IndexCounters
     live: LiveBytes
-    pending: PendingIndex
-    identity: Identity | None
-    cursor: bytes
+    pending: PendingIndex  # the index updates that are not in LMDB yet
+    identity: Identity | None  # None in a new store
+    cursor: bytes  # the scrubber's position
 
 
 def resume(environment: lmdb.Environment, tables: PageTables, segments: Segments) -> RecoveredState:

@@ -225,8 +225,8 @@ class Assemblies:
         self._uploads = uploads
         self._staging = uploads.staging
         self._config = config
-        self._place = place
-        self._leader = leader
+        self._place = place  # this server's failure domain
+        self._leader = leader  # returns the index of the balancer to query
         self._lines = lines
         self._report_corrupt = report_corrupt
         self._running: dict[int, _Assembly] = {}

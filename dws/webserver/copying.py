@@ -73,15 +73,15 @@ class Copying:
         self, key: int, job: Copy, new_handle: Callable[[], int], line: Line, unwritten_max_bytes: int
     ) -> None:
         records = job.records
-        self.key = key
+        self.key = key  # identifies this attempt, because the job may restart with another source
         self.job = job
         self.source = job.source
-        self._new_handle = new_handle
+        self._new_handle = new_handle  # allocates the id of a temporary file
         self.blobs: dict[str, Blob] = {}
         self.handles: list[int] = []
         self.memory_bytes = sum(r.size for r in records if r.size <= INLINE_MAX_BYTES)
         self._records = records
-        self._line = line
+        self._line = line  # the measured speed and send window of the link from the source
         self._share = Share(line)
         self._unwritten_max_bytes = unwritten_max_bytes
         self._unwritten_bytes: deque[int] = deque()

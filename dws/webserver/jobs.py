@@ -40,8 +40,8 @@ class CopyJobs:
         self._store = store
         self._incarnation = store.identity.incarnation
         self._config = config
-        self._new_handle = new_handle
-        self._leader = leader
+        self._new_handle = new_handle  # allocates the id of a temporary file
+        self._leader = leader  # returns the index of the balancer that receives failure reports
         self._epoch = 0
         self._running: dict[int, Copying] = {}
         self._keys = itertools.count(1)

@@ -74,9 +74,9 @@ class ReadThrottle:
 class Job(Struct):
     """A job that checks pages for corruption."""
 
-    tag: Any
+    tag: Any  # identifies the job's purpose
     pieces: Pieces
-    faults: dict[Key, tuple[int, int]] = {}
+    faults: dict[Key, tuple[int, int]] = {}  # the worst verdict and its chunk index, for each failed page
 
     def found(self, parts: list[Part], verdicts: list[int]) -> None:
         for part, verdict in zip(parts, verdicts, strict=True):

@@ -31,9 +31,9 @@ _REPORT_TIMEOUT_S: Final = 1.0
 class SpanQuestion(Purpose, frozen=True):
     """Identifies a request to another web server for source data that a new page is built from."""
 
-    key: int
-    attempt: int
-    read: Read | None
+    key: int  # of the assembly
+    attempt: int  # identifies one try at one chunk; 0 if the reply is to be ignored
+    read: Read | None  # None in a request for the chunk digests
     asked_at: float
 
 
@@ -62,7 +62,7 @@ class Piece(Struct):
     page: int
     offset: int
     data: memoryview
-    cost_bytes: int
+    cost_bytes: int  # the size of the whole chunk that had to be read
 
 
 class _Chunk(Struct):
@@ -98,9 +98,9 @@ class SpanReading:
     ) -> None:  # fmt: skip
         self._key = key
         self._store = store
-        self._lines = lines
-        self._report_corrupt = report_corrupt
-        self._effects = effects
+        self._lines = lines  # the state of each network link, by endpoint
+        self._report_corrupt = report_corrupt  # schedules a check of a local page
+        self._effects = effects  # requests to other servers are appended here
         self._waiting: deque[tuple[SpanOrigin, AssemblePart, int]] = deque()
         self._open: deque[_Chunk] = deque()
         self._attempts: dict[int, _Attempt] = {}

@@ -292,7 +292,7 @@ class PartWrite(Purpose, frozen=True):
     """Identifies a disk write of uploaded data to a temporary file."""
 
     token: int
-    answer: Staged | None
+    answer: Staged | None  # the reply to the client; set only for a request's last write
     batch: bytes
     handle: int
     size_bytes: int
@@ -312,7 +312,7 @@ class Uploads:
         self._name = name
         self._store = store
         self._config = config
-        self._epoch = epoch
+        self._epoch = epoch  # returns the current balancer epoch
         self.staging = Staging(config)
         self._committing: dict[bytes, list[int]] = {}  # batch → tokens that wait for its commit
         self._writing_bytes = 0  # handed to the writer, not yet written

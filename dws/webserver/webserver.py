@@ -94,10 +94,10 @@ class PagesDrop(Purpose, frozen=True):
 class Greeted(Purpose, frozen=True):
     """Identifies a ping that the balancer requested, to test whether another web server is reachable."""
 
-    token: int
+    token: int  # the id of the balancer's request
     server: int
     incarnation: int
-    heard: int
+    heard: int  # the replies that replication jobs had received from that server before the ping
 
 
 class WebServer:
