@@ -108,7 +108,7 @@ class _Incarnation:
         """Run the balancer until it must step down or exit. Return the reason, or None after a signal."""
         pages = len(self._standby.catalog.pages)
         try:
-            self._node.run(f"on standby, sharing {self._settings.peers} with its peers; {pages} pages")
+            self._node.run(f"on standby, using {self._settings.peers} for leader election; {pages} pages")
         finally:
             with ExitStack() as cleanup:
                 cleanup.callback(withdraw, self._settings.data)

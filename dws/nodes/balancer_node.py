@@ -132,8 +132,8 @@ class BalancerNode:
         self.cluster = cluster
         self._context = make_context()
         try:
-            self._security = guard = SocketSecurity(self._context, settings.keys)
-            for_all, for_nodes = guard.listening(ALL), guard.listening(NODES)
+            self._security = security = SocketSecurity(self._context, settings.keys)
+            for_all, for_nodes = security.listening(ALL), security.listening(NODES)
             clients = make_socket(self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=for_all)
             servers = make_socket(
                 self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=for_nodes
@@ -146,25 +146,25 @@ class BalancerNode:
         except BaseException:
             self._context.destroy(0)
             raise
-        if guard.keyring is not None:
-            self.front.key_refusal = guard.keyring.refusal
+        if security.keyring is not None:
+            self.front.key_refusal = security.keyring.refusal
         self.endpoint = f"tcp://{host}:{port}"
         self._reactor = Reactor(self._wake_at, self._on_round)
-        guard.attend(self._reactor)
+        security.attend(self._reactor)
         for socket in (clients, servers):
-            guard.count_foreign_keys(self._reactor, socket)
+            security.count_foreign_keys(self._reactor, socket)
         used = self._reactor.used
         self._services = (
             Service(
                 clients, repliers[CLIENTS], self._client_request, self._refuse_client, used,
-                knows_users=guard.keyring is not None, to_req=b"",
+                knows_users=security.keyring is not None, to_req=b"",
             ),
             Service(servers, repliers[SERVERS], self._server_request, self._refuse_server, used, to_req=b""),
         )  # fmt: skip
         requester: Requester[tuple[object, Any]] = Requester(random.getrandbits(63), cluster)
         self._calls: Calls[tuple[object, Any]] = Calls(
             self._context, requester, self._socket_changed, frame_max_bytes=FRAME_MAX_BYTES, used=used,
-            secure=guard.connecting,
+            secure=security.connecting,
         )  # fmt: skip
         self.counters: dict[str, Mapping[str, int]] = {
             "clients": self._services[CLIENTS].counters,
@@ -172,7 +172,7 @@ class BalancerNode:
             "calls": self._calls.counters,
             "replies": requester.counters,
             "process": ProcessStats(),
-            **guard.counters,
+            **security.counters,
         }
         """The socket and process counters, for status reports."""
         self._links: dict[int, _Link] = {}

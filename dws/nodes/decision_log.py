@@ -67,7 +67,7 @@ class LocalLog:
 
     def submit(self, decision: Decision) -> None:
         if not self._writer.submit("decisions", decision, 1):
-            raise RuntimeError(f"write queue overflow: over {QUEUE_DECISIONS} decisions wait for the disk")
+            raise RuntimeError(f"write queue overflow: over {QUEUE_DECISIONS} catalog updates are pending")
 
     def wake_at(self) -> float | None:
         return None

@@ -120,7 +120,7 @@ class SharedLog:
     ) -> None:
         self._store = store
         self._election = election
-        self._news = OperatorNotices()
+        self._notices = OperatorNotices()
         self._handle = handle
         self._count_servers = count_servers
         self._lead = lead
@@ -143,13 +143,13 @@ class SharedLog:
     def refusal(self) -> Error | None:
         now = lease_clock()
         refusal = self._election.refusal(now)
-        if refusal is not None and not refusal.leader and (trouble := self._news.trouble(now)):
+        if refusal is not None and not refusal.leader and (trouble := self._notices.trouble(now)):
             refusal.text = trouble
         return refusal
 
     def status(self) -> tuple[list[BalancerStatus], str]:
         now = lease_clock()
-        return self._election.status(now), self._news.trouble(now)
+        return self._election.status(now), self._notices.trouble(now)
 
     def attend(self, reactor: Reactor) -> None:
         for lane in self._pools.values():
@@ -192,11 +192,11 @@ class SharedLog:
             now = lease_clock()
             if isinstance(result, _Failed):
                 effects = self._election.unanswered(request.tag, str(result), result.is_refused, now)
-                self._log_notices(self._news.failed(str(result), result.detail, now))
+                self._log_notices(self._notices.failed(str(result), result.detail, now))
             else:
                 assert result is not None
                 effects = self._election.answered(request.tag, result, now)
-                self._log_notices(self._news.answered(request.transaction, now))
+                self._log_notices(self._notices.answered(request.transaction, now))
             self._log_leader(now)
             self._perform(effects)
 
@@ -212,10 +212,10 @@ class SharedLog:
         if self._election.state == FOLLOWING:
             refusal = self._election.refusal(now)
             is_heard = refusal is not None and bool(refusal.leader)
-            self._log_notices(self._news.follows(self._election.leader, is_heard, now))
+            self._log_notices(self._notices.follows(self._election.leader, is_heard, now))
 
-    def _log_notices(self, news: Sequence[Log]) -> None:
-        for line in news:
+    def _log_notices(self, notices: Sequence[Log]) -> None:
+        for line in notices:
             _log.log(logging.getLevelNamesMapping()[line.level.upper()], "%s", line.text)
 
     def _perform(self, effects: Effects) -> None:

@@ -149,28 +149,28 @@ class WebServerSettings(Struct):
 def serve(settings: WebServerSettings) -> int:
     """Run a web server until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
     host = advertised(settings.bind, settings.advertise)
-    life = StoreLifecycle(settings.data, lambda path: walk(path, settings.config.walk_s))
+    lifecycle = StoreLifecycle(settings.data, lambda path: walk(path, settings.config.walk_s))
     try:
-        life.enable_fault_log()
-        _serve(settings, host, life)
-        life.end()
+        lifecycle.enable_fault_log()
+        _serve(settings, host, lifecycle)
+        lifecycle.end()
     finally:
-        life.let_go()
+        lifecycle.unlock()
     return 0
 
 
-def _serve(settings: WebServerSettings, host: str, life: StoreLifecycle) -> None:
+def _serve(settings: WebServerSettings, host: str, lifecycle: StoreLifecycle) -> None:
     config = settings.config
     store = LmdbPageStore(
         settings.data,
         quota_bytes=config.quota_bytes,
         set_aside_bytes=config.set_aside_bytes,
-        lock=life.lock,
+        lock=lifecycle.lock,
     )
-    store.damaged += [Dropped(name, version) for name, version in life.lost]
+    store.damaged += [Dropped(name, version) for name, version in lifecycle.lost]
     try:
-        node = WebServerNode(settings, store, host, life)
-        node.server.counters["stores set aside"] += bool(life.set_aside)
+        node = WebServerNode(settings, store, host, lifecycle)
+        node.server.counters["stores set aside"] += bool(lifecycle.set_aside)
         try:
             node.run()
         finally:
@@ -315,19 +315,19 @@ class _Sockets:
         context: "zmq.Context[zmq.Socket[bytes]]",
         settings: WebServerSettings,
         host: str,
-        guard: SocketSecurity,
+        security: SocketSecurity,
     ) -> None:
         self.pages = make_socket(
-            context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=guard.listening(ALL)
+            context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=security.listening(ALL)
         )
         self.jobs = make_socket(
-            context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES, secure=guard.listening(NODES)
+            context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES, secure=security.listening(NODES)
         )
         port = bind(self.pages, settings.bind, settings.port)
         jobs_port = bind(self.jobs, settings.bind, settings.jobs_port)
         self.endpoints = Endpoints(f"tcp://{host}:{port}", f"tcp://{host}:{jobs_port}", place=settings.place)
         self.beats = make_socket(
-            context, zmq.PUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=16, secure=guard.connecting
+            context, zmq.PUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=16, secure=security.connecting
         )
 
     def close(self) -> None:
@@ -379,39 +379,39 @@ def _make_state_machine(
 
 class WebServerNode:
     def __init__(
-        self, settings: WebServerSettings, store: LmdbPageStore, host: str, life: StoreLifecycle
+        self, settings: WebServerSettings, store: LmdbPageStore, host: str, lifecycle: StoreLifecycle
     ) -> None:
         self._settings = settings
         self._store = store
-        self._life = life
+        self._lifecycle = lifecycle
         balancers = endpoints_of(settings.balancer)
         for balancer in balancers:
             with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
         self._context = make_context()
         try:
-            self._security = guard = SocketSecurity(self._context, settings.keys)
-            self._sockets = _Sockets(self._context, settings, host, guard)
+            self._security = security = SocketSecurity(self._context, settings.keys)
+            self._sockets = _Sockets(self._context, settings, host, security)
             self._machine = _StateMachine(settings, store, self._sockets.endpoints, len(balancers))
         except BaseException:
             self._context.destroy(0)
             raise
         self.server = self._machine.server
-        self._keyring = guard.keyring
+        self._keyring = security.keyring
         self._reactor = Reactor(self._wake_at, self._on_round)
-        guard.attend(self._reactor)
+        security.attend(self._reactor)
         used = self._reactor.used
         identity = store.identity
         realm = identity.cluster or NO_REALM
         self._service = Service(
             self._sockets.pages, Replier(realm), self._on_page_request, self._refuse, used,
-            knows_users=guard.keyring is not None, to_req=b"",
+            knows_users=security.keyring is not None, to_req=b"",
         )  # fmt: skip
         self._beater = Beater(realm, identity.server, identity.incarnation)
         self._calls: Calls[Report | AskPeer] = Calls(
             self._context, Requester(random.getrandbits(63), realm), self._socket_changed,
-            frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=guard.connecting,
+            frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=security.connecting,
         )  # fmt: skip
-        key = guard.keyring.key if guard.keyring is not None else None
+        key = security.keyring.key if security.keyring is not None else None
         self._balancers = BalancerLinks(
             balancers, self._calls, self._sockets.beats, self._reactor, key, self._handle
         )
@@ -425,7 +425,7 @@ class WebServerNode:
             "process": ProcessStats(),
             "quarantine": store.quarantine.counters,
             "certificate": self._http.certificate if self._http is not None else {},
-            **guard.counters,
+            **security.counters,
         }
         self._listen()
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
@@ -555,14 +555,14 @@ class WebServerNode:
                 return
             self._handle(self._answered(*received))
 
-    def _answered(self, asked: Report | AskPeer, body: memoryview, frame: "zmq.Frame | None") -> Event:
+    def _answered(self, request: Report | AskPeer, body: memoryview, frame: "zmq.Frame | None") -> Event:
         data: Any = frame.buffer if frame is not None else memoryview(b"")
         try:
-            return answered(asked, body, data)
+            return answered(request, body, data)
         except messages.MalformedMessage as error:
             self.server.counters["malformed replies"] += 1
             _log.warning("dropped a malformed reply: %s", error)
-            return unanswered(asked)
+            return unanswered(request)
 
     def _drain_written(self, limit: int) -> None:
         for event in self._disk.written():
@@ -579,10 +579,10 @@ class WebServerNode:
 
     def _on_round(self, now: float) -> None:
         self._security.refresh()
-        for _, asked in self._calls.requester.expire(now, self.server.hoped_until):
-            if type(asked) is Report:
-                self._balancers.silent(asked.balancer)
-            self._handle(unanswered(asked))
+        for _, request in self._calls.requester.expire(now, self.server.hoped_until):
+            if type(request) is Report:
+                self._balancers.silent(request.balancer)
+            self._handle(unanswered(request))
         if now >= self._machine.wake_at():
             self._handle(Tick(self._disk.figures(self._cpu_share.at(now), now)))
             damaged = self._store.take_damaged()
@@ -590,7 +590,7 @@ class WebServerNode:
                 self._handle(Doubted([(each.name, each.version) for each in damaged]))
             if self._http is not None:
                 self._http.watch(now)
-            self._life.tick(now)
+            self._lifecycle.tick(now)
             self._balancers.look_up(now)
         self._disk.begin()
 

@@ -64,7 +64,7 @@ class StoreLifecycle:
     1. The constructor locks the directory, checks how the last run ended, and may move the store aside.
     2. Call `enable_fault_log()` and open the store with `lock`. `lost` lists the pages found damaged.
     3. Call `tick(now)` periodically, with the monotonic time.
-    4. Call `end()` after a clean shutdown, otherwise `let_go()`.
+    4. Call `end()` after a clean shutdown, otherwise `unlock()`.
     """
 
     def __init__(self, path: Path, walk: Walk) -> None:
@@ -75,7 +75,7 @@ class StoreLifecycle:
         """Why the store was moved to `aside/` as damaged during this startup, or an empty string."""
         self.lost: list[tuple[str, int]] = []
         self._faults_file: IO[bytes] | None = None
-        self._fault_before: float | None = None
+        self._earlier_crash: float | None = None
         self._began = 0.0
         make_directory(path)
         self.lock = DirectoryLock(path)
@@ -90,7 +90,7 @@ class StoreLifecycle:
         self._finish_setting_aside()
         last = self._previous_run()
         died_at = self._previous_crash() if last is not None else None
-        before = _fault_before(last or {})
+        before = _earlier_crash(last or {})
         if not (self.path / STORE_NAME).exists():
             if any((self.path / "pages").glob("*/*")) or any((self.path / SEGMENTS_NAME).glob("*")):
                 self._set_aside("page files exist, but their index is missing")
@@ -99,20 +99,20 @@ class StoreLifecycle:
             again = died_at is not None and before is not None and died_at != before
             how = "was killed or failed" if died_at is None else "crashed with a fatal signal"
             self._check_after_unclean_stop(how, again, walk)
-        self._fault_before = None if self.set_aside else died_at
+        self._earlier_crash = None if self.set_aside else died_at
         self._began = time.monotonic()
         write_atomic(self.path / _MARKER, self._marker())
         (self.path / _FAULTS).unlink(missing_ok=True)
 
     def _marker(self) -> str:
-        content = {"pid": os.getpid(), "began": time.time(), "fault_before": self._fault_before}
+        content = {"pid": os.getpid(), "began": time.time(), "fault_before": self._earlier_crash}
         return json.dumps(content) + "\n"
 
     def tick(self, now: float) -> None:
         """Stop counting the previous crash towards a crash loop once the server has run for a minute."""
-        if self._fault_before is None or now - self._began < FAULTS_WITHIN_S:
+        if self._earlier_crash is None or now - self._began < FAULTS_WITHIN_S:
             return
-        self._fault_before = None
+        self._earlier_crash = None
         # No fsync, because this runs in the serving loop. A truncated marker also means no earlier crash.
         partial = self.path / f"{_MARKER}.new"
         try:
@@ -147,9 +147,9 @@ class StoreLifecycle:
         """Record a clean shutdown and unlock the directory. The store must be closed already."""
         (self.path / _MARKER).unlink()
         sync_directory(self.path)
-        self.let_go()
+        self.unlock()
 
-    def let_go(self) -> None:
+    def unlock(self) -> None:
         """Unlock the data directory without recording a clean shutdown, so the next startup checks the store
         unless `end` was called before."""
         if self._faults_file is not None:
@@ -222,7 +222,7 @@ class StoreLifecycle:
         sync_directory(target.parent)
 
 
-def _fault_before(last: dict[str, Any]) -> float | None:
+def _earlier_crash(last: dict[str, Any]) -> float | None:
     """Return the time of the earlier crash that is recorded in life.json, or None if there is none."""
     mark = last.get("fault_before")
     return float(mark) if isinstance(mark, int | float) else None

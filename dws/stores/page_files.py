@@ -83,11 +83,11 @@ class StagedFiles:
         staged = self._files.get(handle)
         size = 0 if staged is None else staged.size
         if offset > size:
-            raise Gap(f"offset {offset:,} is past the end of the staged file, at {size:,}")
+            raise Gap(f"offset {offset:,} is past the end of the upload, which has {size:,} bytes")
         if staged is None:
             staged = self._files[handle] = _Staged(self.directory / str(handle))
         elif staged.is_link:
-            raise Gap("cannot write to a staged file that is a hard link to a stored page")
+            raise Gap("cannot write to an upload file that is a hard link to a stored page")
         self._opened(handle, staged)
         view = memoryview(data).cast("B")
         while view:

@@ -393,16 +393,16 @@ class PageReader:
         return None
 
     def _read_file(self, key: bytes, record: Record, offset: int, length: int) -> bytes | None:
-        wanted = max(0, min(length, record.size - offset))
+        expected_bytes = max(0, min(length, record.size - offset))
         try:
-            data = self._files.read(key, offset, wanted)
+            data = self._files.read(key, offset, expected_bytes)
         except OSError as error:
             if error.errno in _RESOURCE_ERRORS:
                 # Report the page as absent. The client tries another replica and may return later.
                 self._log_resource_error(error)
                 return None
             data = None
-        if data is None or len(data) < wanted:
+        if data is None or len(data) < expected_bytes:
             # The page was either deleted after its record was read, or it is damaged.
             if self._record(key) is not None:
                 self.note_damage(record)

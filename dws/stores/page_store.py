@@ -384,7 +384,7 @@ class LmdbPageStore(PageReader):
     def _link(self, op: LinkStaged) -> OpResult:
         record = self.record(op.part.name, op.part.version)
         if record is None or self.check([op.part]) != [GOOD]:
-            return OpResult(code="not-held", text="cannot link the page: this server has no intact copy")
+            return OpResult(code="not-held", text="cannot hard-link the page: no intact copy on this server")
         # A linked page counts fully against the quota, because the original may be deleted.
         if record.size > self._quota_free():
             return full(record.size, self._quota_free(), "under the quota")
@@ -423,8 +423,8 @@ class LmdbPageStore(PageReader):
         budget = _MOVED_FOR_SPACE_BYTES
         # The size of the operations is computed only if the disk has less free space than garbage.
         while (space := self._free_space()).disk < (waste := self._parts.compactor.waste()) and budget > 0:
-            wanted = sum(map(_bytes_of, ops))
-            if not wanted or not space.disk < wanted < waste or not self._can_move(space.disk):
+            needed = sum(map(_bytes_of, ops))
+            if not needed or not space.disk < needed < waste or not self._can_move(space.disk):
                 break
             step_bytes = min(budget, SEGMENT_BYTES)
             budget -= step_bytes

@@ -97,8 +97,8 @@ def _check_format(environment: lmdb.Environment, txn: "lmdb.Transaction[bytes]",
     """
     found = txn.get(b"format", b"", db=meta)
     if found != FORMAT and found not in EARLIER:
-        shown, since = found.decode("ascii", "replace"), txn.get(READ_SINCE, db=meta)
-        raise wrong_format(environment.path(), "page store", shown, FORMAT.decode(), since)
+        found_text, since = found.decode("ascii", "replace"), txn.get(READ_SINCE, db=meta)
+        raise wrong_format(environment.path(), "page store", found_text, FORMAT.decode(), since)
 
 
 @lru_cache(_KEYS_MAX)

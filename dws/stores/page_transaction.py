@@ -241,7 +241,7 @@ class PageTransaction:
                 used.add(blob.staged)
             chunks = 0 if record.size <= CHUNK_BYTES else -(-record.size // CHUNK_BYTES)
             if size is None:
-                text = f"there is no staged file {blob.staged}"
+                text = f"the uploaded data is missing: there is no staged file {blob.staged}"
             elif size != record.size:
                 text = f"got {size:,} bytes for a record of {record.size:,} bytes"
             elif len(blob.digest_list) != chunks * _DIGEST_BYTES:
@@ -254,15 +254,15 @@ class PageTransaction:
     def _reserve_space(self, blobs: Collection[Blob]) -> OpResult | None:
         """Reserve quota and disk space for new pages, or return an error result if they do not fit. Pages in
         temporary upload files were already charged to the quota when they were written."""
-        wanted = sum(blob.record.size for blob in blobs if blob.data is not None)
+        needed = sum(blob.record.size for blob in blobs if blob.data is not None)
         inline = sum(blob.record.size for blob in blobs if blob.record.size <= INLINE_MAX_BYTES)
         extras = sum(len(blob.record.packed_extra) for blob in blobs)
         written = inline + len(blobs) * _RECORD_BYTES + extras * _RECORD_WRITES
-        if wanted and wanted > self._quota_free:
-            return full(wanted, self._quota_free, "under the quota")
+        if needed and needed > self._quota_free:
+            return full(needed, self._quota_free, "under the quota")
         if written > self._disk_free:
             return full(written, self._disk_free, "on the disk")
-        self._quota_free -= wanted
+        self._quota_free -= needed
         self._disk_free -= written
         return None
 

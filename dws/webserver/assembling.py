@@ -109,9 +109,9 @@ class _Assembly:
         self._staging = staging
         self._effects = effects
         self._links: dict[int, tuple[Linking, SpanOrigin, AssemblePart]] = {}
-        self.unlocated = [part for part in request.parts if self._is_wanted(part)]
+        self.unlocated = [part for part in request.parts if self._is_unfinished(part)]
 
-    def _is_wanted(self, part: AssemblePart) -> bool:
+    def _is_unfinished(self, part: AssemblePart) -> bool:
         """Return True if this byte range still has to be copied, or is empty: its source must exist anyway.
         """
         return not part.span.size or self._staged_bytes(part) < part.span.size
@@ -164,7 +164,7 @@ class _Assembly:
     def _stage(self, piece: Piece, now: float) -> None:
         request, page, offset, length = self.request, piece.page, piece.offset, len(piece.data)
         if self._staging.have(request.batch, page) != offset:
-            raise NotHeld("the span does not start where the staged data ends")
+            raise NotHeld("a byte range to copy does not start where the new page's data so far ends")
         first = min(length, CHUNK_BYTES - offset % CHUNK_BYTES)
         parts = [StagePart(page, offset, first)]
         if first < length:
@@ -251,11 +251,11 @@ class Assemblies:
         self._staging.open(peer, request, now)
         known = next((each for each in self._running.values() if each.request.batch == request.batch), None)
         if known is None and len(self._running) >= ASSEMBLIES_MAX:
-            raise TryAgain(f"too many uploads are being assembled (limit: {ASSEMBLIES_MAX}); retry later")
+            raise TryAgain(f"too many server-side page copies at once (limit: {ASSEMBLIES_MAX}); retry later")
         if known is not None:
             if known.request == request:
                 return known
-            self._drop(known, TryAgain("superseded by a newer request with other spans for the same batch"))
+            self._drop(known, TryAgain("superseded by a request to copy other byte ranges into this upload"))
         key = next(self._keys)
         reading = SpanReading(key, self._store, self._lines, self._report_corrupt, self._effects)
         assembly = self._running[key] = _Assembly(key, peer, request, self._staging, reading, self._effects)
@@ -323,7 +323,7 @@ class Assemblies:
         for assembly in list(self._running.values()):
             with _ending_on_error(assembly):
                 if assembly.request.batch not in self._staging:
-                    raise NotHeld("the staged data of this batch was discarded")
+                    raise NotHeld("the upload was cancelled, expired or failed, and its data was discarded")
                 if now >= assembly.work_at:
                     assembly.work(self._config.copy_credit_bytes, now)
             if now >= assembly.answer_at():
@@ -334,8 +334,8 @@ class Assemblies:
                 self._drop(assembly, TryAgain("the server's disk is too slow; retry later"))
         return self._collect()
 
-    def _drop(self, assembly: _Assembly, why: DwsError) -> None:
-        assembly.end(error_reply(why.code, str(why)))
+    def _drop(self, assembly: _Assembly, error: DwsError) -> None:
+        assembly.end(error_reply(error.code, str(error)))
         assembly.answer()
         del self._running[assembly.key]
 
@@ -361,16 +361,16 @@ def _ending_on_error(assembly: _Assembly) -> Iterator[None]:
 
 def _check_parts(parts: list[AssemblePart]) -> None:
     if any(part.span.size < 0 or (part.alone and part.offset) for part in parts):
-        raise BadRequest("a span ends before it starts, or is marked `alone` but has a nonzero offset")
+        raise BadRequest("a byte range to copy ends before it starts, or fills a page but not from offset 0")
     for before, part in itertools.pairwise(parts):
         joins = part.offset == before.offset + before.span.size and not (before.alone or part.alone)
         if part.page < before.page or (part.page == before.page and not joins):
-            raise BadRequest("parts must be ordered by page, and contiguous within each page")
+            raise BadRequest("byte ranges to copy must be ordered by target page, with no gaps or overlaps")
 
 
 def _located(reply: Any, names: int) -> Located:
     if reply is None:
-        raise Unreachable("the balancer did not respond to the primary server's lookup of the source pages")
+        raise Unreachable("the balancer did not respond when a web server looked up the pages to copy from")
     try:
         answer = decode_balancer_reply(reply.reply) if isinstance(reply, RelayReply) else reply
     except MalformedMessage as error:
@@ -394,7 +394,7 @@ def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[
             versions = f"{format_version(version)}, not {format_version(span.version)}"
             raise SourceChanged(f"the source {span.name} has version {versions}")
         if span.end > size:
-            raise BadRequest(f"a span ends at byte {span.end:,}, but {span.name} has {size:,} bytes")
+            raise BadRequest(f"a range to copy ends at byte {span.end:,}, but {span.name} has {size:,} bytes")
         if not holders:
             kind = TryAgain if index in coming else Unavailable
             raise kind(f"no live server holds the source {span.name}")

@@ -88,7 +88,7 @@ class Copying:
         self._waiting = deque(sorted(records, key=_size))
         self._open: dict[str, _InPieces] = {}
         """Pages being downloaded in several requests. All but the last are completely requested."""
-        self._asked: dict[int, list[Record] | _InPieces | tuple[_InPieces, Read]] = {}
+        self._in_flight: dict[int, list[Record] | _InPieces | tuple[_InPieces, Read]] = {}
         """The data that each request in flight will return: whole pages, chunk digests, or part of a page."""
         self._links: dict[str, tuple[Record, Linking]] = {}
         self._serials = itertools.count(1)
@@ -129,7 +129,7 @@ class Copying:
         effects: Effects = []
         for page in self._open.values():
             effects += self._request_pieces(page, now)
-        while self._waiting and self._has_room():
+        while self._waiting and self._can_request_more():
             record = self._waiting[0]
             if record.size <= self._line.piece_bytes:
                 effects.append(self._fetch(now))
@@ -144,7 +144,7 @@ class Copying:
 
     def answered(self, question: Question, message: Any, data: memoryview, now: float) -> Effects:
         """Handle a reply from the source. Raises CopyError if it does not match the request."""
-        about = self._asked.pop(question.serial, None)
+        about = self._in_flight.pop(question.serial, None)
         if about is None:
             return []  # the request timed out and was sent again
         self._has_replied = True
@@ -207,12 +207,12 @@ class Copying:
 
     def hoped_until(self, question: Question) -> float:
         """Return when this request times out. Other replies from the same server postpone the timeout."""
-        return self._line.silent_at(question.asked_at) if question.serial in self._asked else 0.0
+        return self._line.silent_at(question.asked_at) if question.serial in self._in_flight else 0.0
 
     def unanswered(self, question: Question, now: float) -> Effects:
         """Handle a timeout. If the source has replied before, the connection may have dropped, so all
         outstanding requests are sent again, once. Otherwise raise CopyError."""
-        if question.serial not in self._asked:
+        if question.serial not in self._in_flight:
             return []
         self._line.reset()
         if not self._has_replied:
@@ -220,8 +220,8 @@ class Copying:
         self._has_replied = False
         self.cancel()
         self._share = Share(self._line)
-        lost = list(self._asked.values())
-        self._asked.clear()
+        lost = list(self._in_flight.values())
+        self._in_flight.clear()
         effects: Effects = []
         for about in lost:
             if isinstance(about, list):
@@ -240,7 +240,7 @@ class Copying:
         """Assert that every page is either waiting, in progress or complete."""
         for page in self._open.values():
             page.reading.check()
-        fetching = [record for about in self._asked.values() if isinstance(about, list) for record in about]
+        fetching = [record for each in self._in_flight.values() if isinstance(each, list) for record in each]
         begun = len(fetching) + len(self._open) + len(self._links)
         assert len(self._waiting) + begun + len(self.blobs) == len(self._records)
 
@@ -248,7 +248,7 @@ class Copying:
         self.handles.append(self._new_handle())
         return self.handles[-1]
 
-    def _has_room(self) -> bool:
+    def _can_request_more(self) -> bool:
         return sum(self._unwritten_bytes) < self._unwritten_max_bytes and self._share.room() > 0
 
     def _fetch(self, now: float) -> AskPeer:
@@ -264,7 +264,7 @@ class Copying:
         return self._ask(Digests(page.record.name, page.record.version), page, 0, now)
 
     def _request_pieces(self, page: _InPieces, now: float) -> Effects:
-        if page.reading.is_asked or not self._has_room():
+        if page.reading.is_asked or not self._can_request_more():
             return []
         return [self._ask(read, (page, read), None, now) for read in page.reading.ask(self._share)]
 
@@ -284,7 +284,7 @@ class Copying:
         if size_bytes is not None:
             self._share.ask(size_bytes)
         serial = next(self._serials)
-        self._asked[serial] = about
+        self._in_flight[serial] = about
         question = Question(self.key, serial, now)
         return AskPeer(self.source.endpoint, message, question, self._line.patience_s)
 

@@ -106,15 +106,15 @@ Event = (
 )  # fmt: skip
 
 
-def answered(asked: Report | AskPeer, body: memoryview, data: memoryview) -> ReportAnswered | PeerAnswered:
+def answered(request: Report | AskPeer, body: memoryview, data: memoryview) -> ReportAnswered | PeerAnswered:
     """Decode a balancer's or web server's reply into an event. Raises MalformedMessage if it is invalid."""
-    if isinstance(asked, Report):
-        return ReportAnswered(asked.tag, messages.decode_server_reply(body), asked.balancer)
-    return PeerAnswered(asked.tag, messages.decode_page_reply(body), data)
+    if isinstance(request, Report):
+        return ReportAnswered(request.tag, messages.decode_server_reply(body), request.balancer)
+    return PeerAnswered(request.tag, messages.decode_page_reply(body), data)
 
 
-def unanswered(asked: Report | AskPeer) -> ReportUnanswered | PeerUnanswered:
+def unanswered(request: Report | AskPeer) -> ReportUnanswered | PeerUnanswered:
     """Return the event for a request that timed out."""
-    if isinstance(asked, Report):
-        return ReportUnanswered(asked.tag, asked.balancer)
-    return PeerUnanswered(asked.tag)
+    if isinstance(request, Report):
+        return ReportUnanswered(request.tag, request.balancer)
+    return PeerUnanswered(request.tag)

@@ -46,7 +46,7 @@ class _Verification(Struct, frozen=True):
     """A running request to check pages for corruption. `held` has those of them that this server stores."""
 
     token: int
-    asked: list[Key]
+    requested: list[Key]
     held: set[Key]
 
 
@@ -144,7 +144,7 @@ class Integrity:
         self._verifying -= 1
         good, damaged = [], []
         effects: Effects = []
-        for index, key in enumerate(request.asked):
+        for index, key in enumerate(request.requested):
             verdict, _ = job.faults.get(key, (0, 0))
             if key in request.held and not verdict:
                 good.append(index)

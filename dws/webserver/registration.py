@@ -256,7 +256,7 @@ class Registration:
         # The balancer compares manifests after a Hello. Later changes are pushed to it.
         self._feed.number = self._store.number
         self._feed.follow(self._store.number)
-        log = Log("info", f"{self._name} follows epoch {welcome.epoch} as server {welcome.number}")
+        log = Log("info", f"{self._name} registered as server {welcome.number} in epoch {welcome.epoch}")
         # Notify the other balancers too, so that the previous leader learns that it was replaced.
         unaware = [index for index, each in enumerate(self._balancers) if not each.is_confirmed]
         return [log, *(self.hello(index, now) for index in unaware)]

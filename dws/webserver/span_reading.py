@@ -194,8 +194,8 @@ class SpanReading:
     def _ask(self, number: int, message: Read | Digests, now: float) -> None:
         attempt = self._attempts[number]
         question = SpanQuestion(self._key, number, message if isinstance(message, Read) else None, now)
-        patience_s = attempt.share.line.patience_s
-        self._effects.append(AskPeer(attempt.holder.endpoint, message, question, patience_s))
+        timeout_s = attempt.share.line.patience_s
+        self._effects.append(AskPeer(attempt.holder.endpoint, message, question, timeout_s))
 
     def answered(self, question: SpanQuestion, message: Any, data: memoryview, now: float) -> bool:
         """Handle source data from another web server. Return True if it is for the chunk needed next."""

@@ -52,7 +52,7 @@ class _Page(Struct):
     open_chunk: Any = None  # running BLAKE3 of the incomplete chunk, which has `open_bytes` so far
     open_bytes: int = 0
 
-    def takes_to_file(self, part: StagePart) -> bool:
+    def needs_file(self, part: StagePart) -> bool:
         """Return True if, with this uploaded part, the page is too large for memory and needs a file."""
         return self.handle > 0 or part.offset + part.length > INLINE_MAX_BYTES
 
@@ -116,7 +116,7 @@ class Staging:
         for part in request.parts:
             _check_part(part)
         if sum(part.length for part in request.parts) != len(data):
-            raise BadRequest("the data frame's length does not match the total length of the parts")
+            raise BadRequest("the uploaded data's length does not match the lengths that the request lists")
         upload = self._upload(peer, request, now)
         self._charge(upload, _new_memory_bytes(upload, request.parts))
         writes: list[WriteStaged] = []
@@ -132,7 +132,7 @@ class Staging:
     def _upload(self, peer: bytes, request: Stage | Assemble, now: float) -> Upload:
         upload = self._uploads.get(request.batch)
         if upload is not None and upload.version != request.version:
-            raise BadRequest("a different version is already being staged under this batch id")
+            raise BadRequest("this batch id is already in use by an upload with a different version")
         if upload is None:
             if len(self._uploads) >= _UPLOADS_MAX:
                 raise TryAgain(f"too many open uploads on this server (limit: {_UPLOADS_MAX}); retry later")
@@ -157,7 +157,7 @@ class Staging:
         """Use a hard link to a stored page as an uploaded page's content. Raises NotHeld if the upload has
         ended or already has data for the page."""
         if batch not in self._uploads or self.have(batch, page):
-            raise NotHeld("the upload changed while one of its pages was being linked")
+            raise NotHeld("the upload ended or got other data while a page was being hard-linked into it")
         size, digest = link.origin.size, link.origin.digest
         staged = _Page(size, handle=link.handle, digest=digest, chunks=[link.digest_list])
         self._uploads[batch].pages[page] = staged
@@ -166,7 +166,7 @@ class Staging:
         if part.offset != page.have:
             return []
         writes: list[WriteStaged] = []
-        if page.takes_to_file(part):
+        if page.needs_file(part):
             if not page.handle:
                 page.handle = self.new_handle()
                 if page.data:
@@ -198,7 +198,7 @@ class Staging:
         NotHeld if data is missing and must be uploaded again."""
         upload = self._uploads.get(request.batch)
         if upload is None or upload.version != request.version:
-            raise NotHeld("no data is staged for this batch; upload it again")
+            raise NotHeld("cannot commit: the server has no uploaded data for this batch; upload it again")
         return [self._blob(upload, item, request.copies) for item in request.pages]
 
     def _blob(self, upload: Upload, item: CommitPage, copies: int) -> Blob:
@@ -212,10 +212,10 @@ class Staging:
             page = _Page()
         if page is None or page.have != item.size:
             have = page.have if page else 0
-            raise NotHeld(f"{item.name}: {have} of {item.size} bytes are staged")
+            raise NotHeld(f"{item.name}: cannot commit: {have} of {item.size} bytes were uploaded")
         page.digest = page.digest_so_far()
         if page.digest != item.digest:
-            raise IntegrityError(f"{item.name}: digest mismatch: the staged data has {page.digest.hex()}")
+            raise IntegrityError(f"{item.name}: digest mismatch: the uploaded data has {page.digest.hex()}")
         joined = page.digest_list if item.size > CHUNK_BYTES else b""
         record = Record(
             item.name, upload.version, upload.batch, item.size, page.digest,
@@ -262,7 +262,7 @@ class Staging:
 def _check_part(part: StagePart) -> None:
     empty_tail = part.offset > 0 and part.length == 0
     if part.offset % CHUNK_BYTES + part.length > CHUNK_BYTES or empty_tail:
-        raise BadRequest(f"a part must not be empty or cross a chunk boundary (every {CHUNK_BYTES} bytes)")
+        raise BadRequest(f"an upload part must not be empty or cross a multiple of {CHUNK_BYTES} bytes")
     if part.offset + part.length > PAGE_MAX_BYTES:
         raise OverBound(f"page is too large (limit: {PAGE_MAX_BYTES:,} bytes)")
 
@@ -280,7 +280,7 @@ def _new_memory_bytes(upload: Upload, parts: list[StagePart]) -> int:
         if part.offset != page.have:
             continue
         page.have += part.length
-        if not page.takes_to_file(part):
+        if not page.needs_file(part):
             added += part.length
         elif not page.handle:
             added -= part.offset
@@ -315,7 +315,7 @@ class Uploads:
         self._epoch = epoch  # returns the current balancer epoch
         self.staging = Staging(config)
         self._committing: dict[bytes, list[int]] = {}  # batch → tokens that wait for its commit
-        self._writing_bytes = 0  # handed to the writer, not yet written
+        self._writing_bytes = 0  # queued for the writer thread
         self._errors: dict[int, Error] = {}  # token → the first write error of that request
 
     def new_handle(self) -> int:
@@ -367,7 +367,7 @@ class Uploads:
         """
         epoch = self._epoch()
         if incarnation != self._store.identity.incarnation:
-            raise Stale(f"{self._name} has restarted since this batch was placed here")
+            raise Stale(f"{self._name} has restarted since the balancer assigned this upload to it")
         if epoch_of(version) != epoch:
             raise Stale(f"the batch is from epoch {epoch_of(version)}, but {self._name} is in epoch {epoch}")
 
@@ -412,7 +412,7 @@ def _stage_of(request: Commit) -> Stage:
     """Convert the page content that came with a commit request into an ordinary upload request."""
     for page in request.pages:
         if page.size > INLINE_MAX_BYTES:
-            text = f"{page.size:,} bytes is over the limit of {INLINE_MAX_BYTES:,}: must be staged"
+            text = f"{page.size:,} bytes is too large to send with a commit (limit: {INLINE_MAX_BYTES:,})"
             raise OverBound(f"{page.name[:200]!r}: {text}")
     parts = [StagePart(page.page, 0, page.size) for page in request.pages]
     return Stage(request.batch, request.version, request.incarnation, parts)

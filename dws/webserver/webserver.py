@@ -121,13 +121,14 @@ class WebServer:
         self.gate = Gate(store.identity.cluster or bytes(16), store.identity.incarnation)
         self._config = config
         self._beat_s = config.beat_s
-        self._uploads = Uploads(name, store, config, lambda: self._following.epoch)
-        self._following = Registration(name, store, endpoints, now, balancers)
-        self._copies = CopyJobs(store, config, self._uploads.new_handle, lambda: self._following.leader)
+        self._uploads = Uploads(name, store, config, lambda: self._registration.epoch)
+        self._registration = Registration(name, store, endpoints, now, balancers)
+        self._copies = CopyJobs(store, config, self._uploads.new_handle, lambda: self._registration.leader)
         self._integrity = Integrity(store, config, self.counters, now)
         self._assemblies = Assemblies(
-            store, self._uploads, config, endpoints.place, lambda: self._following.leader, self._copies.lines,
-            lambda name, version: self._integrity.doubt([(name, version)], "a put read corrupt data from it"),
+            store, self._uploads, config, endpoints.place, lambda: self._registration.leader,
+            self._copies.lines,
+            lambda name, version: self._integrity.doubt([(name, version)], "copying it read corrupt data"),
         )  # fmt: skip
         self._beat_at = now
         self._sums_digest = (-1, 0)
@@ -141,7 +142,7 @@ class WebServer:
             Written: self._written,
             Inspected: self._inspected,
             Doubted: lambda event, now: self._integrity.doubt(event.pages, "its data is missing or damaged"),
-            BalancerAdded: lambda event, now: self._following.add(now),
+            BalancerAdded: lambda event, now: self._registration.add(now),
             BalancerUp: self._balancer_up,
             HttpUp: self._http_up,
             Tick: self._tick,
@@ -149,17 +150,17 @@ class WebServer:
 
     def handle(self, event: Event, now: float) -> Effects:
         effects = self._handlers[type(event)](event, now)
-        return effects + self._following.push_changes(now)
+        return effects + self._registration.push_changes(now)
 
     def wake_at(self) -> float:
         return min(
-            self._beat_at, self._following.wake_at(), self._integrity.wake_at(), self._assemblies.wake_at()
+            self._beat_at, self._registration.wake_at(), self._integrity.wake_at(), self._assemblies.wake_at()
         )
 
     @property
     def epoch(self) -> int:
         """The epoch of the current balancer, or 0 before registration."""
-        return self._following.epoch
+        return self._registration.epoch
 
     # -- the data plane -----------------------------------------------------------------------
 
@@ -168,25 +169,25 @@ class WebServer:
         each, visit = self.store.get_each(request.pages), self.book.visit
         pages: list[bytes] = []
         sizes: list[int] = []
-        room = FETCH_MAX_BYTES
+        free_bytes = FETCH_MAX_BYTES
         for name, _ in request.pages:
             try:
-                page = next(each) if room > 0 else b""
+                page = next(each) if free_bytes > 0 else b""
             except OverBound:
                 sizes.append(NO_ROOM)
-                room = 0
+                free_bytes = 0
                 continue
             if page is None:
                 sizes.append(NOT_HELD)
                 self.book.failed += 1
-            elif len(page) > room or room <= 0:
+            elif len(page) > free_bytes or free_bytes <= 0:
                 sizes.append(NO_ROOM)
                 # Stop reading, or one request could load a thousand large pages for nothing.
-                room = 0
+                free_bytes = 0
             else:
                 sizes.append(len(page))
                 pages.append(page)
-                room -= len(page)
+                free_bytes -= len(page)
                 visit(name, len(page))
         return Fetched(sizes), pages[0] if len(pages) == 1 else b"".join(pages)
 
@@ -227,14 +228,14 @@ class WebServer:
                 return [self._pong(token)]
             case Visits():
                 self.book.report(message)
-                doubts = self._integrity.doubt(message.damaged, "the HTTP endpoint read corrupt data")
-                return [Answer(token, Counted(self._following.number, self.epoch)), *doubts]
+                checks = self._integrity.doubt(message.damaged, "the HTTP endpoint read corrupt data")
+                return [Answer(token, Counted(self._registration.number, self.epoch)), *checks]
             case NodeStats():
                 return [Answer(token, self._stats(message, now))]
             case Sums() | Manifest() | Changes() | Verify() | Reach() if (
                 message.incarnation != self.store.identity.incarnation
             ):
-                return [Answer(token, Error(Stale.code, "request is for another incarnation of this server"))]
+                return [Answer(token, Error(Stale.code, "the request is for another run of this server"))]
             case Sums():
                 return [Answer(token, SumsAre(*self.store.summary()))]
             case Manifest():
@@ -282,7 +283,7 @@ class WebServer:
         identity = self.store.identity
         if job.start_nonce != identity.start_nonce:
             self.counters["jobs of another catalog"] += 1
-            return [Log("error", "rejected a job from a balancer run that this server has not joined")]
+            return [Log("error", "rejected a job from a balancer that this server is not registered with")]
         if isinstance(job, Drop):
             op = DropRecords(job.records, identity.incarnation, self.epoch, job.decision)
             return [Write("drop", op, PagesDrop(), 0)]
@@ -312,18 +313,18 @@ class WebServer:
             return self._assemblies.unanswered(event.tag, now)
         return self._copies.unanswered(event.tag, now)
 
-    def hoped_until(self, asked: Report | AskPeer) -> float:
+    def hoped_until(self, request: Report | AskPeer) -> float:
         """Return a later deadline for a timed-out request to a web server that is slow but still sending, or
         0.0. The I/O layer calls this before it reports the timeout."""
-        if isinstance(asked.tag, SpanQuestion):
-            return self._assemblies.hoped_until(asked.tag)
-        return self._copies.hoped_until(asked.tag) if isinstance(asked.tag, Question) else 0.0
+        if isinstance(request.tag, SpanQuestion):
+            return self._assemblies.hoped_until(request.tag)
+        return self._copies.hoped_until(request.tag) if isinstance(request.tag, Question) else 0.0
 
     # -- write results -----------------------------------------------------------------------------------
 
     def _written(self, event: Written, now: float) -> Effects:
         tag, result = event.tag, event.result
-        self._following.changed()
+        self._registration.changed()
         match tag:
             case PartWrite():
                 return self._uploads.written(tag, result)
@@ -340,7 +341,8 @@ class WebServer:
             case CopyCommit():
                 return self._copies.stored(tag, result, now)
             case StartWrite(welcome):
-                return self._begin_epoch(welcome, now) if self._following.remembered(welcome, result) else []
+                is_new_epoch = self._registration.remembered(welcome, result)
+                return self._begin_epoch(welcome, now) if is_new_epoch else []
             case PageSetAside():
                 return self._integrity.suspects.written(tag, result, now)
             case SmallWrite():
@@ -367,12 +369,12 @@ class WebServer:
         self.gate.welcome(welcome.cluster, welcome.epoch)
         self._beat_s = welcome.beat_s
         self.book.period_s = welcome.period_s
-        return self._copies.begin_epoch(welcome.epoch) + self._following.begin(welcome, now)
+        return self._copies.begin_epoch(welcome.epoch) + self._registration.begin(welcome, now)
 
     def _report_answered(self, event: ReportAnswered, now: float) -> Effects:
         match event.tag:
             case Greeting() | ChangesReport():
-                return self._following.answered(event.tag, event.balancer, event.message, now)
+                return self._registration.answered(event.tag, event.balancer, event.message, now)
             case SourcesLookup():
                 return self._assemblies.located(event.tag, event.message, now)
             case FailureReport():
@@ -382,7 +384,7 @@ class WebServer:
     def _report_unanswered(self, event: ReportUnanswered, now: float) -> Effects:
         match event.tag:
             case Greeting() | ChangesReport():
-                return self._following.unanswered(event.tag, event.balancer, now)
+                return self._registration.unanswered(event.tag, event.balancer, now)
             case SourcesLookup():
                 return self._assemblies.located(event.tag, None, now)
             case FailureReport():
@@ -390,15 +392,15 @@ class WebServer:
         assert_never(event.tag)
 
     def _balancer_up(self, event: BalancerUp, now: float) -> Effects:
-        return [self._following.hello(event.balancer, now)]
+        return [self._registration.hello(event.balancer, now)]
 
     def _http_up(self, event: HttpUp, now: float) -> Effects:
-        return self._following.http_up(event.endpoint, now)
+        return self._registration.http_up(event.endpoint, now)
 
     # -- time ------------------------------------------------------------------------------
 
     def _tick(self, event: Tick, now: float) -> Effects:
-        effects = self._following.poll(now)
+        effects = self._registration.poll(now)
         if now >= self._beat_at:
             self._beat_at = max(self._beat_at + self._beat_s, now)
             self.book.turn(now)
@@ -407,7 +409,7 @@ class WebServer:
         effects += self._assemblies.poll(now)
         return effects + self._integrity.poll(self.book.waiting, now)
 
-    def _beat(self, figures: ProcessMetrics, now: float) -> Beat:
+    def _beat(self, metrics: ProcessMetrics, now: float) -> Beat:
         book = self.book
         if self._sums_digest[0] != self.store.number:
             number, sums = self.store.summary()
@@ -420,10 +422,10 @@ class WebServer:
             served=book.served, failed=book.failed, waiting=waiting, service_s=service_s, workers=1,
             bytes_stored=bytes_stored, bytes_free=bytes_free, pages=pages,
             visits=book.visits, visits_last=book.visits_last, period_left_s=book.left_s(now),
-            cpu_share=figures.cpu_share, bytes_sent=book.bytes_sent,
-            last_write_age_s=figures.write_age_s, last_read_age_s=figures.read_age_s,
-            write_wait_s=figures.write_wait_s, read_wait_s=figures.read_wait_s,
-            damaged=self._integrity.suspects.set_aside, refuses=figures.refuses, disk_full=figures.disk_full,
+            cpu_share=metrics.cpu_share, bytes_sent=book.bytes_sent,
+            last_write_age_s=metrics.write_age_s, last_read_age_s=metrics.read_age_s,
+            write_wait_s=metrics.write_wait_s, read_wait_s=metrics.read_wait_s,
+            damaged=self._integrity.suspects.set_aside, refuses=metrics.refuses, disk_full=metrics.disk_full,
         )  # fmt: skip
 
     def check(self) -> None:

@@ -53,7 +53,7 @@ class Lives:
 
     def die(self, life: StoreLifecycle, *, fault_at: float | None = None) -> None:
         """Unclean; of a fault signal, if a time is given."""
-        life.let_go()
+        life.unlock()
         if fault_at is not None:
             (self.path / "faults.log").write_text("Fatal Python error: Segmentation fault\n", "utf-8")
             os.utime(self.path / "faults.log", (fault_at, fault_at))

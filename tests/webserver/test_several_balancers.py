@@ -97,7 +97,7 @@ def test_all_are_greeted_and_the_one_that_answers_is_followed() -> None:
     assert [len(bench.open(balancer)) for balancer in range(3)] == [1, 1, 1]
     bench.lead(SECOND)
     assert bench.server.epoch == EPOCH
-    assert bench.log == [f"info: web-1 follows epoch {EPOCH} as server 1"]
+    assert bench.log == [f"info: web-1 registered as server 1 in epoch {EPOCH}"]
 
 
 def test_those_that_stand_by_always_have_a_hello(bench: Several) -> None:
