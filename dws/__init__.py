@@ -47,7 +47,7 @@ def __getattr__(name: str) -> "Any":
 
 
 class _MovedModules:
-    """An import hook for the old module paths in moved.py. Python tries it after all other finders."""
+    """An import hook that keeps the old paths of renamed modules working. Python tries it last."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if not name.startswith("dws."):
@@ -59,7 +59,7 @@ class _MovedModules:
         return ModuleSpec(name, loader, loader_state=MOVED[name].split()) if name in MOVED else None
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python create an ordinary module."""
+        """Return None, so that Python creates the module object in the default way."""
 
     def exec_module(self, module: "ModuleType") -> None:
         from dws.moved import OLD_NAMES

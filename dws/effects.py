@@ -12,24 +12,24 @@ class Effect(Struct, gc=False):
 
 
 class Answer(Effect):
-    """An effect that sends the reply to the pending request identified by `token`. Each request gets one."""
+    """An instruction to reply to the pending request identified by `token`. Each request gets one reply."""
 
     token: int
     message: object
 
 
 class Log(Effect):
-    """An effect that writes one log line. `level` is 'info', 'warning' or 'error'."""
+    """An instruction to write one log line. `level` is 'info', 'warning' or 'error'."""
 
     level: str
     text: str
 
 
 class Purpose(Struct, frozen=True, gc=False, array_like=True, tag=True):
-    """A tag that is attached to an effect and returned with its result. Its type selects the handler.
+    """Base class of the tags that identify an I/O request and come back with its result to select a handler.
 
-    Each subclass is defined next to the code that uses it. Recordings store a digest of all effects, so a tag
-    is encoded with its class name and all its fields must be encodable.
+    Each subclass is defined next to the code that uses it. Event recordings store a hash of all I/O requests,
+    so a tag is encoded with its class name and all its fields must be encodable.
     """
 
 

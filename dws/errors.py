@@ -74,7 +74,7 @@ class SourceChanged(DwsError):
 
 
 class NeverStored(DwsError):
-    """The batch was not committed before its deadline, and is guaranteed never to be committed."""
+    """An upload or removal was not committed before its deadline, and is guaranteed never to take effect."""
 
     code = "never"
 
@@ -122,7 +122,7 @@ class Refused(DwsError):
 
 
 class NotAllowed(Refused):
-    """The key is missing, invalid or lacks the required role. The message says which."""
+    """The authentication key is missing, invalid or lacks the required role. The message says which."""
 
     code = "not-allowed"
 

@@ -1,4 +1,4 @@
-"""Counts of the connections that a node has recently refused because of their keys.
+"""Counts of the connections that a node has recently refused because of their authentication keys.
 
 A node reports these counts among its counters, and `dws doctor` reads them back. A refused peer cannot talk
 to the cluster, so this is the only trace that it leaves.
@@ -26,15 +26,15 @@ class Reason(StrEnum):
 
 
 class KeyRefusals(Mapping[str, int]):
-    """A mapping from "REASON from ADDRESS" to a count of refusals. `clock` returns monotonic seconds."""
+    """Counts connections refused for a bad key, by "REASON from ADDRESS". `clock` gives monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._counts: dict[str, tuple[int, float]] = {}
-        """The count and the time of the last refusal, oldest first."""
+        """"REASON from ADDRESS" → (refused connections, time of the last one), oldest first."""
 
     def add(self, reason: Reason, address: str = "") -> None:
-        """Count one refusal. `address` is empty if the peer's address is not known."""
+        """Count one refused connection. `address` is empty if the peer's address is not known."""
         name, now = f"{reason}{_FROM}{address}" if address else str(reason), self._clock()
         count, last_at = self._counts.pop(name, (0, now))
         if len(self._counts) >= COUNTS_MAX:
@@ -54,7 +54,7 @@ class KeyRefusals(Mapping[str, int]):
 
 
 def refusals_in(counters: Mapping[str, float]) -> Iterator[tuple[Reason, str, int]]:
-    """Yield the reason, the address and the count of each refusal entry in a node's counters."""
+    """Yield (reason, peer address, count) for the authentication failures in a node's counters."""
     for name, count in counters.items():
         text, _, address = name.partition(_FROM)
         for reason in Reason:

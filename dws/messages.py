@@ -144,7 +144,7 @@ class Dropped(_Message):
 
 class ServerRef(_Message):
     """The address and incarnation (process run) of a web server. `endpoint` is its ROUTER socket. `http` is
-    its `http://HOST:PORT` URL, or "" if it serves no HTTP. `level` is the feature level from its Hello."""
+    its `http://HOST:PORT` URL, or "" if it serves no HTTP. `level` is its protocol feature level."""
 
     number: ServerNo
     name: Name
@@ -177,7 +177,7 @@ class Error(_Message, tag="error"):
 
 
 class Mark(_Message):
-    """A position in a balancer's history: its start nonce, last decision and server state change count."""
+    """A version of the balancer's state: its run id, and its counts of catalog and server state changes."""
 
     start: U64
     decision: Count
@@ -185,10 +185,10 @@ class Mark(_Message):
 
 
 class Hold(_Message, tag="hold"):
-    """A long-poll request to acquire or renew a cache lease. A `lease_s` of 0 releases the lease.
+    """A long-poll request for a cache lease: the right to cache lookups until notified of a change.
 
-    The balancer replies as soon as pages change, or after a short wait. `serial` increases with each request
-    from a holder. `heard` acknowledges the previous Held reply by repeating its `told` field.
+    The balancer replies as soon as pages change, or after a short wait. A `lease_s` of 0 releases the lease.
+    `serial` increases with each request. `heard` acknowledges the previous reply by repeating its `told`.
     """
 
     holder: Id
@@ -198,10 +198,10 @@ class Hold(_Message, tag="hold"):
 
 
 class Held(_Message, tag="held"):
-    """The reply to Hold, which grants a cache lease for `lease_s` seconds from the time the Hold was sent.
+    """The balancer's grant of a cache lease, valid for `lease_s` seconds from when the request was sent.
 
-    During the lease, no decision after `told` becomes visible until the holder acknowledges it. `names` lists
-    the pages that changed between `heard` and `told`. None means that any page may have changed.
+    `told` is the current catalog version. During the lease, later changes stay invisible until the client
+    acknowledges them. `names` lists the pages changed since its last acknowledgement, or is None if unknown.
     """
 
     told: Mark
@@ -210,8 +210,9 @@ class Held(_Message, tag="held"):
 
 
 class Locate(_Message, tag="locate"):
-    """A request for the current version and the replica locations of some pages. `table` identifies the
-    client's cached server table. `avoid` lists servers that just failed this client."""
+    """A request for the current version and the replica locations of some pages. `table` is the version of
+    the client's cached list of server addresses. `avoid` lists servers that this client just failed to use.
+    """
 
     names: Annotated[list[Name], Meta(max_length=LOCATE_MAX_NAMES)]
     table: U64 = 0
@@ -240,7 +241,7 @@ class Located(_Message, tag="located"):
 
 
 class Later(_Message):
-    """The reason why the page at `index` of a Located reply has no live replica. Retry after `retry_s`. If
+    """The reason why the page at `index` of a lookup reply has no live replica. Retry after `retry_s`. If
     that is 0, the page is unavailable and `last` names the servers that held it."""
 
     index: Count
@@ -252,7 +253,7 @@ class Later(_Message):
 
 
 class PutPage(_Message):
-    """One page in a Reserve request. A size of -1 or an empty digest means "not known yet"."""
+    """One page in a request to start an upload. A size of -1 or an empty digest means "not known yet"."""
 
     name: NewName
     size: MaybeSize
@@ -306,7 +307,7 @@ class Reserved(_Message, tag="reserved"):
 
 
 class Await(_Message, tag="await"):
-    """A request to wait until a batch has over `seen` replicas or is decided, for at most `patience_s`."""
+    """A request to wait up to `patience_s` until an upload commits, fails or has over `seen` replicas."""
 
     batch: Id
     seen: Count
@@ -315,13 +316,13 @@ class Await(_Message, tag="await"):
 
 
 class Abort(_Message, tag="abort"):
-    """A request to cancel a batch. The reply is its Outcome, which is `visible` if it already committed."""
+    """A request to cancel an upload. The reply gives its final state, `visible` if it already committed."""
 
     batch: Id
 
 
 class Remove(_Message, tag="remove"):
-    """A request to delete pages atomically. A missing page conflicts only if a version is required."""
+    """A request to delete pages atomically. A missing page is an error only if a version was required."""
 
     batch: Id
     epoch: Epoch
@@ -373,7 +374,7 @@ class List(_Message, tag="list"):
 
 
 class Listing(_Message, tag="listing"):
-    """The reply to List. `delimiter` is the delimiter that was applied. Older balancers apply none."""
+    """The reply to a request to list pages. `delimiter` is the one applied: older balancers ignore it."""
 
     records: Annotated[list[Record], Meta(max_length=LIST_MAX_ENTRIES)]
     more: bool
@@ -417,7 +418,7 @@ class Why(_Message, tag="why"):
 
 
 class Choice(_Message):
-    """One server's load metrics in the reply to Why. An ineligible server has no load, and a `reason`."""
+    """One server's load, to explain where a read would go. If it cannot be chosen, `reason` says why."""
 
     server: Text
     state: Text
@@ -657,7 +658,8 @@ class Forget(_Message, tag="forget"):
 
 
 class Maintained(_Message, tag="maintained"):
-    """The reply to Drain, Resume or Forget once the change is durable, or to Pause once the pause begins."""
+    """The state of a server after an operator's drain, resume, forget or pause command. All but a pause are
+    saved to disk before this reply is sent."""
 
     number: ServerNo
     name: Text
@@ -708,7 +710,7 @@ class Relay(_Message, tag="relay"):
 
 class Hello(_Message, tag="hello"):
     """A web server's registration request, with its ids, its endpoints and the last cluster state it saw.
-    `level` is its feature level (limits.LEVEL). A level 0 server accepts only whole chunks in a Stage."""
+    `level` is its protocol feature level. At level 0, a server accepts uploads only in whole 1 MiB chunks."""
 
     server: Id
     name: Name
@@ -730,7 +732,8 @@ class Hello(_Message, tag="hello"):
 
 
 class Welcome(_Message, tag="welcome"):
-    """The reply to Hello, with the server's `number` and the epoch, nonce and decision that it must store."""
+    """The balancer's reply to a web server's registration. It assigns the server's `number`, and gives the
+    balancer's run (`epoch`, `nonce`) and latest catalog change (`decision`), which the server must store."""
 
     cluster: Id
     epoch: Epoch
@@ -750,21 +753,21 @@ class Change(_Message):
 
 
 class Stored(_Message, tag="stored"):
-    """A web server's report of its store changes, in order. The balancer replies with Applied."""
+    """A web server's report to the balancer of the pages that it has stored and deleted, in order."""
 
     incarnation: U64
     changes: Annotated[list[Change], Meta(max_length=256)]
 
 
 class Applied(_Message, tag="applied"):
-    """The reply to Stored: the balancer has applied the server's changes up to `number`. -1 means that the
+    """The balancer's acknowledgement of a web server's store changes up to `number`. -1 means that the
     balancer is resynchronizing with this server, which should retry later."""
 
     number: Annotated[int, Meta(ge=-1)]
 
 
 class ReadCatalog(_Message, tag="read-catalog"):
-    """A balancer's request for the next chunk of a catalog snapshot. An empty `copy` starts a snapshot."""
+    """A request from another balancer for a chunk of catalog snapshot `copy`, or of a new one if empty."""
 
     copy: OptionalId
     offset: Count
@@ -778,11 +781,11 @@ class CatalogData(_Message, tag="catalog-data"):
 
 
 class Relayed(_Message, tag="relayed"):
-    """A client request that a standby balancer forwards to the leader, which replies with RelayReply.
+    """A client request that a standby balancer forwards to the leader. It is never forwarded a second time.
 
-    It is never forwarded a second time. Web servers also use this message to locate the sources of an
-    Assemble. `user` is the client's public key, which the leader authorizes. It is `node` if the sender has a
-    node key, and "" in a cluster without keys.
+    Web servers also use this message to look up the source pages of a server-side copy. `user` is the
+    client's public key, which the leader authorizes. It is `node` if the sender authenticated as a cluster
+    node, and "" in a cluster without authentication.
     """
 
     request: bytes
@@ -790,7 +793,7 @@ class Relayed(_Message, tag="relayed"):
 
 
 class RelayReply(_Message, tag="relay-reply"):
-    """The reply to Relayed, which wraps the encoded reply for the client."""
+    """The leader's reply to a request that a standby balancer forwarded. It wraps the client's reply."""
 
     reply: bytes
 
@@ -876,7 +879,7 @@ class Stage(_Message, tag="stage"):
 
 
 class Staged(_Message, tag="staged"):
-    """The reply to Stage. `have` is the offset at which to resume uploading the request's last page."""
+    """The reply to an upload of page data. `have` is the offset at which to resume its last page."""
 
     page: Count
     have: Size
@@ -896,7 +899,7 @@ class Span(_Message):
 
 
 class AssemblePart(_Message):
-    """A stored byte range to copy to `offset` in a new page. `alone` marks the page's only part."""
+    """A stored byte range to copy to `offset` in a new page. `alone` is True if it is the entire new page."""
 
     page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
     offset: Size
@@ -905,8 +908,8 @@ class AssemblePart(_Message):
 
 
 class Assemble(_Message, tag="assemble"):
-    """A request that the primary server build new pages from byte ranges of stored pages, with no upload. It
-    is used in place of Stage. The client repeats it until the reply shows that all bytes are staged."""
+    """A request that a web server build new pages from byte ranges of stored pages, in place of an upload.
+    The client repeats it until the reply shows that all bytes have been copied."""
 
     batch: Id
     version: Version
@@ -915,15 +918,15 @@ class Assemble(_Message, tag="assemble"):
 
 
 class Assembled(_Message, tag="assembled"):
-    """The reply to Assemble, with the number of bytes staged so far. Once all parts are staged, `digests` has
-    the digest of the staged bytes of each page involved."""
+    """The progress of building pages from stored byte ranges: the number of bytes copied so far. Once all
+    ranges are copied, `digests` has the digest of the bytes written to each new page."""
 
     done_bytes: Count
     digests: Annotated[list[tuple[Count, Digest]], Meta(max_length=ASSEMBLE_MAX_PARTS)] = []
 
 
 class CommitPage(_Message):
-    """The client's metadata for one uploaded page in a Commit. `page` is the page's index in the Reserve."""
+    """The metadata of one uploaded page in a commit request. `page` is its index in the batch."""
 
     page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
     name: NewName
@@ -935,10 +938,10 @@ class CommitPage(_Message):
 
 
 class Commit(_Message, tag="commit"):
-    """A request to verify the digests of a batch's uploaded pages and store them durably in one transaction.
+    """A request that a web server verify a batch's uploaded pages and store them durably in one transaction.
 
-    With `with_bytes`, no Stage is needed, because the data frame holds all pages, concatenated. `copies`
-    repeats the value from the Reserve. The server stores it in its records, so that a rebuild can recover it.
+    With `with_bytes`, the data frame holds all pages, concatenated, so no earlier upload is needed. `copies`
+    is the requested replica count. The server stores it so that a rebuild of a lost catalog can recover it.
     """
 
     batch: Id
@@ -964,7 +967,7 @@ class Unstaged(_Message, tag="unstaged"):
 
 
 class Sums(_Message, tag="sums"):
-    """The balancer's request for the checksums of a web server's inventory buckets, and its change number."""
+    """The balancer's request for checksums of a web server's page list, and its latest change number."""
 
     incarnation: U64
 
@@ -975,7 +978,7 @@ class SumsAre(_Message, tag="sums-are"):
 
 
 class Manifest(_Message, tag="manifest"):
-    """The balancer's request for the records in one inventory bucket, after a (version, key) cursor."""
+    """The balancer's request for one hash bucket of a web server's page list, starting after a cursor."""
 
     incarnation: U64
     bucket: Annotated[int, Meta(ge=0, lt=MANIFEST_BUCKETS)]
@@ -984,7 +987,7 @@ class Manifest(_Message, tag="manifest"):
 
 
 class ManifestPage(_Message, tag="manifest-page"):
-    """The reply to Manifest. `after` is the cursor for the next request, or empty at the bucket's end."""
+    """One part of a web server's page list. `after` is the next cursor, or empty at the end of the bucket."""
 
     bucket: Annotated[int, Meta(ge=0, lt=MANIFEST_BUCKETS)]
     records: Annotated[list[Record], Meta(max_length=MANIFEST_MAX_RECORDS)]
@@ -1014,8 +1017,8 @@ class Verify(_Message, tag="verify"):
 
 
 class Verified(_Message, tag="verified"):
-    """The reply to Verify, as indexes into the request. Damaged records no longer count as replicas. A record
-    that is in neither list is not stored on this server, or could not be read."""
+    """The result of checking pages on disk, as indexes into the request. Damaged pages no longer count as
+    replicas. A page that is in neither list is not stored on this server, or could not be read."""
 
     good: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
     damaged: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
@@ -1029,7 +1032,7 @@ class Reach(_Message, tag="reach"):
 
 
 class Reached(_Message, tag="reached"):
-    """The reply to Reach. `answered` is True if the other web server replied within REACH_S."""
+    """The result of a connectivity test. `answered` is True if the other web server replied in time."""
 
     answered: bool
 
@@ -1076,7 +1079,7 @@ class Visits(_Message, tag="visits"):
 
 
 class Counted(_Message, tag="counted"):
-    """The reply to Visits. `number` is the server's number in the cluster, or -1 until it has registered."""
+    """The reply to a traffic report. `number` is the web server's id, or -1 until it has registered."""
 
     number: Annotated[int, Meta(ge=-1, le=65_535)]
     epoch: Epoch
@@ -1217,13 +1220,13 @@ class AppRequest(_Message, tag="app-request"):
 
 
 class AppGo(_Message, tag="app-go"):
-    """An instruction to start a request that was sent with `hold`. From then on it may have side effects."""
+    """An instruction to an app to start an HTTP request that it was holding. Side effects may follow."""
 
     call: U64
 
 
 class AppBody(_Message, tag="app-body"):
-    """The next part of an HTTP request body. Up to 1 MiB may be sent before an AppTaken allows more."""
+    """The next part of an HTTP request body for an app. At most 1 MiB may be unacknowledged."""
 
     call: U64
     data: bytes

@@ -79,7 +79,7 @@ name_fault = name_error
 
 
 def is_in_releases(name: str) -> bool:
-    """Return True if `name` is a site's releases folder or is inside one."""
+    """Return True if `name` is, or is inside, the internal folder that stores a site's deployed releases."""
     return RELEASES_FOLDER in f"{name}/"
 
 
@@ -96,12 +96,12 @@ def site_name_error(name: str) -> str | None:
 
 
 def reservation_name(prefix: str) -> str:
-    """Return the page that reserves `prefix` for an app: `/_dws/apps/shop` for `/shop/`."""
+    """Return the marker page that reserves a URL prefix for an app: `/_dws/apps/shop` for `/shop/`."""
     return RESERVATIONS_PREFIX + prefix.strip("/")
 
 
 def reserved_app_prefix(name: str) -> str:
-    """Return the prefix that the page `name` reserves. This is the inverse of `reservation_name`."""
+    """Return the URL prefix that a marker page reserves for an app: `/shop/` for `/_dws/apps/shop`."""
     return f"/{name.removeprefix(RESERVATIONS_PREFIX)}/"
 
 
@@ -157,21 +157,25 @@ def page_key(name: str) -> bytes:
 
 
 def bucket_of(version: int) -> int:
-    """Return a record's manifest bucket (0 to 255), which is the lowest byte of its version. A batch's
-    records thus share a bucket and are written together, and batches rotate through all buckets."""
+    """Return which of the 256 checksum buckets of a web server's page list a page version belongs to.
+
+    It is the version's lowest byte, so a batch's pages are written together and batches rotate through all.
+    """
     return version & _BUCKET_MASK
 
 
 def record_hash(key: bytes, version: int) -> int:
-    """Return the 64-bit hash that a stored record adds to its bucket's checksum. The key is already uniform,
-    so one multiplication (Fibonacci hashing) is enough to mix in the version."""
+    """Return the 64-bit hash that one page version adds to the checksum of a web server's page list.
+
+    `key` is already uniform, so one multiplication (Fibonacci hashing) is enough to mix in the version.
+    """
     (tail,) = _unpack_tail(key, 8)
     mixed: int = (tail ^ (version * _GOLDEN)) * _GOLDEN & _MASK_64
     return mixed ^ (mixed >> 29)
 
 
 def sums_digest(sums: list[int]) -> int:
-    """Return the 64-bit hash of a manifest's 256 bucket checksums, which is sent in heartbeats."""
+    """Combine the 256 checksums of a web server's page list into the 64-bit hash sent in heartbeats."""
     return int.from_bytes(blake3(_SUMS.pack(*sums)).digest(8))
 
 

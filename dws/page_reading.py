@@ -49,14 +49,15 @@ class PageReading:
     def __init__(self, page: Version, span: tuple[int, int] | None = None, digests: bytes = b"") -> None:
         self.digests = digests
         self.ready: deque[Chunk] = deque()
-        """Verified chunks, which the caller removes."""
+        """Downloaded chunks that passed their digest check, in order. The caller removes them."""
         self._page = page
         start, end = span or (0, page.size)
         last = min(page.size, -(-end // CHUNK_BYTES) * CHUNK_BYTES)
         self._transfer = Transfer(last, CHUNK_BYTES, _CREDIT_BYTES, start - start % CHUNK_BYTES)
         self._pieces = Pieces(self._transfer)
         self._unverified: dict[int, tuple[Chunk, set[int]]] = {}
-        """Complete chunks that wait for the digest list, by offset, with the servers that sent them."""
+        """Offset → (chunk, servers that sent it), for chunks that arrived before the digests to check them.
+        """
         self._verified: dict[int, Chunk] = {}
 
     @property
@@ -77,13 +78,13 @@ class PageReading:
         return Digests(self._page.name, self._page.version)
 
     def ask(self, share: Share) -> list[Read]:
-        """Return the Read requests to send now, and charge them to `share`."""
+        """Return the read requests to send now, and count them against this download's in-flight limit."""
         page = self._page
         return [Read(page.name, page.version, offset, length) for offset, length in self._pieces.ask(share)]
 
     @property
     def is_asked(self) -> bool:
-        """True if all pieces have been requested."""
+        """True if every byte range of the download has been requested."""
         return self._pieces.is_asked
 
     def lost(self) -> None:
@@ -101,7 +102,7 @@ class PageReading:
             self._verify_chunks()
 
     def take_digests(self, joined: bytes, source: int) -> None:
-        """Process the page's list of chunk digests. Raises WrongBytes if it or a chunk is corrupt."""
+        """Check and store the page's per-chunk digests. Raise WrongBytes if they or a chunk are corrupt."""
         has_right_length = len(joined) == -(-self._page.size // CHUNK_BYTES) * 32
         if not has_right_length or blake3(joined).digest() != self._page.list_digest:
             raise WrongBytes(f"wrong digest list for {self._page.name}", source)

@@ -15,7 +15,7 @@ _PUNCTUATION: Final = " ._-"
 
 
 def parse_place(text: str) -> str:
-    """Normalize a topology label to lower case, without empty parts or extra spaces. Raise ValueError."""
+    """Return a topology label in lower case, without empty parts or padding. Raise ValueError if invalid."""
     spelled = unicodedata.normalize("NFC", text.lower())
     parts = [part for each in re.split(r"[/\\]", spelled) if (part := " ".join(each.split()))]
     place = "/".join(parts)

@@ -59,19 +59,20 @@ def preview_path(site: str, release: "Release") -> str:
 
 
 class File(Struct, frozen=True, array_like=True, gc=False):
-    """A file in a release. Its content type is derived from its path, not from its blob."""
+    """The content digest and size of a file in a site release. Its content type is derived from its path."""
 
     digest: Digest
     size: Annotated[int, Meta(ge=0)]
 
 
 class ReleaseManifest(Struct, frozen=True):
-    """A release's file list, stored as the digests of its parts."""
+    """The index of a release's file list. The list is stored in several pieces, named here by their digests.
+    """
 
     parts: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=_PARTS_MAX)]
 
     def part_of(self, path: str) -> bytes:
-        """Return the digest of the manifest part that lists `path` if the release contains it."""
+        """Return the digest of the piece of the release's file list in which `path` would be listed."""
         return self.parts[_part_index(path, len(self.parts))]
 
 
@@ -81,7 +82,7 @@ def check_count(files: int) -> None:
 
 
 def pack_manifest(files: Mapping[str, File]) -> tuple[bytes, dict[bytes, bytes]]:
-    """Encode a manifest. Return its digest, and the blobs of the manifest and its parts by digest."""
+    """Encode a release's file list. Return the digest of its index, and all data to store, by digest."""
     check_count(len(files))
     # The number of parts is a power of two, so files are redistributed only when the site doubles.
     parts: list[dict[str, File]] = [{} for _ in range(1 << (len(files) // _PART_FILES).bit_length())]
@@ -97,7 +98,7 @@ def read_manifest(data: bytes) -> ReleaseManifest:
 
 
 def read_part(data: bytes) -> dict[str, File]:
-    """Decode a manifest part into a mapping from path to file."""
+    """Decode one piece of a release's file list into a mapping from path to file."""
     return _read(data, dict[str, File], "a part of a release's manifest")
 
 
@@ -108,7 +109,7 @@ def _part_index(path: str, parts: int) -> int:
 class Release(Struct, frozen=True, omit_defaults=True):
     number: int
     manifest: bytes
-    """The digest of the manifest. Empty if the release stands for the site's ordinary, undeployed pages."""
+    """The digest of the release's file list. Empty if the release stands for pages put without a deploy."""
     secret: str
     """The token in the release's preview URL. It also lets a retried deploy detect that it succeeded."""
     made_at: float
@@ -122,7 +123,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
     previous: int = 0
     """The number of the release that this one replaced."""
     is_retired: bool = False
-    """True if the release exceeds `keep` and is retained only for its grace period."""
+    """True if the release is too old for rollback, and kept only so that open browser tabs can load it."""
 
 
 class SiteState(Struct, frozen=True):
@@ -138,7 +139,8 @@ class SiteState(Struct, frozen=True):
     keep: int = 10
     grace_s: float = 3 * 86_400.0
     replaced_version: int = 0
-    """Ordinary pages with a higher version were put after a deploy hid them, and get no grace period."""
+    """The newest page version when the first deploy replaced the site's directly uploaded pages. Pages with a
+    higher version were never visible to visitors, so they are not served to open browser tabs."""
 
     @property
     def current(self) -> Release | None:
@@ -146,12 +148,12 @@ class SiteState(Struct, frozen=True):
 
     @property
     def hides_pages(self) -> bool:
-        """True if a deployed release is served instead of the site's ordinary pages."""
+        """True if visitors get a deployed release instead of the pages uploaded directly under the site."""
         return bool(self.current and self.current.manifest)
 
     @property
     def kept(self) -> list[Release]:
-        """The releases that can be activated, which excludes retired ones."""
+        """The releases that can still be activated or rolled back to."""
         return [each for each in self.releases if not each.is_retired]
 
     @property
@@ -166,11 +168,12 @@ class SiteState(Struct, frozen=True):
         return next((each for each in self.releases if each.number == number), None)
 
     def in_grace(self, now: float) -> list[Release]:
-        """Return the replaced releases that are still in their grace period, most recent first."""
+        """Return the replaced releases whose files are still served to open browser tabs, newest first."""
         return [each for each in self._latest_first() if now < each.grace_until]
 
     def graces_cut(self, grace_s: float, now: float) -> Self:
-        """Return a copy with all grace periods capped at `grace_s`, to withdraw a file deployed in error."""
+        """Return a copy in which replaced releases stay readable for at most `grace_s` more seconds. This
+        withdraws a file that was deployed in error."""
         until = _grace_end(grace_s, now)
         cut = (replace(each, grace_until=min(each.grace_until, until)) for each in self.releases)
         return replace(self, releases=tuple(cut))
@@ -203,7 +206,8 @@ class SiteState(Struct, frozen=True):
         return self._switched(release, now)
 
     def restored(self, saved: "SiteState", now: float) -> Self:
-        """Return a copy with a backup's active release activated. No release is lost or number reused."""
+        """Return this state with the release that was active in backup `saved` active again. Existing
+        releases are kept, and no release number is reused."""
         if (was := saved.current) is None:
             return self
         state = self if self.with_secret(was.secret) else self.adding(was)
@@ -211,8 +215,8 @@ class SiteState(Struct, frozen=True):
         return state._switched(replace(release, previous=self.shown, is_retired=False), now)
 
     def pruned(self, now: float) -> Self:
-        """Return a copy with only the last `keep` active releases, the last `keep` previews, and releases in
-        their grace period. Previews count separately, so they never displace a rollback target."""
+        """Return a copy without old releases. It keeps the last `keep` published releases, the last `keep`
+        previews (so previews never displace a rollback target), and releases still served to open tabs."""
         shown = [each for each in self._latest_first() if each.shown_at and not each.is_retired][: self.keep]
         previews = [each for each in self.releases if not each.shown_at][-self.keep :]
         retired = [replace(each, is_retired=True) for each in self.in_grace(now) if each not in shown]
@@ -243,7 +247,7 @@ class SiteState(Struct, frozen=True):
 
 
 def _grace_end(grace_s: float, now: float) -> float:
-    """Return the end of a grace period. A period of 0 gives time 0, so that clock skew cannot extend it."""
+    """Return until when a replaced release stays readable. For 0 s it is 0, which no clock skew extends."""
     return now + grace_s if grace_s else 0.0
 
 
@@ -256,7 +260,7 @@ def pack_state(state: SiteState) -> bytes:
 
 
 def read_state(data: bytes) -> SiteState:
-    """Decode a state page. Raises IntegrityError if it is corrupt, or Refused if its format is newer."""
+    """Decode a site's release list. Raise IntegrityError if it is corrupt, Refused if its format is newer."""
     what = "the site's release list"
     if (found := _read(data, _Versioned, what).format) != FORMAT:
         raise Refused(f"{what} has format {found}, but this dws version reads format {FORMAT}; upgrade dws")

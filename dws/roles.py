@@ -1,4 +1,4 @@
-"""Authorization roles, and the role that each message requires in a cluster with keys."""
+"""Authorization roles, and the role that each message requires in a cluster with authentication."""
 
 from typing import Any, Final, get_args
 

@@ -26,10 +26,10 @@ def is_temporary(name: str) -> bool:
 
 
 def expiry_after_rebuild(record: Record) -> int:
-    """Return the expiry that a rebuilt catalog gives to a web server's record, or 0 for none.
+    """Return a page's expiry time after a lost catalog is rebuilt, or 0 if the page never expires.
 
-    `record.expires` is ignored. It may be out of date, and would then delete a page that was extended or
-    made permanent. Locks expire at once: a deploy that is still running takes its lock again.
+    The expiry stored on the web server is ignored. It may be out of date, and would then delete a page that
+    was extended or made permanent. Deploy locks expire at once: a running deploy takes its lock again.
     """
     if not is_temporary(record.name):
         return 0

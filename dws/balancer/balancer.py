@@ -98,11 +98,8 @@ TICK_S: Final = 0.1
 
 
 class Balancer:
-    """The state machine of an active balancer.
-
-    `head`, `records`, `outcome_of` and `knows_start` come from the open CatalogStore. A standby that becomes
-    the leader passes its in-memory state as `records`.
-    """
+    """The state machine of an active balancer. `head`, `records`, `outcome_of` and `knows_start` come from
+    the on-disk catalog. A standby that becomes the leader passes its in-memory state as `records`."""
 
     def __init__(
         self,
@@ -118,12 +115,13 @@ class Balancer:
         self._knows_start = knows_start
         self._config = config
         self.rng = Random(rng.getrandbits(64))
-        """Used only by lookups. Recordings omit lookups, so they must not affect other random choices."""
+        """The random generator for lookups only. Event recordings omit lookups, so sharing a generator with
+        other code would make replays diverge."""
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
         """Socket counters of the I/O layer, by source, for status reports."""
         self.standing: Callable[[], tuple[list[BalancerStatus], str]] = lambda: ([], "")
-        """Returns the status of each HA balancer and any problem with their log, for status reports."""
+        """Returns the status of each balancer and any problem with their etcd log, for status reports."""
         self.apps: Callable[[float], list[AppStatus]] = lambda now: []
         """Returns the status of all app processes, for status reports."""
         warm = records if isinstance(records, WarmState) else WarmState(Catalog(records), {})
@@ -306,7 +304,7 @@ class Balancer:
         return effects + self.maintenance.record_place(server) + self._changed([server], now)
 
     def _stop_serving(self, proof: DwsError, now: float) -> Effects:
-        """Disconnect all servers because the catalog is outdated: they may hold pages that it lacks."""
+        """Disconnect all web servers from an outdated catalog, which may lack pages that they store."""
         effects: Effects = []
         followers = self.members.mark_outdated(proof)
         for server in followers:
@@ -348,7 +346,7 @@ class Balancer:
         return self._asked(event.tag, None, now)
 
     def _asked(self, purpose: Any, answer: Any, now: float) -> Effects:
-        """Dispatch a server's reply by the request's purpose. A reply of the wrong type is a timeout."""
+        """Pass a web server's reply to the component that asked. A wrong reply type counts as a timeout."""
         server = self.members.by_number[purpose.server]
         match purpose:
             case Probe():
@@ -395,25 +393,23 @@ class Balancer:
         return self._changed([server] if self.health.unanswered(server, asked_at, now) else [], now)
 
     def _compared(self, server: Server, effects: Effects, now: float) -> Effects:
-        """Update a server's state if the latest comparison step brought its inventory in sync."""
+        """Update a web server's state once the balancer's list of its pages matches its disk."""
         if self.sync.is_live(server.number):
             self._drops(server.number)
             effects += self._changed([server], now)
         return effects
 
     def _holds(self, number: int, records: list[Record], now: float) -> Effects:
-        """Notify the components that a server has reported storing these records."""
         warnings = self.validator.records(self.members.by_number[number], records)
         self.repair.stored(number, records, now)
         return warnings + self.batches.stored(number, records, now)
 
     def _forgotten(self, number: int) -> None:
-        """Cancel the pending deletions on a forgotten server, whose inventory is now empty."""
+        """Cancel the pending delete jobs of a web server that was removed from the cluster."""
         self.surplus.restarted(number)
         self.garbage.reported(number)
 
     def _drops(self, number: int) -> None:
-        """Notify the components that a server has reported deleting records."""
         self.garbage.reported(number)
         self.surplus.reported(number)
 
@@ -421,7 +417,7 @@ class Balancer:
         return self.leases.persisted(event.number, self.decisions.names(event.number), now) + self._show(now)
 
     def _show(self, now: float) -> Effects:
-        """Make durable decisions visible, except those that a lease holder has yet to acknowledge."""
+        """Show committed changes to readers, unless a caching client must first acknowledge them."""
         effects: Effects = []
         while (number := self.leases.due(now)) is not None:
             effects += self.decisions.persisted(number, now)

@@ -1,4 +1,4 @@
-"""Rebuilds a lost catalog from the manifests of the web servers.
+"""Rebuilds a lost catalog from the web servers' lists of their stored pages (manifests).
 
 This state machine runs in place of the balancer. The highest version of each page becomes visible. A server's
 records are used only once its whole manifest was read, because a partial manifest may contain a partial
@@ -41,12 +41,12 @@ _NOT_RECOVERED: Final = (
 
 
 class _Source(Struct):
-    """The progress of reading the manifest of one server incarnation."""
+    """The progress of reading one web server's list of stored pages during a catalog rebuild."""
 
     number: int
     hello: Hello
     heard_at: float
-    """When the server registered or last sent a manifest page."""
+    """When the web server registered or last sent a part of its page list."""
     bucket: int = 0
     cursor: bytes = b""
     asked: int = 0
@@ -54,7 +54,7 @@ class _Source(Struct):
     records: list[Record] = []
     absent: bool = False
     fault: str = ""
-    """The reason why this incarnation is skipped, or ""."""
+    """Why the rebuild ignores this web server until it restarts, or "" if it is not ignored."""
 
     @property
     def done(self) -> bool:
@@ -66,14 +66,16 @@ class _Source(Struct):
 
 
 class _Reading(Purpose, frozen=True):
-    """Tags a manifest request. `asked` is its sequence number, used to ignore late replies."""
+    """Identifies a request for part of a web server's page list. `asked` numbers it to detect late replies.
+    """
 
     server: int
     asked: int
 
 
 class Rebuild:
-    """Rebuilds the catalog. `epoch` and `expected` servers come from the old catalog, or are 0 and []."""
+    """Rebuilds a lost catalog from the web servers. `epoch` (the last balancer run number) and `expected`
+    (the known servers) come from the old catalog. Without one, they are 0 and []."""
 
     def __init__(
         self, epoch: int, expected: list[KnownServer], config: Config, new_cluster: bytes, now: float

@@ -116,7 +116,7 @@ class Relays:
 
 
 class SendReply(Effect):
-    """Send a frame and optional data to a peer. `message` is the decoded reply, unless it was relayed."""
+    """An instruction to send a reply frame to a peer. `message` is the decoded reply, unless forwarded."""
 
     port: int
     peer: Any
@@ -126,7 +126,8 @@ class SendReply(Effect):
 
 
 class Forward(Effect):
-    """Send `body` to the leader's server port, and call `relayed` with the reply or after the timeout."""
+    """An instruction to forward a client's request to the leader balancer, and to pass its reply or the
+    timeout to `RequestRouter.relayed`."""
 
     body: bytes
     passed: PendingRelay
@@ -135,21 +136,21 @@ class Forward(Effect):
 
 
 class RequestRouter:
-    """Routes a balancer's incoming requests, and owns the app registry so that it survives a takeover.
-    `repliers` serve the client port and the server port. `table` is passed to `AppRegistry`."""
+    """Routes a balancer's incoming requests. It also owns the registry of app processes, which must survive
+    when a standby becomes the leader. `repliers` serve the ports for clients and for web servers."""
 
     def __init__(self, machine: Machine, repliers: Sequence[Replier[Any]], table: int, now: float) -> None:
         self.apps = AppRegistry(now, table)
         self.key_refusal: Callable[[str, Any], Error | None] | None = None
         """If authentication is enabled, returns an error when a user may not send a message."""
         self.log_refusal: Callable[[], Error | None] | None = None
-        """In HA mode, returns an error when this balancer may not serve clients."""
+        """With several balancers, returns an error for clients unless this one is the leader."""
         self.grant: Callable[[float], float] = lambda lease_s: lease_s
-        """In HA mode, shortens a cache lease to the rest of the leader lease."""
+        """With several balancers, shortens a client's cache lease to end before the leader's own lease."""
         self.read_catalog: Callable[[ReadCatalog], tuple[CatalogData | Error, bytes]] | None = None
-        """In HA mode, reads a chunk of the catalog for another balancer."""
+        """With several balancers, reads a chunk of the catalog for another balancer that is copying it."""
         self.forget_balancer: Callable[[str], Maintained | Error | None] = lambda name: None
-        """Forgets an HA balancer by name. Returns None if no balancer has that name."""
+        """Removes an offline balancer from the cluster by name. Returns None if no balancer has that name."""
         self._repliers = repliers
         self._relays = Relays()
         self._old_leases_until = now + LEASE_MAX_S
@@ -161,7 +162,7 @@ class RequestRouter:
         """Route all further requests to this state machine."""
         self.machine = machine
         self.locate: Callable[[Locate, float], Any] = machine.locate
-        """Handles lookups. A recorder may replace it with a wrapper."""
+        """The function that answers page lookups. Event recording may replace it with a wrapper."""
         self.apps.leads = isinstance(machine, Balancer)
         if isinstance(machine, Balancer):
             machine.apps = self.apps.status
@@ -169,7 +170,7 @@ class RequestRouter:
     def client_asked(
         self, peer: Any, frame: bytes, body: bytes | memoryview, user: str, now: float
     ) -> SendReply | Forward | ClientAsked | ServerAsked | None:
-        """Route a request from the client port. `user` owns the client's key, if keys are in use."""
+        """Route a client's request. `user` identifies the client if the cluster uses authentication."""
         message = self._client_request(body)
         if type(message) is Relay:
             relay, message = message, self._unwrap(message, user)
@@ -192,7 +193,8 @@ class RequestRouter:
             return Error(BadRequest.code, text[:_TEXT_MAX])
 
     def _unwrap(self, relay: Relay, user: str) -> Any:
-        """Return a `PendingRelay` if another balancer is the leader, else the inner request, or an Error."""
+        """Handle a client's request to reach the leader: prepare to forward it, or unwrap it if this is the
+        leader or none is known. May return an Error."""
         if self.key_refusal is not None and (refusal := self.key_refusal(user, relay)):
             return refusal
         if self.log_refusal is not None and (away := self.log_refusal()) and away.leader:
@@ -202,7 +204,7 @@ class RequestRouter:
     def _serve(
         self, route: int, peer: Any, frame: bytes, message: Any, user: str, now: float
     ) -> SendReply | ClientAsked | ServerAsked | None:
-        """Return a reply or an event for a request, or None if it is delayed until a later `poll`."""
+        """Return a request's reply, or an event for the state machine, or None if the request must wait."""
         if now < self._old_leases_until and self._awaits_old_leases(message):
             self._held_back_bytes += len(frame) + _REQUEST_BYTES
             if self._held_back_bytes > _HELD_BACK_BYTES:
@@ -301,7 +303,7 @@ class RequestRouter:
         return Beaten(peer, incarnation, sequence, beat)
 
     def answered(self, tag: Any, body: bytes | memoryview) -> Answered | Unanswered:
-        """Decode a web server's reply to an `Ask` effect. A malformed reply counts as a timeout."""
+        """Decode a web server's reply to a balancer request. A malformed reply counts as a timeout."""
         try:
             return Answered(tag, messages.decode_page_reply(body))
         except messages.MalformedMessage:

@@ -23,28 +23,25 @@ _NO_CONDITIONS: Final[Mapping[str, int]] = {}
 class CommitQueue:
     def __init__(self, head: CatalogHead) -> None:
         self.durable = head.decision
-        """The last decision that is durable and visible. Later ones may be waiting for lease holders."""
+        """The number of the last catalog change that is both on disk and visible to readers."""
         self.handed = head.decision
-        """The last decision that was submitted for writing."""
+        """The number of the last catalog change that was submitted for writing to disk."""
         self._writing: deque[tuple[int, list[str], Done]] = deque()
         self._remembered: deque[tuple[int, list[str]]] = deque()
-        """The most recent durable decisions, each with the pages that it affected."""
+        """The most recent committed catalog changes, as (change number, affected page names)."""
         self._forgotten = head.decision
-        """The last decision that was dropped from `_remembered`."""
+        """The number of the last catalog change that was dropped from the history of recent changes."""
         self._names = 0  # total page names in `_remembered`
         self._last: dict[str, tuple[int, int]] = {}
-        """Page name → (decision, version) of its latest pending or remembered decision."""
+        """Page name → (change number, page version) of its latest pending or recent catalog change."""
 
     def submit(
         self, decision: Decision, done: Done, conditions: Mapping[str, int] = _NO_CONDITIONS
     ) -> tuple[int, Effects]:
-        """Number a decision and submit it for writing. Return its number and the effects.
-
-        Pages in `conditions` (name → version) count as written too, because putting unchanged content is
-        still a write.
-        """
+        """Number a catalog change and queue it for writing. Return its number and the I/O to perform."""
         self.handed = number = self.handed + 1
         decision.number = number
+        # Pages in `conditions` (name → version) count as written: putting unchanged content is a write too.
         versions = dict(conditions)
         for record in decision.puts:
             versions[record.name] = record.version
@@ -56,11 +53,11 @@ class CommitQueue:
         return number, [Persist(decision)]
 
     def names(self, number: int) -> list[str]:
-        """Return the pages affected by a decision that is not visible yet."""
+        """Return the pages affected by a catalog change that is not visible to readers yet."""
         return self._writing[number - self.durable - 1][1]
 
     def persisted(self, number: int, now: float) -> Effects:
-        """Mark the next decision as durable and visible, and run its callback."""
+        """Mark the oldest pending catalog change as durable and visible, and run its callback."""
         handed, names, done = self._writing.popleft()
         assert handed == number, f"decision {number} was persisted out of order, expected {handed}"
         self.durable = number
@@ -69,12 +66,13 @@ class CommitQueue:
         return done(number, now)
 
     def unwritten(self, name: str) -> tuple[int, int] | None:
-        """Return (decision, version) of the page's last pending write, or None. Version 0 is a removal."""
+        """Return (change number, version) of the page's last uncommitted write, or None. Version 0 means that
+        the write removes the page."""
         last = self._last.get(name)
         return last if last is not None and last[0] > self.durable else None
 
     def decided_since(self, names: Iterable[str], since: int) -> bool:
-        """Return True if a decision after `since` affected one of the pages, or if that is unknown."""
+        """Return True if one of the pages may have been written after catalog change number `since`."""
         if since >= self.handed:
             return False
         if since < self._forgotten:
@@ -83,7 +81,7 @@ class CommitQueue:
         return any(name in last and last[name][0] > since for name in names)
 
     def forget(self, until: int) -> None:
-        """Discard the history up to decision `until`, and any history beyond NAMES_MAX page names."""
+        """Drop the history of catalog changes up to number `until`, or further if it is too large."""
         while self._remembered and (self._remembered[0][0] <= until or self._names > NAMES_MAX):
             self._forgotten, names = self._remembered.popleft()
             self._names -= len(names)
@@ -92,7 +90,7 @@ class CommitQueue:
                     del self._last[name]
 
     def check(self) -> None:
-        """Assert that `_last` holds the latest decision for every page in the history."""
+        """Assert that the per-page index agrees with the history of catalog changes."""
         named = [*self._remembered, *((number, names) for number, names, _ in self._writing)]
         assert [number for number, _ in named] == list(range(self._forgotten + 1, self.handed + 1))
         last = {name: number for number, names in named for name in names}

@@ -7,7 +7,7 @@ from dws.stores.shared_log import Transaction
 
 
 class Push(Effect):
-    """Put a job frame on the server's PUSH socket."""
+    """Send an encoded copy or delete job to a web server over its ZeroMQ PUSH socket."""
 
     server: int
     frame: bytes
@@ -23,7 +23,7 @@ class Ask(Effect):
 
 
 class Connect(Effect):
-    """Open a monitored PUSH socket to the server's jobs endpoint and a DEALER to its pages endpoint."""
+    """Connect to a web server: a monitored PUSH socket for jobs, and a DEALER socket for requests."""
 
     server: int
     pages_endpoint: str
@@ -37,16 +37,16 @@ class Disconnect(Effect):
 
 
 class Persist(Effect):
-    """Write a decision to the catalog on disk. `Persisted` events confirm the writes, in order."""
+    """Write a catalog change to disk. `Persisted` events confirm the writes, in order."""
 
     decision: Decision
 
 
 class Rebuilt(Effect):
-    """Write the catalog that a rebuild has collected, then start the balancer on it.
+    """Write the catalog that was rebuilt from the web servers' page lists, then start the balancer on it.
 
-    `epoch` is the new catalog's first epoch. `decision` and `starts` cover every decision number and balancer
-    start that any server has seen.
+    `epoch` is the new catalog's first run number. `decision` exceeds every catalog change number that a web
+    server has seen, and `starts` lists the earlier balancer runs that the web servers remember.
     """
 
     cluster: bytes
@@ -83,7 +83,7 @@ class ApplyEntries(Effect):
 
 
 class Lead(Effect):
-    """Start acting as the leader. The local catalog holds the whole log, including the takeover entry."""
+    """Start acting as the leader balancer. Its catalog has already applied the whole log in etcd."""
 
 
 class EndRun(Effect):

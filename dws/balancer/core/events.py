@@ -26,7 +26,7 @@ class Beaten(Struct):
 
 
 class Answered(Struct):
-    """A web server replied to an `Ask` effect. `tag` is the tag of that effect."""
+    """A web server replied to a request from the balancer. `tag` identifies that request."""
 
     tag: Any
     message: Any
@@ -55,7 +55,7 @@ class Tick(Struct):
 
 
 class DecisionsApplied(Struct):
-    """Decisions made by the leading balancer have been written to this balancer's catalog."""
+    """Catalog changes made by the leader balancer have been written to this standby's catalog."""
 
     decisions: list[Decision]
 

@@ -1,6 +1,6 @@
 """Sends copy and delete jobs to web servers, using one dispatcher (patterns/jobs.py) per server.
 
-Each job carries the balancer's nonce and decision number, so servers can reject jobs from a wrong catalog.
+Jobs carry the balancer's run id and catalog change number, so servers can reject jobs from a wrong catalog.
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ class JobDispatcher:
             )  # fmt: skip
 
     def worker(self, number: int, incarnation: int | None) -> None:
-        """Set the server incarnation that receives jobs, or None if the server is unreachable."""
+        """Set which run of a web server receives its jobs. None pauses sending while it is unreachable."""
         self._dispatchers[number].worker(incarnation)
 
     def has_room(self, number: int) -> bool:

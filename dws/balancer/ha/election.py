@@ -114,33 +114,34 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 
 
 class LeaderPoll(Purpose, frozen=True):
-    """Tags a read of the current leader and the end of the log. `checks` is True for a quorum read."""
+    """Identifies an etcd read of the leader and the last log entry number. `checks` marks a quorum read."""
 
     checks: bool
     asked_at: float
 
 
 class Takeover(Purpose, frozen=True):
-    """Tags this balancer's attempt to become the leader."""
+    """Identifies the etcd transaction with which this balancer tries to become the leader."""
 
 
 class LeaseRenewal(Purpose, frozen=True):
-    """Tags a lease renewal sent at time `at`. `is_sure` is True if the sender knew it was the leader."""
+    """Identifies an etcd request, sent at time `at`, that renews the leader lease. `is_sure` is False if the
+    sender was still waiting to learn whether it had won the election."""
 
     at: float
     is_sure: bool
 
 
 class StatusUpdate(Purpose, frozen=True):
-    """Tags a follower's write of its status to etcd, which the leader reads."""
+    """Identifies the etcd request in which a standby balancer publishes its status for the leader."""
 
 
 class Housekeeping(Purpose, frozen=True):
-    """Tags a transaction whose result nothing waits for: trimming the log, or resigning as leader."""
+    """Identifies an etcd request whose result nothing waits for: trimming the log, or resigning as leader."""
 
 
 class _Proposal(Struct, frozen=True):
-    """A bid to lead from `position`. `leader_value` and `start` are the encoded values to write to etcd."""
+    """An attempt to become the leader, with the encoded leader record and log entry to write to etcd."""
 
     position: Position
     epoch: int
@@ -151,10 +152,10 @@ class _Proposal(Struct, frozen=True):
 
 
 class LeaderElection:
-    """The election state machine for one run of a balancer. The run ends with the `EndRun` effect.
+    """The leader election state machine of one balancer, from its start until it must restart.
 
-    `me` identifies this run. `position`, `cluster` and `epoch` come from the local catalog, and `is_new` is
-    True if that catalog is empty.
+    `me` identifies this balancer. `position` (in the etcd log), `cluster` and `epoch` come from the local
+    catalog, and `is_new` is True if that catalog is empty.
     """
 
     def __init__(
@@ -184,24 +185,24 @@ class LeaderElection:
         self._began_at = now
         self._identity: LogIdentity | None = None
         self._founded: bytes = b""
-        """The id of the log that this balancer tried to create."""
+        """The id of the etcd log that this balancer tried to create, or empty if it has not tried."""
         self._oldest = 0
         self._revisions = (-1, -1)
-        """The last seen etcd revisions of the `leader` and `alive` keys."""
+        """The last seen etcd revisions of the keys that name the leader and record its lease renewals."""
         self._heard_at = now
         self._is_gone = False
         self._in_flight = 0
-        """The number of lease requests in flight."""
+        """The number of pending etcd requests that read, take over or renew the leader lease."""
         self._reader = LogReader(LOG_LANE)
         self._is_applying = False
         self._poll_at = now
         self._check_at = now
         self._log_seen_at = -inf
         self._has_all = False
-        """True if the last poll found no new log entries."""
+        """True if the last poll of etcd found no log entries that this balancer has yet to apply."""
         self._proposal: _Proposal | None = None
         self._claims_until = -inf
-        """A candidate renews the lease until this time, because it may have won without knowing it yet."""
+        """After a bid for leadership, renew the lease until this time in case the bid has succeeded."""
         self._serves_until = -inf
         self._granted_until = -inf
         self._renew_at = now
@@ -263,7 +264,7 @@ class LeaderElection:
         return self.state == LEADING or self._renew_at < self._claims_until
 
     def answered(self, tag: Purpose, answer: Transacted, now: float) -> Effects:
-        """Handle etcd's response to a `Transact` effect."""
+        """Handle etcd's response to a transaction that this balancer sent."""
         if self.state == LEFT:
             return []
         if isinstance(tag, LeaderPoll | Takeover | LeaseRenewal):
@@ -289,7 +290,7 @@ class LeaderElection:
         raise AssertionError(f"no response handler for {type(tag).__name__}")
 
     def unanswered(self, tag: Purpose, trouble: str, is_refused: bool, now: float) -> Effects:
-        """Handle a failed `Transact` effect. It may still have taken effect, unless `is_refused` is True."""
+        """Handle an etcd request that failed. Unless `is_refused` is True, etcd may have executed it."""
         if self.state == LEFT or isinstance(tag, Housekeeping):
             return []
         if isinstance(tag, StatusUpdate):
@@ -343,7 +344,7 @@ class LeaderElection:
         return [Lead(), *self.poll(now)]
 
     def append(self, decision: Decision, now: float) -> Effects:
-        """Append one of the leader's decisions to the log. `entries_applied` later reports it as durable."""
+        """Append a catalog change to the log in etcd. `entries_applied` is called once it is durable."""
         if self.state == LEFT:
             return []
         assert self._writer is not None
@@ -363,7 +364,7 @@ class LeaderElection:
         return Error(TryAgain.code, f"the leader is {leader.endpoint}", 0.01, leader=leader.endpoint)
 
     def trouble(self, now: float) -> str:
-        """Return the last etcd error if the leader lease is overdue, otherwise ""."""
+        """Return the last etcd error if the leader lease was not renewed in time, otherwise ""."""
         silent = now >= self._serves_until if self.state == LEADING else now - self._heard_at >= 2 * LEASE_S
         return self._error if silent else ""
 
@@ -426,7 +427,7 @@ class LeaderElection:
         return self._read(tag.checks, now) if tag.checks or not self._has_all else []
 
     def _no_log(self, now: float) -> Effects:
-        """Handle a missing log in etcd: create it, or fail if this catalog has already followed one."""
+        """Create the missing log in etcd. Stop instead if this catalog has used a log before: it was lost."""
         if self._position.digest:
             return self._leave(
                 f"etcd has no log any more, but this catalog has applied {self._position.number} entries "
@@ -451,7 +452,7 @@ class LeaderElection:
         return self._claim(Transaction((Unchanged(CLUSTER, 0),), then), now)
 
     def _check_log(self, identity: LogIdentity, leader: Sequence[Item], oldest: Sequence[Item]) -> Effects:
-        """Return [] if the local catalog can follow the log in etcd, otherwise an `EndRun` effect."""
+        """Return [] if the log in etcd matches the local catalog, otherwise an order to stop or restart."""
         self._identity = identity
         if self._founded and identity.log != self._founded:
             # Another balancer created the log first.
@@ -490,7 +491,7 @@ class LeaderElection:
             self.leader = decode_leader(leader[0].value) if leader else None
 
     def _read(self, checks: bool, now: float) -> Effects:
-        """Request the next log entries. If `checks` is set, also verify the last applied entry."""
+        """Request new log entries from etcd. With `checks`, also compare the last applied entry to etcd's."""
         if self._reader.is_asking or self._is_applying:
             return []
         assert self._identity is not None
@@ -538,12 +539,10 @@ class LeaderElection:
         return self._claim(Transaction(conditions, then), now)
 
     def _claim(self, transaction: Transaction, now: float) -> Effects:
-        """Send a takeover transaction. Its result is later read from the log.
-
-        Meanwhile the lease is renewed, or slow responses would let another balancer take over. These renewals
-        stop after LOST_S, because the delay may be caused by this balancer's own disk.
-        """
+        """Send the etcd transaction that makes this balancer the leader. The log later shows if it won."""
         self._has_all = False
+        # Renew the lease meanwhile, or slow responses would let another balancer take over. Stop after
+        # LOST_S, because the delay may be caused by this balancer's own disk.
         self._claims_until = now + LOST_S
         self._renew_at = now + ALIVE_EVERY_S
         effect = self._ask(transaction, Takeover(), now)
@@ -551,7 +550,7 @@ class LeaderElection:
         return [effect]
 
     def _propose(self, now: float) -> _Proposal:
-        """Return this balancer's bid for leadership, which is reused until the log position changes."""
+        """Return this balancer's bid for leadership. Retries reuse it until a new log entry is applied."""
         if self._proposal is None or self._proposal.position != self._position:
             epoch = max(self._epoch, self.leader.epoch if self.leader else 0) + 1
             if epoch >= 1 << EPOCH_BITS:
@@ -571,7 +570,7 @@ class LeaderElection:
         return []
 
     def _leads(self) -> Has:
-        """Return the transaction condition that this balancer is the leader."""
+        """Return an etcd transaction condition that holds only while this balancer is the leader."""
         assert self._proposal is not None
         return Has(LEADER, self._proposal.leader_value)
 

@@ -22,7 +22,8 @@ _ASK_AGAIN_S: Final = 0.3
 
 
 class _Follower(Struct):
-    """A tracked follower. It is kept after being forgotten, to handle late reads and repeated requests."""
+    """A standby balancer as the leader sees it. The entry outlives the balancer's removal by an operator, so
+    that delayed etcd responses and repeated removal requests are handled correctly."""
 
     status: FollowerStatus
     revision: int
@@ -37,7 +38,7 @@ class Followers:
         self._by_key: dict[str, _Follower] = {}
 
     def read(self, records: Sequence[Item], now: float) -> None:
-        """Update the followers from all status records in etcd, excluding the leader's own."""
+        """Update the list of standby balancers from their status records in etcd."""
         for item in records:
             known = self._by_key.get(item.key)
             if known is None or known.revision != item.revision:
@@ -77,7 +78,7 @@ class Followers:
         return Maintained(0, away[0].status.name, "forgotten", False, 0, 0)
 
     def trim(self, now: float) -> list[str]:
-        """Drop followers that have been offline for FORGET_S, and return the etcd keys to delete."""
+        """Drop standby balancers that have been offline for a day, and return the etcd keys to delete."""
         old = [key for key, each in self._by_key.items() if now - each.heard_at >= FORGET_S]
         for key in old:
             del self._by_key[key]

@@ -87,7 +87,7 @@ def digest_of(value: bytes) -> bytes:
 
 
 def next_step(position: Position, entry: LogEntry, value: bytes) -> LogStep:
-    """Return the step that applies `entry` to a catalog at `position`."""
+    """Pair a log entry with the log position that a catalog at `position` reaches by applying it."""
     return LogStep(Position(position.log, position.number + 1, digest_of(value)), entry, len(value))
 
 
@@ -106,7 +106,7 @@ class EntrySizes:
             self._bytes += step.size_bytes
 
     def oldest(self, most_bytes: int) -> int:
-        """Return the oldest entry number to keep within `most_bytes`, or 0 if nothing needs trimming."""
+        """Return the first log entry to keep so that the log fits in `most_bytes`, or 0 to keep all."""
         forgotten = 0
         while (self._bytes > most_bytes and len(self._sizes) > 1) or len(self._sizes) > ENTRIES_MAX:
             forgotten, size_bytes = self._sizes.popleft()

@@ -32,7 +32,7 @@ _TIMEOUT_S: Final = 3.0
 
 
 class LogRead(Purpose, frozen=True):
-    """Tags a read of the log after `position`. If `checks` is set, a quorum also verifies that position."""
+    """Identifies a read of the etcd log after `position`. With `checks`, it also rereads that entry."""
 
     position: Position
     checks: bool
@@ -69,7 +69,7 @@ class LogReader:
         self._count = 1
 
     def answered(self, tag: LogRead, answer: Transacted, now: float) -> ReadResult | EndRun:
-        """Return the entries in etcd's response, or `EndRun` if the local catalog cannot follow the log."""
+        """Return the log entries in etcd's response, or `EndRun` if they do not continue the catalog."""
         self.is_asking = False
         if not answer.done:
             return ReadResult([], is_known=False)
@@ -82,7 +82,8 @@ class LogReader:
 
 
 def _other_position(position: Position, items: list[Item]) -> EndRun | None:
-    """Return `EndRun` if the log contradicts the local position. Remove a matching entry from `items`."""
+    """Return an order to stop the balancer if etcd lacks the last applied log entry or has a different one.
+    If the entry matches, remove it from `items`."""
     if not items:
         return EndRun(
             f"the log in etcd ends before entry {position.number}, which this catalog already has: etcd was "

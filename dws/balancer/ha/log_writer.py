@@ -34,7 +34,7 @@ _FULL_RETRY_S: Final = 1.0
 
 
 class Appended(Purpose, frozen=True):
-    """Tags the transaction that appends the log entry with this number."""
+    """Identifies the etcd transaction that appends the log entry with this number."""
 
     number: int
 
@@ -45,17 +45,18 @@ class _Group(Struct):
 
 
 class LogWriter:
-    """The leader's writer for the shared log. `leader` is this balancer's value of the `leader` key."""
+    """Appends the leader's catalog changes to the log that the balancers share in etcd."""
 
     def __init__(self, lane: int, leader: bytes, start: LogEntry, position: Position) -> None:
         self._lane = lane
+        # Each append succeeds only while the `leader` key in etcd still has this value.
         self._leader = leader
         self._start = start
         self._position = position
         self._waiting: deque[tuple[Decision, int]] = deque()
         self._group: _Group | None = None
         self._tries = 0
-        """The number of attempts in flight for the current entry."""
+        """The number of pending etcd requests that try to append the current log entry."""
         self._retry_at = 0.0
         self._ahead = 0
         self._behind_since = 0.0
@@ -68,7 +69,7 @@ class LogWriter:
         self._behind_since = now
 
     def stalled_s(self, now: float) -> float:
-        """Return how long the local catalog has been behind the log without making progress."""
+        """Return for how many seconds the local catalog has failed to apply entries from the etcd log."""
         return now - self._behind_since if self._ahead else 0.0
 
     def wake_at(self) -> float | None:
@@ -107,7 +108,8 @@ class LogWriter:
         return _Group(next_step(self._position, entry, value), value)
 
     def answered(self, number: int, answer: Transacted, now: float) -> Effects | None:
-        """Handle an append's response. Return None if leadership is lost, which voids queued decisions."""
+        """Handle etcd's response to a log append. Return None if this balancer is no longer the leader, in
+        which case its queued catalog changes are never written."""
         group = self._group
         if group is None or group.step.position.number != number:
             return []  # another attempt finished first

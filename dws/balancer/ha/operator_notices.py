@@ -27,18 +27,19 @@ class OperatorNotices:
         self._is_leader_logged = False
 
     def trouble(self, now: float) -> str:
-        """Return the current etcd error if it has lasted for LEASE_S, otherwise ""."""
+        """Return the current etcd error if it has lasted as long as a leader lease, otherwise ""."""
         return self._error if now - self._since >= LEASE_S else ""
 
     def answered(self, transaction: Transaction, now: float) -> list[Log]:
-        """Clear the error after a successful write. Reads also succeed if etcd is full or lacks quorum."""
+        """Clear the etcd error after a successful write. Reads prove nothing: they work without quorum, and
+        when etcd is full."""
         if not any(isinstance(step, Put | Delete) for step in transaction.then):
             return []
         logged, self._error, self._logged_error = self._logged_error, "", ""
         return [Log("info", f"etcd has recovered after {now - self._since:,.0f} s")] if logged else []
 
     def failed(self, trouble: str, detail: str, now: float) -> list[Log]:
-        """Log an etcd error once it persists. `trouble` must be a stable text, while `detail` may vary."""
+        """Log an etcd error once it persists. It is logged again if `trouble` changes, but not `detail`."""
         if not self._error:
             self._since = now
         self._error = trouble

@@ -41,15 +41,15 @@ _FORGET_PAGES: Final = 10_000
 
 
 class WarmState(Struct):
-    """The state that a standby hands over when it becomes the leader. `shown` maps each server number to the
-    (incarnation, change number) that its inventory reflects."""
+    """The in-memory catalog that a standby balancer keeps when it becomes the leader. `shown` maps each web
+    server to the (process run, change number) up to which the standby knows its stored pages."""
 
     catalog: Catalog
     shown: dict[int, tuple[int, int]]
 
 
 class RecentChanges(Purpose, frozen=True):
-    """Tags a request for a server's latest changes, sent when its heartbeat shows that there are some."""
+    """Identifies a request for the pages that a web server has recently stored or deleted."""
 
     server: int
 
@@ -65,7 +65,7 @@ class Standby:
         self._by_id: dict[bytes, Server] = {}
         self._by_number: dict[int, Server] = {}
         self._held: dict[bytes, ServerAsked] = {}
-        """Server id → its latest unanswered Hello."""
+        """Web server id → its latest registration request, which waits until this balancer leads."""
         self._asking: set[int] = set()
         self._heard_at: dict[int, float] = {}
         """Server number → the time of its last heartbeat."""
@@ -105,7 +105,7 @@ class Standby:
         )
 
     def held(self) -> list[ServerAsked]:
-        """Remove and return the unanswered Hello requests. The caller must reply to them."""
+        """Remove and return the web servers' waiting registration requests. The caller must reply."""
         held, self._held = list(self._held.values()), {}
         return held
 

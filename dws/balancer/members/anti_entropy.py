@@ -1,10 +1,10 @@
-"""Anti-entropy: keeps the balancer's inventory of each server in sync with that server's manifest.
+"""Anti-entropy: keeps the balancer's list of each web server's pages (its inventory) in sync with its disk.
 
-Per-bucket checksums are compared first, and only the buckets that differ are read, page by page. The first
-pages of a few buckets are prefetched, because a round trip takes longer than processing a page. A record that
-is missing from the manifest is removed only at the end of its bucket, so a bad reply in the middle removes
-nothing. If the inventory is known to be correct up to some change number, only the later changes are fetched
-before the checksums are compared.
+The server's own list (its manifest) is divided into buckets. Their checksums are compared first, and only
+buckets that differ are read, one part at a time. The first parts of a few buckets are prefetched, because a
+round trip takes longer than processing a part. A record that the manifest lacks is removed only at the end of
+its bucket, so a bad reply in the middle removes nothing. If the inventory is known to be correct up to some
+change number, only the later changes are fetched before the checksums are compared.
 """
 
 from collections.abc import Mapping
@@ -30,21 +30,21 @@ _AHEAD = 4
 
 
 class Summing(Purpose, frozen=True):
-    """Tags a request for a server's checksums. `comparison` numbers the attempt, to detect late replies."""
+    """Identifies a request for checksums of a web server's page list. `comparison` detects late replies."""
 
     server: int
     comparison: int
 
 
 class Reading(Purpose, frozen=True):
-    """Tags a request for a manifest page of a bucket whose checksum differs."""
+    """Identifies a request for a part of a web server's page list that differs from the balancer's copy."""
 
     server: int
     comparison: int
 
 
 class Catching(Purpose, frozen=True):
-    """Tags a request for the changes that a server has made since its inventory was last up to date."""
+    """Identifies a request for the pages that a web server stored or deleted since it was last in sync."""
 
     server: int
     comparison: int
@@ -72,12 +72,13 @@ class _Session(Struct):
 
 
 class AntiEntropy:
-    """Keeps server inventories in sync. `shown` maps preloaded servers to (incarnation, change number)."""
+    """Keeps the balancer's list of the pages on each web server in sync with that server's disk."""
 
     def __init__(
         self, catalog: Catalog, config: Config, shown: Mapping[int, tuple[int, int]] | None = None
     ) -> None:
         self._catalog = catalog
+        # Server → (incarnation, change number) up to which a former standby already knows its pages.
         self._shown = dict(shown or {})
         self._config = config
         self._sessions: dict[int, _Session] = {}
@@ -89,16 +90,16 @@ class AntiEntropy:
         return self._sessions[number].follower.state == LIVE
 
     def has_begun(self, number: int) -> bool:
-        """Return True if a comparison with the server is running or has finished."""
+        """Return True if the sync of this web server's page list is running or has finished."""
         return self._sessions[number].follower.state != EMPTY
 
     def applied(self, number: int) -> int:
-        """Return the last change number in the server's inventory, or -1 if it is not in sync."""
+        """Return the number of the web server's last known store change, or -1 if it is not in sync."""
         follower = self._sessions[number].follower
         return follower.applied if follower.state == LIVE else -1
 
     def begin(self, server: Server) -> Effects:
-        """Start a new comparison, after a server registers, comes back or reports different checksums."""
+        """Start syncing a web server's page list, after it registers, returns or reports other checksums."""
         session = self._sessions[server.number]
         session.incarnation = server.incarnation
         session.follower.begin()
@@ -116,17 +117,18 @@ class AntiEntropy:
         return [self._ask(server.number, session, Sums(session.incarnation))]
 
     def stop(self, number: int) -> None:
-        """Stop following a dead server and ignore its pending replies."""
+        """Stop syncing a dead web server's page list, and ignore its pending replies."""
         session = self._sessions[number]
         session.follower.reset()
         session.asked += 1
         session.retry_at = None
 
     def caught_up(self, number: int, asked: int, answer: ChangesAre, now: float) -> Effects:
-        """Apply fetched changes to an inventory, up to the change number of the checksums if known."""
+        """Apply a web server's recent store changes to the balancer's list of its pages, then continue."""
         session = self._sessions[number]
         if asked != session.asked or session.follower.state != COMPARING:
             return []
+        # If the server's checksums have already arrived, stop at the change that they describe.
         until = session.awaited.number if session.awaited is not None else answer.number
         changes = [change for change in answer.changes if session.shown < change.number <= until]
         for change in changes:
@@ -157,8 +159,8 @@ class AntiEntropy:
         return [effect for _ in range(_AHEAD) for effect in self._ask_ahead(number, session)]
 
     def page(self, number: int, asked: int, answer: ManifestPage, now: float) -> tuple[Effects, str]:
-        """Process a manifest page. Return the next requests, and a description of any misplaced record.
-        Records that belong to another bucket are skipped. Other invalid replies cause a later retry."""
+        """Process one part of a web server's page list. Return the next requests, and a description of any
+        record that was skipped for being in the wrong bucket. Other invalid replies cause a retry."""
         session = self._sessions[number]
         if asked != session.asked or session.follower.state != LOADING:
             return [], ""
@@ -186,7 +188,7 @@ class AntiEntropy:
     def _apply_page(
         self, number: int, session: _Session, page: ManifestPage, records: list[Record], now: float
     ) -> Effects:
-        """Apply a manifest page of the current bucket, and return the next request."""
+        """Merge one part of a web server's page list into the balancer's copy. Return the next request."""
         self._catalog.hold_all(number, records, now)
         if mine := session.mine[page.bucket]:
             mine.difference_update((record.name, record.version) for record in records)
@@ -210,7 +212,7 @@ class AntiEntropy:
         return self.begin(server)
 
     def _ask_ahead(self, number: int, session: _Session) -> Effects:
-        """Request the first page of the next bucket, if any is left."""
+        """Start reading the next section (bucket) of a web server's page list whose checksum differs."""
         if not session.to_ask:
             return []
         request = Manifest(session.incarnation, session.to_ask.pop(), b"", MANIFEST_MAX_RECORDS)
@@ -222,7 +224,7 @@ class AntiEntropy:
     def stored(
         self, number: int, incarnation: int, changes: list[Change], now: float
     ) -> tuple[Applied, list[Change]]:
-        """Apply a server's reported changes in order. Return the reply and the changes that were new."""
+        """Apply a web server's reported store changes in order. Return the reply and the new changes."""
         session = self._sessions[number]
         follower = session.follower
         fresh: list[Change] = []
@@ -242,7 +244,7 @@ class AntiEntropy:
         self._catalog.hold_all(number, change.added, now)
 
     def beat(self, server: Server, number: int, digest: int, now: float) -> Effects:
-        """Check the manifest digest in a heartbeat, and restart the comparison if the inventory is wrong."""
+        """Resync a web server's page list if the checksum in its heartbeat differs from the balancer's."""
         session = self._sessions[server.number]
         if session.follower.state != LIVE:
             return []  # a partly loaded inventory has no checksums worth comparing or caching
@@ -261,7 +263,7 @@ class AntiEntropy:
 
 
 def _in_bucket(page: ManifestPage) -> tuple[list[Record], str]:
-    """Return the records that belong in the page's bucket, and a description of one that does not, or ""."""
+    """Return the records that belong in the reply's hash bucket, and a description of any that does not."""
     buckets = {bucket_of(record.version) for record in page.records}
     if buckets <= {page.bucket}:
         return page.records, ""

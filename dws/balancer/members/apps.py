@@ -46,7 +46,7 @@ _IDLE: Final = AppBeat(0, 0, 0, 0, 0.0, [], 0.0)
 
 
 class _Process:
-    """An app process. `text` explains a prefix conflict; `left_at` is when it began to drain or stop."""
+    """The balancer's record of one web application process."""
 
     __slots__ = ("beat", "beat_at", "hello", "left_at", "text")
 
@@ -54,7 +54,9 @@ class _Process:
         self.hello = hello
         self.beat = _IDLE
         self.beat_at = now
+        # Why the process gets no requests, if another app already serves its prefix.
         self.text = ""
+        # When the process began to drain or stop.
         self.left_at: float | None = None
 
     @property
@@ -146,7 +148,7 @@ class AppRegistry:
                 yield process
 
     def _is_leaving(self, hello: AppHello) -> bool:
-        """Return True if the process is stopping or draining. It confirms a drain in its next hello."""
+        """Return True if the app process is shutting down or is being drained by an operator."""
         return hello.ending or hello.draining or hello.name in self._drained
 
     def _heard_at(self, peer: bytes) -> float:
@@ -155,9 +157,10 @@ class AppRegistry:
         return heard_at
 
     def routing_table(self, request: Apps, now: float, reservations: Iterable[str] = ()) -> AppsAre:
-        """Return all live processes, since drained ones may have requests to finish, and reserved prefixes.
+        """Return the live app processes, and the URL prefixes that are reserved for apps.
 
-        `reservations` holds the names of the pages that reserve prefixes.
+        Draining processes are included, as they may have requests to finish. `reservations` holds the names
+        of the marker pages that reserve prefixes.
         """
         reserved = [reserved_app_prefix(name) for name in nsmallest(APPS_MAX, reservations)]
         self._refresh(now)

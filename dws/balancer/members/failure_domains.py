@@ -22,7 +22,7 @@ _Bounds = tuple[float, float]
 
 
 class FailureDomains:
-    """An immutable tree of failure domains, built from the full place of each server by number."""
+    """An immutable tree of the servers' failure domains, built from labels such as `region/room/host`."""
 
     def __init__(self, places: Mapping[int, str]) -> None:
         # While places are being rolled out, a server without one inherits the place of its host.
@@ -42,7 +42,7 @@ class FailureDomains:
         return [len({path[level] for path in paths}) for level in self._levels]
 
     def next(self, holders: Collection[int], candidates: list[int]) -> list[int]:
-        """Return the candidates that are farthest from the holders. Any of them may get the next replica."""
+        """Return the candidates for a new replica that share the fewest failure domains with `holders`."""
         if self.is_flat or not holders or not candidates:
             return candidates
         copies = self._copies(holders)
@@ -51,7 +51,7 @@ class FailureDomains:
         return [number for number in candidates if crowding[number] == least]
 
     def may_drop(self, holders: list[int]) -> list[int]:
-        """Return the holders that are closest to the others. Any one of them may delete its replica."""
+        """Return the servers whose replica adds the least failure-domain diversity. One may be deleted."""
         if self.is_flat:
             return holders
         copies = self._copies(holders)
@@ -60,7 +60,8 @@ class FailureDomains:
         return [number for number in holders if crowding[number] == most]
 
     def is_too_near(self, holders: Iterable[int], wanted: int, breadth: list[int]) -> bool:
-        """Return True if `wanted` replicas could span more domains than `holders` do, given `breadth`."""
+        """Return True if a page's replicas span fewer failure domains than they could. `wanted` is its
+        replica count, and `breadth` is the number of available domains at each level."""
         levels = zip(self.breadth(holders), breadth, strict=True)
         return any(has < min(wanted, could) for has, could in levels)
 
@@ -72,7 +73,7 @@ class FailureDomains:
         return Counter(place for number in holders for place in enumerate(self._paths[number]))
 
     def _crowding(self, number: int, copies: Counter[tuple[int, str]], own: int = 0) -> tuple[int, list[int]]:
-        """Return at how many levels a server shares a domain with other replicas, and with how many."""
+        """Return how many of a server's failure domains hold other replicas, and the count in each."""
         others = [count for place in enumerate(self._paths[number]) if (count := copies[place] - own)]
         return len(others), others
 
@@ -114,7 +115,7 @@ class FailureDomains:
 
 
 def _fill(size_bytes: float, vessels: list[tuple[int, _Bounds]]) -> list[float]:
-    """Divide `size_bytes` by water-filling: in proportion to each vessel's width, within its limits."""
+    """Split `size_bytes` in proportion to weights. Each vessel is (weight, (minimum, maximum share))."""
     low, high = 0.0, size_bytes
     height = size_bytes / sum(width for width, _ in vessels)
     for _ in range(_STEPS):

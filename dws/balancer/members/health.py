@@ -22,7 +22,7 @@ _ASLEEP_S: Final = 0.5
 
 
 class Probe(Purpose, frozen=True):
-    """Tags a Ping that checks whether a server responds and measures its round-trip time."""
+    """Identifies a ping that checks whether a web server responds and measures its round-trip time."""
 
     server: int
     asked_at: float
@@ -47,7 +47,7 @@ class Health:
         return number in self._watched
 
     def watch(self, number: int, now: float) -> None:
-        """Start probing a server, beginning immediately."""
+        """Start sending periodic health-check pings to a web server, the first one at once."""
         self._watched[number] = _Evidence(now, now)
 
     def unwatch(self, number: int) -> None:
@@ -129,7 +129,7 @@ class Health:
 
 
 def is_from(server: Server, pong: Pong) -> bool:
-    """Return True if `pong` is from the server's current incarnation. Older releases send only a name."""
+    """Return True if a ping reply is from the server's current process. Older releases send only a name."""
     if not pong.incarnation:
         return pong.name == server.name
     return pong.incarnation == server.incarnation

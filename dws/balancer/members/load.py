@@ -86,12 +86,11 @@ class Congestion:
 
 
 class LoadTracker:
-    """The load estimates of all servers, by server number.
+    """The load estimates of all web servers, which decide where reads and uploads go.
 
-    Policies compare the values in `download`. Each is the time when the server's backlog ends plus `far_s`,
-    the part of its rtt above 10 ms, or inf if the server must not be chosen. The minimum is therefore the
-    lowest download load, with nearby servers treated as equally near. Among idle servers, the one that has
-    been idle longest wins.
+    Policies compare the values in `download`: the time when a server will finish its queued reads, plus the
+    part of its round-trip time above 10 ms (`far_s`), or inf if it must not be chosen. The lowest value wins,
+    so nearby servers count as equally near, and among idle servers the one idle longest is chosen.
     """
 
     def __init__(self, config: Config) -> None:
@@ -122,18 +121,18 @@ class LoadTracker:
             self._restart_clock(number, now)
 
     def assign(self, number: int, pages: int, now: float) -> None:
-        """Add reads to a server's backlog. `Lookup.locate` does the same inline."""
+        """Add page reads to a web server's estimated queue. For speed, lookups inline this code."""
         idle = now + self.far_s[number]
         self.download[number] = max(self.download[number], idle) + pages * self.per_page_s[number]
 
     def settle(self, now: float) -> None:
-        """Keep distant servers from being preferred for having been idle longer. Call this every 0.1 s."""
+        """Keep remote servers' latency penalty from wearing off while they are idle. Call every 0.1 s."""
         for number, far_s in enumerate(self.far_s):
             if far_s:
                 self.download[number] = max(self.download[number], now + far_s)
 
     def download_load_s(self, number: int, now: float) -> float:
-        """Return the server's rtt plus its backlog in seconds, or inf if it must not be chosen."""
+        """Return a server's round-trip time plus queueing time, or inf if it must not serve reads."""
         return self.servers[number].rtt_s + self.backlog_s(number, now)
 
     def backlog_s(self, number: int, now: float) -> float:
@@ -152,7 +151,7 @@ class LoadTracker:
         return ""
 
     def beat(self, number: int, beat: Beat, now: float) -> None:
-        """Update a server's load from a heartbeat, which already reflects the reads assigned earlier."""
+        """Update a server's load from a heartbeat. Its reported queue replaces the balancer's estimate."""
         load = self.servers[number]
         grown = max(0, beat.bytes_stored - load.beat.bytes_stored) if load.beat else 0
         # Space reserved for an upload is released after two heartbeats at the latest.
@@ -241,7 +240,8 @@ class LoadTracker:
         return load.beat.bytes_free - placed - reserve
 
     def upload(self, numbers: list[int]) -> dict[int, float]:
-        """The upload load of each of these servers, relative to their means."""
+        """Return a score per server for placing uploads (lower is better). It adds up stored bytes, visits
+        and round-trip time, each relative to the mean of these servers."""
         config = self._config
         terms = (
             (config.weight_stored, {n: self._stored(n) for n in numbers}),
@@ -262,7 +262,7 @@ class LoadTracker:
         return float(stored + load.reserved_bytes + load.reserved_before)
 
     def visits(self, number: int) -> float:
-        """Return the server's approximate number of visits in the last period_s."""
+        """Estimate how many page requests the server received in the last statistics period."""
         beat = self.servers[number].beat
         if beat is None:
             return 0.0

@@ -1,4 +1,4 @@
-"""Cluster membership: the registry of web servers, validation of their Hello, and failure detection."""
+"""Cluster membership: the registry of web servers, validation of registrations, and failure detection."""
 
 from collections import Counter
 from typing import Final
@@ -28,17 +28,17 @@ class Members:
         self.by_number: dict[int, Server] = {}
         self.by_id: dict[bytes, Server] = {}
         self.table = head.epoch << 32
-        """The version of the server table that clients cache. It includes the epoch, so that a client never
-        mistakes its old table for the table of a restarted balancer."""
+        """The version of the web server address list that clients cache. It includes the balancer's run
+        number, so that a client never mistakes its old list for that of a restarted balancer."""
         self.behind: Error | None = None
         """The error returned for requests once a server has proved that this catalog is outdated."""
         self._counters: Counter[str] = Counter()
         self.places_in_catalog: dict[int, str] = {}
-        """Server number → its failure domain as stored on disk, used after a restart if it is offline."""
+        """Server number → its failure domain as saved in the catalog, for use until the server connects."""
         self._domains: FailureDomains | None = None
         self._last_number = head.last_number
         self._vouching = {known.server for known in head.servers}
-        """Servers that could reveal an outdated catalog. Cleared when the first of them joins."""
+        """The web servers listed in the catalog, until one registers and so confirms that it is current."""
         for known in head.servers:
             server = self._register(known)
             # Assume that it will register soon. The heartbeat timeout marks it dead otherwise.
@@ -60,7 +60,7 @@ class Members:
         return [server.ref() for server in self.by_number.values() if server.incarnation]
 
     def still_to_sync(self) -> bool:
-        """Return True if a known server is still joining and may therefore hold more replicas."""
+        """Return True if a web server's page list is still being read, so more replicas may be found."""
         return any(server.state == JOINING for server in self.by_number.values())
 
     def doubt(self) -> Error | None:
@@ -76,11 +76,11 @@ class Members:
         return Error(TryAgain.code, f"{text}; {advice}", _RETRY_S)
 
     def examine(self, hello: Hello, knows_start: bool, decision: int) -> DwsError | None:
-        """Return the reason to reject this Hello, or None to accept it.
+        """Return the reason to reject a web server's registration, or None to accept it.
 
         Args:
-            knows_start: True if the catalog lists the balancer start that the server saw last.
-            decision: The catalog's highest decision number.
+            knows_start: True if the catalog lists the balancer run that the server last registered with.
+            decision: The number of the catalog's latest change.
         """
         known = self.by_id.get(hello.server)
         if self.behind is not None:
@@ -126,8 +126,8 @@ class Members:
         return None
 
     def proves_outdated(self, hello: Hello, refusal: DwsError) -> bool:
-        """Return True if a rejected Hello proves that the catalog is outdated. Unknown servers are not
-        trusted, nor is a second process with the identity of a registered server."""
+        """Return True if a web server's rejected registration proves that the catalog is an old copy. Unknown
+        servers are not trusted, nor is a second process with the identity of a registered server."""
         known = self.by_id.get(hello.server)
         return isinstance(refusal, BehindCatalog) and known is not None and not known.incarnation
 
@@ -140,7 +140,6 @@ class Members:
         return followers
 
     def _has_same_name(self, server: Server, hello: Hello) -> bool:
-        """Return True if `server` is a different, running server with the same name as in `hello`."""
         return (server.name, bool(server.incarnation)) == (hello.name, True) and (
             server.id != hello.server and server.liveness != DEAD
         )
@@ -160,7 +159,7 @@ class Members:
         return known
 
     def named(self, name: str, number: int) -> Server | DwsError:
-        """Find the server that an operator named. `number` is 0, or selects among equal names."""
+        """Find a web server by name. A nonzero `number` selects among servers with the same name."""
         same = [
             server
             for server in self.by_id.values()
@@ -183,12 +182,12 @@ class Members:
         self.table += 1
 
     def follows(self, hello: Hello) -> bool:
-        """Return True if the Hello cites this balancer start, which shows that the server got our Welcome.
-        Any other Hello must change nothing: it may have been delayed while its sender saw a newer catalog."""
+        """Return True if a web server's registration names the current run of this balancer. Other
+        registrations must change nothing: they may have been delayed while the server saw a newer catalog."""
         return (hello.start_epoch, hello.start_nonce) == (self._head.epoch, self._head.nonce)
 
     def join(self, server: Server, hello: Hello, now: float) -> bool:
-        """Register a server after an accepted Hello. Return True if it restarted or its endpoints changed."""
+        """Register a web server as a cluster member. Return True if it restarted or changed endpoints."""
         if server.id in self._vouching:
             self._vouching.clear()
         fresh = hello.incarnation != server.incarnation

@@ -48,7 +48,7 @@ Pair = tuple[int, int]
 
 
 class Reaching(Purpose, frozen=True):
-    """Tags a request that `server` probe the given incarnation of the server `other`."""
+    """Identifies a request that web server `server` test whether it can reach web server `other`."""
 
     server: int
     other: int
@@ -112,13 +112,13 @@ class Partitions:
         return ", ".join(f"{server.name} cannot reach {other.name}" for server, other in cut)
 
     def status(self, now: float) -> list[SilentPair]:
-        """Return the blocked pairs, the longest blocked first."""
+        """Return the pairs of web servers that cannot reach each other, oldest partition first."""
         blocked = [(state.since, *self._both(state)) for state in self._states.values() if state.since]
         blocked.sort(key=lambda each: each[0])
         return [SilentPair(server.name, other.name, now - since) for since, server, other in blocked]
 
     def silent(self, number: int, source: int, now: float) -> Effects:
-        """Block a pair after server `number` reported that a copy from `source` timed out."""
+        """Mark two web servers as partitioned, because one timed out while copying from the other."""
         state = self._state_of(number, source, now)
         if state is None or state.since:
             return []
@@ -129,7 +129,8 @@ class Partitions:
         return self._block(state, now)
 
     def answered(self, asked: Reaching, answer: object, now: float) -> Effects:
-        """Handle a probe's result: Reached, an Error if the server lacks support, or None on timeout."""
+        """Handle the result of a connectivity test between two web servers."""
+        # An Error means that the server is too old to run the test. None means a timeout.
         if isinstance(answer, Error):
             self._unsupported[asked.server] = self._members.by_number[asked.server].incarnation
         if not isinstance(answer, Reached):
@@ -156,7 +157,7 @@ class Partitions:
         return self._unblock(state, now) if now >= state.until else []
 
     def _state_of(self, number: int, other: int, now: float) -> _PairState | None:
-        """Get or create the pair's state. Return None for an invalid or unhealthy pair, or at PAIRS_MAX."""
+        """Get or create two servers' failure history. Return None if they cannot be tracked right now."""
         by_number = self._members.by_number
         if number == other or not all(n in by_number and by_number[n].preferred for n in (number, other)):
             return None
@@ -209,7 +210,7 @@ class Partitions:
         return effects + self._discover(now)
 
     def _discover(self, now: float) -> Effects:
-        """Send the next discovery probe, cycling through the pairs of servers."""
+        """Ask the next pair of web servers, in rotation, to test whether they can reach each other."""
         if now < self._discover_at:
             return []
         self._discover_at = now + _DISCOVER_S
@@ -233,7 +234,7 @@ class Partitions:
         return Ask(server.number, Reach(server.incarnation, other.ref()), purpose, _TIMEOUT_S)
 
     def check(self) -> None:
-        """Assert that the blocked pairs match the recorded failures and that the size limit holds."""
+        """Assert that the set of partitioned server pairs matches their histories and is within its limit."""
         assert self.blocked == {pair for pair, state in self._states.items() if state.since}
         assert len(self._states) <= PAIRS_MAX
 

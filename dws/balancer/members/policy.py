@@ -14,7 +14,7 @@ Policy = Callable[[Sequence[int], Sequence[float], Random], list[int]]
 
 
 def least_load(holders: Sequence[int], loads: Sequence[float], rng: Random) -> list[int]:
-    """Order the holders by download load, lowest first."""
+    """Order the servers that store a page by their read load, lowest first."""
     if len(holders) == 2:
         first, second = holders
         return [first, second] if loads[first] <= loads[second] else [second, first]
@@ -24,8 +24,8 @@ def least_load(holders: Sequence[int], loads: Sequence[float], rng: Random) -> l
 def gather(
     holders: list[int], chosen: Set[int], loads: Sequence[float], now: float, behind_s: float
 ) -> list[int]:
-    """Move a server that this request already uses (`chosen`) to the front, which saves one message. A server
-    qualifies only if its backlog is at most `behind_s` longer than that of the best holder."""
+    """Move a server that was already chosen for another page of this lookup to the front, which saves one
+    message. It qualifies only if its read queue is at most `behind_s` longer than the best server's."""
     busy_until = loads[holders[0]]
     limit = (busy_until if busy_until > now else now) + behind_s
     if len(holders) == 2:
@@ -37,19 +37,18 @@ def gather(
 
 
 def random_choice(holders: Sequence[int], loads: Sequence[float], rng: Random) -> list[int]:
-    """Return the holders in random order."""
     return rng.sample(holders, len(holders))
 
 
 def two_choices(holders: Sequence[int], loads: Sequence[float], rng: Random) -> list[int]:
-    """Put the less loaded of two random holders first (Mitzenmacher 2001), then the rest by load."""
+    """Order a page's servers by load, but start with the better of two random ones (Mitzenmacher 2001)."""
     pair = rng.sample(holders, 2)
     best = min(pair, key=loads.__getitem__)
     return [best, *sorted((h for h in holders if h != best), key=loads.__getitem__)]
 
 
 class RoundRobin:
-    """A policy that rotates the holders by one more position on each call."""
+    """A load-balancing policy that sends reads to the servers of a page in turn."""
 
     def __init__(self) -> None:
         self._calls = 0

@@ -63,14 +63,14 @@ class Server(Struct, eq=False):
     level: int = 0
     dws_version: str = ""
     place: str = ""
-    """The server's full failure-domain path. Empty until the catalog or a Hello provides it."""
+    """The server's location, such as `region/room/host`. Empty until it is loaded or the server registers."""
     joined_at: float = 0.0
 
     # Observed facts. `liveness` is the failure detector's verdict.
     liveness: str = DEAD
     synced: bool = False
     compared: bool = False
-    """True if the server was in sync at some time in this epoch, so its contents are known."""
+    """True if the balancer has read this server's complete page list since the balancer started."""
     contested: bool = False
     draining: bool = False
     paused_until: float = 0.0
@@ -80,7 +80,7 @@ class Server(Struct, eq=False):
     unhealthy_since: float = 0.0
     long_unhealthy: bool = False
     disk_full: bool = False
-    """A full disk does not change the state: the server gets no new pages but still serves reads."""
+    """True if the disk is full. The server then gets no new pages, but stays alive and serves reads."""
 
     # Derived from the facts by CONDITIONS.
     state: str = DEAD
@@ -93,11 +93,11 @@ class Server(Struct, eq=False):
     history: deque[str] = field(default_factory=lambda: deque(maxlen=_HISTORY))
 
     def is_at(self, hello: Hello) -> bool:
-        """Return True if `hello` announces the endpoints that are already recorded for this server."""
+        """Return True if a registration request has the endpoints already recorded for this server."""
         return (hello.pages_endpoint, hello.jobs_endpoint) == (self.pages_endpoint, self.jobs_endpoint)
 
     def join(self, hello: Hello, now: float) -> None:
-        """Record that the server has registered with this balancer run, possibly as a new incarnation."""
+        """Record that the web server has registered with the balancer, possibly after a restart."""
         if hello.incarnation != self.incarnation:
             self.synced = self.contested = False
             self.unhealthy = ""
@@ -123,7 +123,7 @@ class Server(Struct, eq=False):
         self._update_state(f"detected as {liveness}")
 
     def sync(self, synced: bool) -> None:
-        """Record whether the balancer's inventory of the server matches the server's disk."""
+        """Record whether the balancer's list of the server's pages matches the server's disk."""
         if synced and self.liveness == DEAD:
             raise LocalError(f"{self.name} is dead and cannot be marked in sync", self.history)
         self.synced = synced
@@ -136,7 +136,7 @@ class Server(Struct, eq=False):
         self._update_state("contested")
 
     def set_health(self, why: str, now: float) -> bool:
-        """Set why the server is unhealthy ("" if healthy). Return True if it fell ill or recovered."""
+        """Set why the server is unhealthy ("" if healthy). Return True if it became or ceased to be so."""
         changed = bool(why) != bool(self.unhealthy)
         self.unhealthy = why
         if changed:
@@ -162,7 +162,7 @@ class Server(Struct, eq=False):
         self._update_state("drain started" if draining else "drain cancelled")
 
     def pause(self, until: float) -> None:
-        """Allow the server to be offline until the given time. Its capabilities do not change."""
+        """Delay repair of the server's pages until this time if it goes offline. It stays fully usable."""
         self.paused_until = until
 
     def paused_s(self, now: float) -> float:
@@ -176,7 +176,7 @@ class Server(Struct, eq=False):
         self._update_state("unregistered")
 
     def leave(self) -> None:
-        """Mark a forgotten server as dead, even if it came back while its removal was being committed."""
+        """Mark a server that an operator removed as dead, even if it came back during the removal."""
         self.incarnation = 0
         self.liveness, self.synced = DEAD, False
         self._update_state("forgotten")

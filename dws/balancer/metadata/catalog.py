@@ -27,11 +27,11 @@ _Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
 
 
 class Inventory:
-    """The balancer's view of one server's disk: checksums, a record count and the records that do not count.
+    """The balancer's view of one web server's disk: checksums, a record count, and any unusable records.
 
     `strays` maps (name, version) to the time when the record was found not to be a valid replica, oldest
-    first. A stray of a visible version is either disowned or has the wrong digest. `disowned` holds the
-    replicas that are about to be deleted. They never count, even if the server reports them again.
+    first. If such a record has the page's current version, it has the wrong digest or is in `disowned`.
+    `disowned` holds the replicas that are about to be deleted. They never count, even if reported again.
     """
 
     __slots__ = ("count", "disowned", "strays", "sums")
@@ -49,7 +49,7 @@ class Inventory:
 
 
 class _BulkMove:
-    """Collects the pages that gained a replica on one server, and moves them to their new groups in bulk."""
+    """Collects the pages that gained a replica on one server, to update their placement groups in bulk."""
 
     __slots__ = ("_groups", "_moves", "_server")
 
@@ -59,7 +59,8 @@ class _BulkMove:
         self._moves: dict[int, _Move] = {}
 
     def take(self, number: int, slot: int, size: int) -> int | None:
-        """Queue a page's move and return its new group number, or None if the server already had it."""
+        """Queue adding the server to a page's replicas. Return the page's new placement group number, or None
+        if the server already had a replica."""
         move = self._moves.get(number)
         if move is None:
             move = self._moves[number] = self._new_move(self._groups.numbered[number])
@@ -77,7 +78,7 @@ class _BulkMove:
         return group, joined, [], []
 
     def end(self) -> None:
-        """Apply the queued moves. Moving earlier could free a group number that `_moves` still uses."""
+        """Move the queued pages to their new placement groups. Doing so earlier could free a group in use."""
         for old, new, slots, sizes in self._moves.values():
             if slots:
                 self._groups.move(slots, sum(sizes), old, new)
@@ -90,7 +91,7 @@ class ExpiryIndex:
         self.by_name: dict[str, int] = {}
         """Page name → expiry as Unix time."""
         self._heap: list[tuple[int, str]] = []
-        """May contain outdated entries, but never more of them than current entries."""
+        """A heap of (expiry time, page name). At most half of its entries are outdated."""
 
     def note(self, name: str, expires: int) -> None:
         """Set a page's expiry time. 0 means that the page never expires."""
@@ -104,7 +105,7 @@ class ExpiryIndex:
             heapify(self._heap)
 
     def due(self, wall: float, limit: int) -> list[str]:
-        """Return expired pages, examining at most `limit` entries. They stay in the index until changed."""
+        """Return up to `limit` expired pages. They stay indexed until removed or given a new expiry."""
         found: dict[str, int] = {}
         for _ in range(limit):
             if not self._heap or self._heap[0][0] > wall:
@@ -124,22 +125,22 @@ class ExpiryIndex:
 class Catalog:
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.packed: dict[str, bytes] = {}
-        """Name → page, packed as described in entries.py. Lookups read this directly."""
+        """Page name → the page's metadata, packed into bytes (see entries.py). Lookups read this directly."""
         self.groups = PlacementGroups()
         """All pages, grouped by the servers that store them. Used to count replicas."""
         self.pages: Mapping[str, PageEntry] = Pages(self.packed, self.groups.numbered)
-        """An unpacked view of `packed`, for all code except lookups."""
+        """Page name → the page's metadata, unpacked on access. All code except lookups uses this."""
         self.inventories: dict[int, Inventory] = {}
         self.expiries = ExpiryIndex()
         self.reservations: set[str] = set()
-        """The pages that reserve app prefixes. Listing them instead would force all names to be sorted."""
+        """The marker pages that reserve URL prefixes for apps. Kept here to avoid sorting all page names."""
         self.bytes_visible = 0
         self._order: NameIndex | None = None
         for record in records:
             self._insert(record.name, record, ())
 
     def show(self, record: Record, holders: Iterable[int], now: float) -> None:
-        """Make a version visible. Servers in `holders` that reported it as a stray become its holders."""
+        """Make a page version current. Its replicas are on those of `holders` that have reported it."""
         name = self._retire(record.name, now) or record.name
         holding = []
         for server in holders:
@@ -179,7 +180,7 @@ class Catalog:
             self._order.note(name, is_new)
 
     def _retire(self, name: str, now: float) -> str | None:
-        """Turn all replicas of the page's visible version into strays. Return the catalog's own string object
+        """Mark all replicas of the page's current version as garbage. Return the catalog's own string object
         for the name, or None if the page does not exist."""
         packed = self.packed.get(name)
         if packed is None:
@@ -203,13 +204,13 @@ class Catalog:
         return version, digest
 
     def group_of(self, name: str) -> GroupKey | None:
-        """Return the key of the page's placement group, or None if the page does not exist."""
+        """Return the page's (requested replica count, servers), or None if the page does not exist."""
         packed = self.packed.get(name)
         return None if packed is None else self.groups.numbered[unpack_head(packed)[-1]].key
 
     def hold(self, server: int, record: Record, now: float) -> bool:
-        """Record that a server stores this record. Return False if that was already known. A record of the
-        visible version becomes a stray if its digest is wrong or it was disowned."""
+        """Note that a server stores this page version. Return False if that was already known. It does not
+        count as a replica if its digest is wrong or it is about to be deleted."""
         return self.hold_all(server, [record], now) == 1
 
     def hold_all(self, server: int, records: Iterable[Record], now: float) -> int:
@@ -267,7 +268,7 @@ class Catalog:
         return self._is_copy(server, name, version) or (name, version) in self.inventories[server].strays
 
     def _is_copy(self, server: int, name: str, version: int) -> bool:
-        """Return True if this version is the visible one and the server holds a replica of it."""
+        """Return True if this is the page's current version and the server has a valid replica of it."""
         packed = self.packed.get(name)
         if packed is None:
             return False
@@ -282,14 +283,15 @@ class Catalog:
         self._take_from(server, name)
 
     def drop_over(self, server: int, name: str, version: int) -> None:
-        """Let a disowned replica count again if it is reported. Call this once its delete job has ended."""
+        """Clear a replica's "about to be deleted" mark. Call this once its delete job is done or cancelled.
+        """
         self.inventories[server].disowned.discard((name, version))
 
     def add_server(self, server: int) -> None:
         self.inventories.setdefault(server, Inventory())
 
     def forget(self, server: int, limit: int) -> bool:
-        """Remove a forgotten server from up to `limit` pages. Return True when no pages are left."""
+        """Remove a server from the replica lists of up to `limit` pages. Return True when it is in none."""
         self.inventories[server] = Inventory()
         for key in [key for key in self.groups if server in key.holders]:
             for name in list(islice(self.groups.names(key), limit)):
@@ -300,8 +302,8 @@ class Catalog:
         return True
 
     def held_in(self, server: int, buckets: set[int]) -> dict[int, set[tuple[str, int]]]:
-        """Return the server's known records in each of the given buckets. This scans the whole catalog, but
-        is needed only in the rare case that an inventory is wrong."""
+        """Return the (name, version) pairs that the server is known to store, for each given hash bucket.
+        This scans the whole catalog, but is needed only in the rare case of a checksum mismatch."""
         held: dict[int, set[tuple[str, int]]] = {bucket: set() for bucket in buckets}
         if buckets and self.inventories[server].count:
             for name, version in self._records_of(server):
@@ -318,7 +320,6 @@ class Catalog:
         yield from list(self.inventories[server].strays)
 
     def _take_from(self, server: int, name: str) -> None:
-        """Remove the server from the holders of a page."""
         packed = self.packed[name]
         _, size, _, _, number, known_hash, slot = unpack_page(packed)
         old = self.groups.numbered[number]
@@ -333,8 +334,8 @@ class Catalog:
         return self._order.work()
 
     def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:
-        """Return sorted names that start with `prefix` and follow `after`, and whether there are more. Any
-        remaining sorting is done first. A delimiter groups names as in `NameIndex.folded_from`."""
+        """Return sorted page names that start with `prefix` and follow `after`, and whether there are more.
+        Pending sorting is done first. With a delimiter, each folder is collapsed into one name."""
         while not self.order_names():
             pass
         assert self._order is not None

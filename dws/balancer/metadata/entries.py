@@ -91,12 +91,12 @@ def pack(record: Record, group: int, slot: int) -> bytes:
 
 
 def regroup(packed: bytes, group: int, known_hash: int) -> bytes:
-    """Return the packed page with a new group number and record hash (0 if not yet computed)."""
+    """Return a page's packed metadata with a new placement group number and cached hash (0: unknown)."""
     return b"".join((packed[:_MOVED_AT], _MOVED.pack(group, known_hash), packed[_MOVED_END:]))
 
 
 class Pages(Mapping[str, PageEntry]):
-    """A read-only mapping that unpacks pages on access. Returned entries do not reflect later changes."""
+    """A read-only mapping from page name to metadata, unpacked on access. Each entry is a snapshot."""
 
     def __init__(self, packed: Mapping[str, bytes], groups: Mapping[int, PlacementGroup]) -> None:
         self._packed = packed

@@ -15,12 +15,12 @@ from dws.messages import List, Listing
 
 
 class Listings:
-    """The queue of listings. `due` is the time of its next step; `is_ordering` is True while it sorts."""
+    """A queue of requests to list page names, served in small steps so that lookups are not delayed."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._waiting: deque[tuple[int, List, Listing]] = deque()
-        """Requests with their partial replies. The node's limit on pending replies also limits this queue."""
+        """Unfinished list requests with their partial replies, bounded by the limit on pending requests."""
         self._listed = 0
         """The number of names listed since the last step."""
         self.due = inf
@@ -52,7 +52,7 @@ class Listings:
         return is_done
 
     def _fill(self, listing: Listing, message: List) -> bool:
-        """Add one step's results to the listing. Return True if the reply is complete."""
+        """Add the next page names to a list reply. Return True if the reply is complete."""
         prefix, delimiter = message.prefix, message.delimiter
         left = message.limit - len(listing.records) - len(listing.folders)
         names, listing.more = self._catalog.names_from(prefix, listing.last or message.after, left, delimiter)

@@ -32,7 +32,7 @@ _AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
 
 
 class NameIndex:
-    """A sorted index of page names. `pages` tests whether a name exists; `groups` is scanned to fill it."""
+    """A sorted index of the catalog's page names, built in small steps and used for listings."""
 
     def __init__(self, pages: Container[str], groups: PlacementGroups) -> None:
         self._pages = pages
@@ -40,19 +40,19 @@ class NameIndex:
         self._blocks: list[tuple[str, ...]] = [()]
         self._buffers: list[list[str]] = [[]]
         self._firsts = [""]
-        """The lower bound of each block. All names in the previous block sort before it."""
+        """The lower bound of each sorted block of names. All names in the previous block sort before it."""
         self._needs_check = [False]
-        """For each block, True if a buffered name may have been removed or may already be in the block."""
+        """For each block of names, True if its pending changes may include removals or duplicates."""
         self._noted: deque[str] = deque()
         self._are_new: deque[bool] = deque()
-        """Parallel to `_noted`. Allocating hundreds of pairs would trigger the garbage collector."""
+        """For each queued name, True if the page is new. Queueing pairs instead would trigger Python's GC."""
         self._seen = 0
         self.is_complete = False
         """True after the initial scan. Before that, overwritten pages must be noted too, because they may
         have moved to a slot that was already scanned."""
 
     def note(self, name: str, is_new: bool) -> None:
-        """Note that a page was added or removed. Pass the catalog's own string object as `name`."""
+        """Queue an added or removed page for indexing. To save memory, pass the catalog's own string."""
         self._noted.append(name)
         self._are_new.append(is_new)
         if len(self._noted) % STEP == 0:
@@ -78,7 +78,7 @@ class NameIndex:
         return bool(self._noted)
 
     def _buffer(self, name: str, is_new: bool) -> int:
-        """Add a name to its block's buffer, and return the cost of doing so."""
+        """Queue a name for merging into its sorted block. Return the work done, in units of one name."""
         at = bisect_right(self._firsts, name) - 1
         buffer = self._buffers[at]
         buffer.append(name)
@@ -181,6 +181,6 @@ class NameIndex:
 
 
 def _buffer_limit(block: tuple[str, ...]) -> int:
-    """Return the buffer size at which a block is rebuilt. A smaller size makes inserts slower. A larger one
-    could make listings skip many blocks of deleted names."""
+    """Return how many changes a sorted block of names may collect before it is rebuilt. Fewer would make
+    inserts slower. More could make listings skip many blocks of deleted names."""
     return max(_FEW, len(block)) // 2

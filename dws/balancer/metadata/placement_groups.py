@@ -35,11 +35,11 @@ class PlacementGroup(Struct, dict=True):
 
 
 class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
-    """All non-empty placement groups, by key."""
+    """A mapping from (requested replica count, servers) to the group of pages that are stored that way."""
 
     def __init__(self) -> None:
         self.numbered: dict[int, PlacementGroup] = {}
-        """The same groups by number. Packed pages refer to their group by this number."""
+        """Group number → placement group. A page's packed metadata refers to its group by this number."""
         self._by_key: dict[GroupKey, PlacementGroup] = {}
         # These are indexed by slot. A group's own slot has an empty name.
         self._next = array("I")
@@ -57,7 +57,8 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return len(self._by_key)
 
     def of(self, copies: int, holders: tuple[int, ...]) -> PlacementGroup:
-        """Return the group for this key, creating it if needed. A group is deleted with its last page."""
+        """Get or create the group of pages with this replica count and these servers. Empty groups are
+        deleted."""
         key: Any = copies, holders  # equal to the GroupKey, and cheaper to build for every page
         group = self._by_key.get(key)
         if group is None:
@@ -68,7 +69,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return group
 
     def add(self, name: str, size: int, group: PlacementGroup) -> int:
-        """Add a new page to a group and return the page's slot."""
+        """Add a new page to a placement group, and return its index (slot) in the shared arrays."""
         slot, ring = self._take_slot(name), group.number
         last = self._previous[ring]
         self._next[last] = self._previous[ring] = slot
@@ -78,7 +79,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return slot
 
     def remove(self, slot: int, size: int, group: PlacementGroup) -> str:
-        """Remove a page from its group and return the stored string object of its name."""
+        """Remove a page from its placement group. Return the string object that held its name."""
         before, after = self._previous[slot], self._next[slot]
         self._next[before], self._previous[after] = after, before
         name, self._names[slot] = self._names[slot], ""
@@ -124,7 +125,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return len(self._names)
 
     def names_at(self, start: int, end: int) -> list[str]:
-        """Return the page names in a range of slots, so that all pages can be scanned in chunks."""
+        """Return the page names in a range of array indexes, so that all pages can be scanned in chunks."""
         return [name for name in self._names[start:end] if name]
 
     def _end_if_empty(self, group: PlacementGroup) -> None:
@@ -143,7 +144,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return len(self._names) - 1
 
     def check(self) -> None:
-        """Assert that every slot is free or in exactly one well-linked list. This scans every slot."""
+        """Assert that the groups' linked lists are intact and that each array slot is free or used once."""
         slots = list(self._free)
         for key, group in self._by_key.items():
             assert group.pages > 0 and key == group.key and self.numbered[group.number] is group

@@ -43,12 +43,12 @@ class CopyQueue:
     def __init__(self, budget: Budget) -> None:
         self.budget = budget
         self.pending: list[QueueItem] = []
-        """The most urgent item is last. Items may contain pages that have already been copied."""
+        """The groups of pages waiting to be copied, most urgent last. Some may already have been copied."""
         self.meter = Meter()
         self.jobs = 0
         """The number of copy jobs in flight."""
         self.passed = 0
-        """The number of items that the last search skipped without finding a job."""
+        """How many queue items the next search for a copy job skips, because none of them could start."""
         self.why = ""
         """The reason why the last examined page could not be copied, or ""."""
 

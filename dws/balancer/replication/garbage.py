@@ -23,7 +23,7 @@ _SWEEP_MAX = 20_000
 
 
 class GarbageCollector:
-    """The garbage collector for stray records. `is_open` tests whether a version's batch may still commit."""
+    """Deletes page versions that web servers store but the catalog does not list."""
 
     def __init__(
         self,
@@ -37,15 +37,17 @@ class GarbageCollector:
         self._dispatcher = dispatcher
         self._head = head
         self._config = config
+        # Tests whether the upload with this version may still commit.
         self._is_open = is_open
         self._serial = 0
         self._dropping: dict[int, dict[int, list[tuple[str, int]]]] = {}  # server → serial → (name, version)
         self._reached: dict[int, tuple[int, int]] = {}  # server → strays (skipped, kept) so far in this pass
         self.spared: dict[int, int] = {}
-        """Server → the number of strays kept because they predate a rebuild or have a future epoch."""
+        """Server → how many unlisted page versions are kept because this catalog may not know of them: they
+        predate its rebuild, or come from a later balancer run."""
 
     def sweep(self, number: int, decision: int, now: float) -> None:
-        """Send a delete job for the collectable strays on one server, which must be in sync."""
+        """Send a job to delete one web server's garbage. The server's page list must be in sync."""
         if self._dropping.get(number) or not self._dispatcher.has_room(number):
             return
         due: list[tuple[str, int]] = []
@@ -74,7 +76,7 @@ class GarbageCollector:
             self._dispatcher.drop(number, ("drop", self._serial), records, decision)
 
     def reported(self, number: int) -> None:
-        """Complete the delete jobs whose records have disappeared from the server's inventory."""
+        """Mark delete jobs as done once the web server has reported all their page versions deleted."""
         drops = self._dropping.get(number, {})
         # A record that is neither visible nor in an open batch can never become a replica again.
         strays = self._catalog.inventories[number].strays.keys()
@@ -84,8 +86,8 @@ class GarbageCollector:
                 self._dispatcher.done(number, ("drop", serial))
 
     def _is_visible(self, name: str, version: int) -> bool:
-        """Return True if this is the page's visible version. A stray of the visible version is kept even if
-        its digest differs, since either copy may be the corrupt one."""
+        """Return True if this is the page's current version. Such a replica is never collected, even if its
+        digest differs from the catalog's, since either side may be the corrupt one."""
         visible = self._catalog.visible(name)
         return visible is not None and visible[0] == version
 

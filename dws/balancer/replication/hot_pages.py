@@ -40,7 +40,7 @@ _COOLED_MAX: Final = 10 * HOT_MAX
 
 
 class Demand(Purpose, frozen=True):
-    """Tags a request for a server's most visited pages, used to detect hot pages."""
+    """Identifies a request for a web server's most visited pages, which may get extra replicas."""
 
     server: int
 
@@ -77,7 +77,7 @@ class HotPageTracker:
         return name in self._pages and self._replicas.found(key.holders) <= self._config.copies_max
 
     def kept(self) -> Counter[GroupKey]:
-        """Return the number of hot pages in each group whose extra replicas must be kept."""
+        """Return, per placement group, how many frequently read pages must keep their extra replicas."""
         keys = ((name, self._catalog.group_of(name)) for name in self._pages)
         return Counter(key for name, key in keys if key is not None and self.keeps(name, key))
 

@@ -2,8 +2,8 @@
 
 A draining server still serves reads, but gets no new pages and its replicas do not count, so repair copies
 all its data elsewhere. A paused server may be offline without triggering repair. A forgotten server is
-removed from the catalog a limited number of pages per tick. Changes are durable before the reply is sent,
-except for a pause, because a restarted balancer waits for all servers anyway.
+removed from the cluster for good; its replicas are unlisted in small steps. Each command is saved to disk
+before the reply, except a pause, which ends when the balancer restarts.
 """
 
 from collections.abc import Callable, Collection
@@ -70,6 +70,7 @@ class Maintenance:
         if isinstance(request, Forget):
             return self._decide(None, server.number, partial(self._forget, token, server))
         if isinstance(request, Pause):
+            # Not saved to disk: a restarted balancer waits for servers to reconnect before it repairs anyway.
             server.pause(now + request.for_s)
             text = f"{server.name} is paused for {request.for_s:g} s: going offline will not trigger repair"
             return [Log("info", text), Answer(token, self._maintained(server, now))]
@@ -81,11 +82,9 @@ class Maintenance:
         return self._record(server, draining, partial(self._drain, token, server, draining))
 
     def record_place(self, server: Server) -> Effects:
-        """Persist a server's place after its Hello, so that a lost region is noticed even after a restart.
-
-        This waits for the next Hello if a drain or forget is being written, because it would undo that write.
-        """
+        """Save a web server's failure domain in the catalog, so a lost region is noticed after a restart."""
         is_known = self._members.places_in_catalog[server.number] == server.place
+        # Saving during a drain or forget write would undo that write, so wait for the next Hello.
         if is_known or self._last_decision > self._decisions.durable:
             return []
         log = Log("info", f"{server.name} is located in {server.place}")
@@ -166,6 +165,6 @@ class Maintenance:
         return pages + open_pages, size_bytes + open_bytes
 
     def tick(self, now: float) -> None:
-        """Remove forgotten servers from the catalog, a limited number of pages per call."""
+        """Unlist the replicas of servers that an operator removed, a limited number of pages per call."""
         if self._forgotten and self._catalog.forget(self._forgotten[0], _FORGET_PAGES):
             self._on_forgotten(self._forgotten.pop(0))

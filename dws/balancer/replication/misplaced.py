@@ -39,7 +39,8 @@ class MisplacedReplicas:
             self._queue.pending = [listed.get(key) or QueueItem(key) for key in too_near]
 
     def _too_near(self, servers: frozenset[int]) -> list[GroupKey]:
-        """Return the fully replicated groups that could span more failure domains on these servers."""
+        """Return the groups of pages that have enough replicas, but in fewer failure domains than possible.
+        """
         domains, replicas = self._members.domains, self._repair.replicas
         if domains.is_flat:
             return []
@@ -51,7 +52,8 @@ class MisplacedReplicas:
         return found
 
     def status(self, now: float) -> SeparationStatus:
-        """Return the progress. Dead servers count as possible targets until they are drained or forgotten."""
+        """Return the progress of spreading replicas across failure domains."""
+        # Dead servers count as possible targets until they are drained or forgotten.
         known = [server for server in self._members.by_id.values() if server.place and not server.draining]
         groups = [self._catalog.groups[key] for key in self._too_near(frozenset(s.number for s in known))]
         left_bytes = sum(group.size_bytes for group in groups)

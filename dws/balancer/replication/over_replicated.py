@@ -1,11 +1,11 @@
 """Deletes excess replicas of over-replicated pages, after verifying the replicas that remain.
 
 The servers that keep their replicas first re-read them from disk. Only if all are intact and nothing has
-changed meanwhile is the excess replica disowned and its delete job sent. From then on it does not count. A
-restart of its server cancels the job, and the replica counts again only if the new manifest still lists it.
+changed meanwhile is the delete job sent. From then on the excess replica does not count. A restart of its
+server cancels the job, and the replica counts again only if the restarted server still reports it.
 
-The work is not urgent. It starts when no replica was missing and no server changed state for garbage_s, and
-runs one check per server at a time.
+The work is not urgent. It starts when no replica was missing and no server changed state for `garbage_s`
+seconds, and runs one deletion per server at a time.
 """
 
 from typing import Final
@@ -44,7 +44,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
 
 
 class Proof(Purpose, frozen=True):
-    """Tags a request that a server verify the replicas it will keep. `check` is the check's serial number."""
+    """Identifies a request that a web server verify its replicas before excess ones elsewhere are deleted."""
 
     server: int
     check: int
@@ -112,7 +112,7 @@ class SurplusReplicas:
         return now >= self._quiet_since + self.quiet_s
 
     def disturbed(self, now: float) -> None:
-        """Restart the quiet period and cancel verifications, after a state change or a lost replica."""
+        """Postpone deleting excess replicas, because a server changed state or a replica is missing."""
         self._quiet_since = now
         for check in list(self._checks.values()):
             if check.state == VERIFYING:
@@ -147,7 +147,7 @@ class SurplusReplicas:
         return effects
 
     def _stays_connected(self, holders: list[int], number: int) -> bool:
-        """Return True if the other holders can all reach each other, so each can repair any other."""
+        """Return True if the page's servers other than `number` can all reach, and so repair, each other."""
         return not self._partitions.any_blocked([holder for holder in holders if holder != number])
 
     def _begin(self, key: GroupKey, server: int, share: float) -> Effects:
@@ -180,7 +180,7 @@ class SurplusReplicas:
         ]
 
     def verified(self, number: int, serial: int, answer: object, now: float) -> None:
-        """Handle a server's verification result. Anything but a `Verified` reply cancels the check."""
+        """Handle a server's report on whether its replicas are intact. An error cancels the deletion."""
         check = self._checks.get(serial)
         if check is None or check.state != VERIFYING or number not in check.asked:
             return
@@ -217,7 +217,7 @@ class SurplusReplicas:
         return entry is not None and entry.version == version and (entry.copies, entry.holders) == check.key
 
     def _servers_unchanged(self, check: _Check) -> bool:
-        """Return True if the verifying servers have not restarted, still count, and hold enough replicas."""
+        """Return True if the servers that verified their replicas are still usable, and are enough."""
         same = all(
             number in self._replicas.counting and self._members.by_number[number].incarnation == incarnation
             for number, incarnation in check.asked.items()
@@ -230,7 +230,7 @@ class SurplusReplicas:
         self._step(check, "no proof")
 
     def reported(self, number: int) -> None:
-        """Complete the delete jobs whose records have disappeared from the server's inventory."""
+        """Mark delete jobs as done once the web server has reported all their replicas deleted."""
         for check in list(self._checks.values()):
             if check.server != number or check.state != DROPPING:
                 continue
@@ -239,11 +239,8 @@ class SurplusReplicas:
                 self._step(check, "reported")
 
     def restarted(self, number: int) -> None:
-        """Cancel the delete jobs of a restarted server.
-
-        They may have run without being reported, so the replicas count as absent until the manifest lists
-        them.
-        """
+        """Cancel the delete jobs of a restarted server. They may have run without being reported, so the
+        replicas count as absent until the server lists them again."""
         for check in list(self._checks.values()):
             if check.server == number and check.state == DROPPING:
                 self._step(check, "new life")
@@ -266,7 +263,7 @@ class SurplusReplicas:
                 self._catalog.drop_over(check.server, name, version)
 
     def check(self) -> None:
-        """Assert that each server has at most one check, and that replicas being deleted do not count."""
+        """Assert that each server has at most one pending deletion, and deleted replicas are not counted."""
         servers = [check.server for check in self._checks.values()]
         assert len(servers) == len(set(servers))
         for check in self._checks.values():

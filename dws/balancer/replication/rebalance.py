@@ -49,8 +49,8 @@ _STALLED_S: Final = 10.0
 
 
 class _Round(Struct):
-    """One round of rebalancing, valid while the target servers and the blocked pairs stay the same. `copied`
-    and `copied_at` record the latest progress. `names` holds each group's pages not yet examined."""
+    """One round of rebalancing. Its plan is valid until the writable servers or network partitions change.
+    `copied` and `copied_at` record the latest progress, and `names` holds the pages not yet examined."""
 
     takers: frozenset[int]
     blocked: frozenset[Pair]
@@ -136,7 +136,7 @@ class Rebalancer:
         return "misplaced copies" if too_near.jobs or (too_near.pending and not too_near.why) else ""
 
     def _may_move(self, key: GroupKey, giver: int, taker: int) -> bool:
-        """Return True if `taker` can fetch the group's pages and `giver` may then delete its replicas."""
+        """Return True if a group of pages can move between two servers without losing a failure domain."""
         holders = [*self._repair.replicas.counted(key.holders), taker]
         is_reachable = self._partitions.reaches(taker, key.holders)
         return is_reachable and giver in self._members.domains.may_drop(holders)
@@ -149,7 +149,8 @@ class Rebalancer:
         return stored(self._catalog.groups, self._repair.replicas.counting)
 
     def _only(self, takers: frozenset[int], full: Utilization) -> Utilization:
-        """Return the utilization of `takers`, omitting servers that are below the mean but out of space."""
+        """Return the bytes stored on each of `takers`, except servers that are out of space below the mean.
+        """
         some = {number: size_bytes for number, size_bytes in full.items() if number in takers}
         mean = sum(some.values()) / len(some) if some else 0.0
         return {
@@ -159,7 +160,7 @@ class Rebalancer:
         }
 
     def _leave_round(self) -> None:
-        """Discard the current plan, because it is out of date."""
+        """Discard the current rebalancing plan, because it is out of date."""
         self._round = None
         self._uneven_before = None
         self._queue.pending.clear()
@@ -208,7 +209,7 @@ class Rebalancer:
             self._text = f"old copies are dropped when no server's state has changed for {quiet_s:.0f} s"
 
     def _enqueue(self, this: _Round) -> None:
-        """Queue more pages for each target server that has none queued."""
+        """Queue more pages to copy for each receiving server whose queue has run empty."""
         supplied = {item.to for item in self._queue.pending}
         look = _LOOK_MAX
         for transfer in list(this.transfers):

@@ -64,7 +64,7 @@ class _Job(Struct):
 
 
 class SecondLook(Purpose, frozen=True):
-    """Tags a request that a server verify pages that arrived corrupt when they were copied from it. The
+    """Identifies a request that a web server verify pages that arrived corrupt when copied from it. The
     server handles and reports any corruption itself, so the reply is ignored."""
 
     server: int
@@ -117,7 +117,7 @@ class Repair:
 
     @property
     def idle(self) -> bool:
-        """True if no repair is queued or running, and no offline server is still in its grace period."""
+        """True if no repair is queued, running, or postponed in the hope that an offline server returns."""
         return not (self._missing.pending or self._missing.jobs or self.replicas.awaited)
 
     @property
@@ -163,7 +163,6 @@ class Repair:
         return effects
 
     def _start_jobs(self, now: float) -> None:
-        """Start as many copy jobs as the limits allow."""
         for queue in () if self._settling else self._queues:
             for _ in range(_ORDERS_MAX):
                 if queue.budget.left_bytes <= 0 or (job := self._next_job(queue, now)) is None:
@@ -191,7 +190,7 @@ class Repair:
         return None
 
     def _sources(self, holders: tuple[int, ...]) -> list[int]:
-        """Return the live holders that can be the source of another job, best first."""
+        """Return the live servers among `holders` that have capacity to send another copy, best first."""
         out = self._jobs_from
         free = [number for number in self.replicas.live(holders) if out[number] < self._config.repair_jobs]
         by_number, loads = self._members.by_number, self._loads.download
@@ -207,7 +206,7 @@ class Repair:
     def _fill(
         self, queue: CopyQueue, item: QueueItem, names: list[str], sources: list[int], now: float
     ) -> _Job | None:
-        """Build a job from the last pages in `names`. Return None if no page is due or no target is free."""
+        """Build a copy job for pages from the end of `names`, or return None if none can be copied now."""
         key = item.key
         while names and not self._is_due(names[-1], key, now):
             names.pop()
@@ -348,7 +347,6 @@ class Repair:
         self._end(job)
 
     def _end(self, job: _Job) -> None:
-        """Remove a job that has finished or is no longer useful."""
         del self._jobs[job.serial]
         self._count(job, -1)
         for name in job.missing:

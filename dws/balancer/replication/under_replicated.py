@@ -28,7 +28,7 @@ _HOT_TIMEOUT_S: Final = 2.0
 
 
 class HotPages(Purpose, frozen=True):
-    """Tags a request for a server's most visited pages, which are repaired first."""
+    """Identifies a request for a web server's most visited pages, so that they can be repaired first."""
 
     server: int
 
@@ -46,7 +46,7 @@ class ReplicaCounts:
         """The servers whose replicas count toward the replication factor."""
         self._gone: dict[int, float] = {}  # dead or restarting server → when its replicas stopped counting
         self.awaited: frozenset[int] = frozenset()
-        """The offline servers that are in their grace period, so their replicas are not replaced yet."""
+        """The offline servers whose replicas are not replaced yet, because they may come back soon."""
         self._queue = queue
         self._review_at = now
         self._hot: list[str] = []
@@ -75,7 +75,7 @@ class ReplicaCounts:
                 yield key
 
     def _to_copy(self) -> Iterator[GroupKey]:
-        """Yield the groups that stay under-replicated even if all servers in their grace period return."""
+        """Yield the groups of pages that lack replicas even if all recently lost servers come back."""
         for key in self.missing():
             copies, holders = key
             if self.found(holders) + len(self.awaited.intersection(holders)) < self.wanted(copies):
@@ -92,7 +92,7 @@ class ReplicaCounts:
         return pages, size_bytes
 
     def settling(self, now: float) -> str:
-        """Return the name of a joining server that repair should wait for, or "" if there is none."""
+        """Return the name of a server whose page list is still being read, if repair must wait, else ""."""
         joining = [server for server in self._members.by_number.values() if server.state == JOINING]
         if not joining:
             self._waiting_since = None
@@ -102,7 +102,7 @@ class ReplicaCounts:
         return joining[0].name if now - self._waiting_since < self._config.dead_s else ""
 
     def count(self, now: float) -> bool:
-        """Update the set of servers whose replicas count. Return True if it changed."""
+        """Recompute which servers count toward the replication factor. Return True if that changed."""
         before = self.counting
         servers = self._members.by_number.values()
         for server in servers:
@@ -116,7 +116,7 @@ class ReplicaCounts:
         return self.counting != before
 
     def _await_those_gone(self, before: frozenset[int], now: float) -> frozenset[int]:
-        """Return the offline servers that are still in their grace period."""
+        """Return the offline servers that still have time to come back before their pages are repaired."""
         by_number, by_id = self._members.by_number, self._members.by_id
         for number in before - self.counting:
             if not by_number[number].synced:
@@ -135,7 +135,7 @@ class ReplicaCounts:
         return max(grace, self._members.by_number[number].paused_until)
 
     def awaiting(self, now: float) -> str:
-        """Return a status message about the server whose grace period ends last, or "" if there is none."""
+        """Return a message that says how long repair will still wait for an offline server, or ""."""
         if not self.awaited:
             return ""
         last = max(self.awaited, key=self._awaited_until)
@@ -160,7 +160,6 @@ class ReplicaCounts:
         return self._ask_for_hot(now) if missing else []
 
     def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
-        """Return the most visited under-replicated pages, by group."""
         hot: dict[GroupKey, list[str]] = {}
         for name in self._hot:
             key = self._catalog.group_of(name)
@@ -189,7 +188,7 @@ class ReplicaCounts:
             self.look_again(now)
 
     def names_of(self, item: QueueItem) -> list[str]:
-        """Return a queue item's page names, listing its group on first use. Callers pop from the end."""
+        """Return the page names of a copy queue item, loading them on first use. Callers pop from the end."""
         if item.names is None:
             item.names = list(self._catalog.groups.names(item.key))
         return item.names

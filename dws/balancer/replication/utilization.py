@@ -38,7 +38,7 @@ def weight(pages: int, size_bytes: int) -> int:
 
 
 def stored(groups: _Groups, counting: Collection[int]) -> Utilization:
-    """Return the weighted bytes stored on each of the servers in `counting`."""
+    """Return the bytes stored on each of the given servers, including a fixed overhead per page."""
     found = dict.fromkeys(counting, 0.0)
     for (_, holders), group in groups.items():
         for number in holders:
@@ -48,8 +48,8 @@ def stored(groups: _Groups, counting: Collection[int]) -> Utilization:
 
 
 def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
-    """Return how much of `size_bytes` the fullest server should delete, given all servers' utilization. The
-    share is its lead over the second fullest server plus half of the remainder."""
+    """Return how many of `size_bytes` excess bytes the fullest server should delete: enough to match the
+    second fullest server, plus half of the rest. `levels` holds the bytes stored on each server."""
     first, second, *_ = [*sorted(levels, reverse=True), 0.0, 0.0]
     return min(size_bytes, max(_SHARED_BYTES, (size_bytes + first - second) / 2))
 
@@ -57,7 +57,7 @@ def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
 def after_drops(
     full: Utilization, groups: _Groups, surplus: Mapping[GroupKey, int], domains: FailureDomains
 ) -> Utilization:
-    """Predict utilization after excess replicas are deleted. `surplus` gives their number per group."""
+    """Predict each server's stored bytes after all excess replicas have been deleted."""
     left = dict(full)
     for key, count in surplus.items():
         holders = domains.may_drop([number for number in key.holders if number in left])
@@ -123,6 +123,5 @@ def plan(
 
 
 def _most_first(numbers: Iterable[int], amounts: Utilization) -> list[int]:
-    """Return the servers whose amount is at least PAGE_BYTES, largest amount first."""
     some = [number for number in numbers if amounts.get(number, 0.0) >= PAGE_BYTES]
     return sorted(some, key=amounts.__getitem__, reverse=True)

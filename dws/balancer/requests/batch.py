@@ -80,7 +80,7 @@ class Batch(Struct):
 
     @property
     def changes(self) -> Iterator[str]:
-        """The names of the pages that committing this batch would write, renew or remove."""
+        """The names of the pages that this batch would write, remove or give a new expiry time."""
         return itertools.chain(self.pages, self.renewed, self.removes)
 
     @property
@@ -121,7 +121,7 @@ def validate_names(names: list[str]) -> Error | None:
 
 
 def validate_removal(request: Remove) -> Error | None:
-    """Return an error if a name is invalid, or has two conditions, of which only one could be checked."""
+    """Return an error if a delete request has an invalid name or two different conditions for one page."""
     conditions: dict[str, int] = {}
     for page in request.pages:
         if page.condition != ANY and conditions.setdefault(page.name, page.condition) != page.condition:

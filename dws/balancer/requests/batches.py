@@ -1,13 +1,12 @@
-"""The lifecycle of write batches, from the Reserve request to the commit.
+"""The lifecycle of write batches (sets of pages written atomically), from the first request to the commit.
 
-A batch is committed once enough live servers have stored it. Its conditions are checked against the catalog
-*and* against decisions that are still being written. It becomes visible when its own decision is fsynced. A
-failure is final: the id of a failed batch is rejected for the rest of the epoch.
+A batch is committed once enough live servers have stored it. Its version conditions are checked against the
+catalog *and* against catalog changes that are still being written. It becomes visible when its own change is
+fsynced. A failure is final: the id of a failed batch is rejected for the rest of this balancer run.
 
-An abandoned batch never overwrites data written after its client went away. If another write changed one of
-its pages since it was opened, the batch commits only after its client confirms that it outlived that write.
-The balancer asks in an Outcome, and the client confirms in its next Await. Other batches commit without their
-client.
+A batch whose client has gone away never overwrites later writes. If another write changed one of its pages
+since the batch was opened, it commits only after its client confirms that it is still waiting: the balancer
+asks in an Outcome message, and the client confirms in its next Await. Other batches need no confirmation.
 
 A put sets or clears the expiry time of all its pages, including unchanged pages, which keep their version.
 """
@@ -73,7 +72,7 @@ _UNTIL_FINAL: Final = (1 << 30, inf)
 
 
 class Batches:
-    """Manages all open write batches. `outcome_of` looks up a committed batch id in the catalog store."""
+    """Manages all uncommitted write batches. `outcome_of` looks up an already committed batch by its id."""
 
     def __init__(
         self,
@@ -202,7 +201,7 @@ class Batches:
         return self._collect()
 
     def stored(self, number: int, records: list[Record], now: float) -> Effects:
-        """Count the records that a server reports toward their open batches, and ignore all other records."""
+        """Update uncommitted batches with the pages that a web server reports it has stored."""
         touched: dict[int, Batch] = {}
         differing: dict[int, str] = {}  # batch version → a page whose replicas differ
         for record in records:
@@ -220,7 +219,7 @@ class Batches:
         return self._collect()
 
     def dropped(self, number: int, records: list[Dropped]) -> None:
-        """Stop counting records of open batches that a server has deleted, for example as corrupt."""
+        """Stop counting an uncommitted batch's pages on a server that has deleted them, e.g. as corrupt."""
         self._placement.lost(self._by_version, number, records)
 
     def copy_failed(self, number: int, report: CopyFailed, text: str, now: float) -> Effects:
@@ -237,7 +236,7 @@ class Batches:
         return self._collect()
 
     def _persisted(self, batch: Batch, number: int, now: float) -> Effects:
-        """Make a batch visible now that its decision is durable."""
+        """Make a batch's pages visible to readers, now that its catalog change is on disk."""
         for record in batch.records.values():
             # Include servers that have died since they reported the record: it is still on their disks.
             self._catalog.show(record, batch.found, now)
@@ -252,7 +251,7 @@ class Batches:
         return self._collect()
 
     def decided(self, number: int) -> Effects:
-        """Report the conflicts that were waiting for decisions up to `number` to become durable."""
+        """Fail the batches that conflict with catalog changes up to `number`, now that those are on disk."""
         for doomed in list(self._batches.values()):
             if doomed.state == DOOMED and doomed.after <= number:
                 self._end(doomed, "persisted")
@@ -351,7 +350,8 @@ class Batches:
         self._submit(batch, expires, now)
 
     def _renewed(self, batch: Batch, expires: int) -> dict[str, Record]:
-        """Return new records for skipped pages whose expiry changes. The batch's conditions must hold."""
+        """Return updated records for the batch's pages whose content is unchanged but whose expiry is new."""
+        # The caller has already checked the batch's version conditions.
         renewed = {}
         for page in batch.skipped:
             name, wanted = page.name, page.expires or expires
@@ -361,7 +361,7 @@ class Batches:
         return renewed
 
     def _submit(self, batch: Batch, expires: int, now: float) -> None:
-        """Submit the batch's decision for writing. `expires` applies to pages without their own expiry."""
+        """Start committing the batch to the catalog. `expires` applies to pages without their own expiry."""
         batch.step("enough copies")
         memory_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
         for name, record in batch.records.items():
@@ -377,15 +377,15 @@ class Batches:
         self._effects += effects
 
     def _must_yield(self, batch: Batch, now: float) -> bool:
-        """Return True if another batch that changes one of the same pages has priority. Removals skip this
-        check, because their clients may not support waiting."""
+        """Return True if this batch must wait for another that writes one of the same pages and was given
+        priority to prevent starvation. Removals never wait, because their clients may not support it."""
         other = self._priority
         if other is None or other is batch or other.state != OPEN or now >= self._priority_until:
             return False
         return not set(other.changes).isdisjoint(batch.changes)
 
     def _request_confirmation(self, batch: Batch, now: float) -> None:
-        """Ask the batch's client to confirm that it is still waiting, now or in reply to its next Await."""
+        """Ask the batch's client to prove that it is still waiting, before a newer write is overwritten."""
         if not batch.is_unconfirmed:
             batch.confirm_by = now + _CONFIRM_TIMEOUT_S
         batch.asked = self._decisions.handed
@@ -435,7 +435,7 @@ class Batches:
         return failing
 
     def _reserve_again(self, batch: Batch, request: Reserve, now: float) -> Reserved | Error:
-        """Handle a repeated Reserve: keep the version, and replace the primary if it is unusable."""
+        """Handle a retried request to start an upload: keep its version, and replace an unusable primary."""
         if batch.state == OPEN and batch.pages:
             refusal = self._placement.place_again(batch, set(request.avoid))
             if refusal is not None:
@@ -474,7 +474,7 @@ class Batches:
         )
 
     def _ended(self, batch_id: bytes) -> Outcome | None:
-        """Return the outcome of a batch that failed in this epoch or was committed, or None if unknown."""
+        """Return the outcome of a batch that committed, or failed in this balancer run. None if unknown."""
         refused = self._refused.get(batch_id)
         if refused is not None:
             return refused
@@ -482,7 +482,7 @@ class Batches:
         return Outcome(VISIBLE, remembered.version, 0, 0) if remembered else None
 
     def _refuse(self, batch_id: bytes) -> Outcome:
-        """Permanently reject a batch id that was never reserved in this epoch."""
+        """Mark a batch id that this balancer run does not know as failed, so that it can never commit."""
         outcome = Outcome(NEVER, 0, 0, 0, text="no such batch in this epoch; none of its pages are visible")
         self._remember(batch_id, outcome)
         return outcome
@@ -518,7 +518,7 @@ class Batches:
         return effects
 
     def check(self) -> None:
-        """Assert that open batches are indexed, counted and in order, and await no finished decision."""
+        """Assert that the indexes and counters of uncommitted batches are consistent, and none is stuck."""
         assert {batch.version for batch in self._batches.values()} == set(self._by_version)
         assert self._names_bytes == sum(batch.memory_bytes for batch in self._batches.values())
         for batch in self._batches.values():

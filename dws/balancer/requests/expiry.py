@@ -30,14 +30,14 @@ class Expiry:
         """Wall-clock time minus monotonic time."""
         self._held_until = -inf
         self._last = 0
-        """The number of the last expiry decision. Only one is written at a time."""
+        """The number of the last catalog change that removed expired pages. One is written at a time."""
 
     @property
     def knows_time(self) -> bool:
         return self._offset_s is not None
 
     def expiry_after(self, keep_s: float, now: float) -> int:
-        """Return the Unix time `keep_s` seconds from now. `knows_time` must be True."""
+        """Return the Unix time `keep_s` seconds from now. A timer tick must have supplied the wall clock."""
         assert self._offset_s is not None
         return min(TIME_MAX, ceil(now + self._offset_s + keep_s))
 

@@ -1,9 +1,9 @@
-"""Cache leases: lease holders are notified of each durable decision before it becomes visible.
+"""Cache leases: clients that cache lookups are notified of each catalog change before it becomes visible.
 
-`due` releases decisions in order. A decision is released once every lease that was valid when it became
-durable has expired or its holder has acknowledged the decision. Later leases cause no wait, because the reply
-that grants them includes the decision. Other components treat a waiting decision as still being written.
-Leases granted by an earlier run of the balancer are handled in request_router.py.
+Changes (decisions) become visible in order. Each waits until every client that held a lease when the change
+reached the disk has acknowledged it, or that lease has expired. Later leases cause no wait, because the reply
+that grants them includes the change. Other components treat a waiting change as still being written. Leases
+granted by an earlier run of the balancer are handled in request_router.py.
 """
 
 from collections import Counter, deque
@@ -26,7 +26,7 @@ BARRED_S: Final = 10.0
 
 
 class _Poll(Struct):
-    """A long-polling Hold request that is waiting for changes."""
+    """A client's long-poll request to renew its cache lease, which waits for pages to change."""
 
     token: int
     heard: Mark | None
@@ -43,7 +43,8 @@ class _Holder(Struct, eq=False):
 
 
 class _PendingDecision(Struct):
-    """A durable decision that is not visible yet. `awaited` maps lease holders to their lease expiry."""
+    """A catalog change that is on disk but stays invisible until caching clients acknowledge it. `awaited`
+    maps those clients to the ends of their leases."""
 
     number: int
     names: list[str]
@@ -61,11 +62,11 @@ class Leases:
         self._states = 0
 
     def shown(self) -> Mark | None:
-        """Return the catalog position to attach to lookup replies, or None if there are no lease holders."""
+        """Return the catalog version to attach to lookup replies, or None if no client has a cache lease."""
         return Mark(self._start, self._shown, self._states) if self._holders else None
 
     def asked(self, token: int, hold: Hold, now: float) -> Effects:
-        """Handle a request to take, renew or release a lease. Call `due` afterwards."""
+        """Handle a request to take, renew or release a cache lease. It may unblock changes: call `due`."""
         if not self._lease_s:
             return [Answer(token, Error(BadRequest.code, "leases are disabled: the balancer's lease_s is 0"))]
         if hold.holder not in self._holders and len(self._holders) >= HOLDERS_MAX:
@@ -88,7 +89,7 @@ class Leases:
         return effects if can_wait else effects + self._reply(holder)
 
     def persisted(self, number: int, names: list[str], now: float) -> Effects:
-        """Notify lease holders that the next decision is durable and may change the pages in `names`."""
+        """Notify caching clients that the next catalog change is on disk and may affect these pages."""
         awaited = {holder: holder.until for holder in self._holders.values() if now < holder.until}
         self._pending.append(_PendingDecision(number, names, awaited))
         return self._reply_all()
@@ -99,7 +100,7 @@ class Leases:
         return self._reply_all()
 
     def due(self, now: float) -> int | None:
-        """Return the number of the next decision if it may become visible now, otherwise None."""
+        """Return the number of the next catalog change if no cache lease delays it any more, else None."""
         if not self._pending:
             return None
         first = self._pending[0]
@@ -113,7 +114,7 @@ class Leases:
         return self._shown
 
     def tick(self, now: float) -> Effects:
-        """Renew leases, and forget holders that have gone away."""
+        """Reply to cache lease requests that have waited long enough, and forget clients that are gone."""
         effects: Effects = []
         for key, holder in list(self._holders.items()):
             if holder.poll is not None:
@@ -135,7 +136,7 @@ class Leases:
         return [Answer(poll.token, Held(self._position(), self._changed_since(poll.heard), poll.lease_s))]
 
     def _changed_since(self, heard: Mark | None) -> list[str] | None:
-        """Return the pages changed since position `heard`, or None if any page may have changed."""
+        """Return the pages changed since a client's last notification, or None if any may have changed."""
         if heard is None or (heard.start, heard.states) != (self._start, self._states):
             return None
         news = [each.names for each in self._pending if each.number > heard.decision]
@@ -148,7 +149,7 @@ class Leases:
         return [Answer(token, Error(Refused.code, text))]
 
     def check(self) -> None:
-        """Assert that no decision is skipped and that no Hold request waits while changes are unreported."""
+        """Assert that pending catalog changes have no gaps, and that all waiting clients are up to date."""
         position = self._position()
         assert [each.number for each in self._pending] == list(range(self._shown + 1, position.decision + 1))
         assert all(each.poll is None or each.poll.heard == position for each in self._holders.values())

@@ -81,8 +81,8 @@ class Lookup:
         self._penalties: dict[str, dict[int, float]] = {}
 
     def locate(self, request: Locate, now: float) -> Located | Error:
-        """Return each page's version and holders, best first, and charge a read to the best holder. Return an
-        error if the catalog is or may be outdated."""
+        """Return each page's version and servers, best first, and add one read to the best server's load.
+        Return an error if the catalog is or may be outdated."""
         if self._members.behind is not None:
             return self._members.behind
         pages, groups = self._catalog.packed, self._catalog.groups.numbered
@@ -145,13 +145,14 @@ class Lookup:
         return Located(self._epoch, table, self._members.refs(), found, later, self._private, self._shown())
 
     def states_changed(self) -> None:
-        """Clear the caches after a server's state or replicas may have changed."""
+        """Clear the cached lists of live servers and their distances, after a server may have changed."""
         self._live_of.clear()
         self._penalties.clear()
 
     def _penalties_for(self, place: str) -> dict[int, float]:
-        """Return each server's distance penalty for a client at `place`, or {} if all are equal. The penalty
-        is near_s for each level of the client's place that the server does not share."""
+        """Return each server's distance from a client at `place` as a penalty in seconds, or {} if all are
+        equal. Each of the client's failure domains (region, room) that the server is outside of adds
+        `near_s`."""
         penalties = self._penalties.get(place)
         if penalties is None:
             if len(self._penalties) >= _PLACES_MAX:
@@ -162,7 +163,7 @@ class Lookup:
         return penalties
 
     def _near_first(self, holders: list[int], penalties: dict[int, float], now: float) -> list[int]:
-        """Sort holders nearest first, keeping ties in order, unless the nearest is too busy to be fastest."""
+        """Sort a page's servers nearest first. If the nearest is busy, add queueing time to the distance."""
         holders = sorted(holders, key=penalties.__getitem__)
         backlog_s = self._loads.backlog_s
         if backlog_s(holders[0], now) > self._near_s:
@@ -170,7 +171,8 @@ class Lookup:
         return holders
 
     def find_live(self, holders: tuple[int, ...]) -> tuple[int, ...]:
-        """Return and cache the live servers among `holders`. Suspects are used only as a last resort."""
+        """Return and cache the live servers among `holders`. Unhealthy ones are used only as a last resort.
+        """
         servers = [self._members.by_number[number] for number in holders]
         live = [server for server in servers if server.live]
         preferred = [server for server in live if server.preferred]
@@ -178,7 +180,7 @@ class Lookup:
         return found
 
     def preview(self, holders: tuple[int, ...], place: str, now: float) -> list[int]:
-        """Return the live holders in the order that the next lookup would use, without affecting it."""
+        """Return a page's live servers in the order that the next lookup would use, without side effects."""
         live = self.find_live(holders)
         if len(live) < 2:
             return list(live)
@@ -223,7 +225,7 @@ class Choices:
         self._text = REASONS[policy]
         self._ring: deque[_Sample] = deque(maxlen=CHOICES_MAX)
         self.due = 0.0
-        """The earliest time for the next sample."""
+        """The earliest time at which another lookup is sampled for status reports."""
 
     def note(
         self,
@@ -235,7 +237,7 @@ class Choices:
         now: float,
         penalties: dict[int, float] | None = None,
     ) -> None:
-        """Record a sample of the lookup of `name`. `found` is its element of `Located.pages`."""
+        """Record which server a lookup chose and why, for status reports. `found` is the lookup's result."""
         version, *_, live = found or (0, ())
         if not live:
             return

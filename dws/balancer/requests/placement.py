@@ -36,7 +36,7 @@ _RUN_S: Final = 0.05
 
 
 class _Run(Struct):
-    """The servers that currently receive small batches, and the limits of this run."""
+    """The servers that receive consecutive small uploads, with how many more they get and until when."""
 
     targets: list[int]
     left: int
@@ -112,7 +112,7 @@ class Placement:
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 
     def direct_backups(self, batch: Batch, now: float) -> list[ServerRef]:
-        """Return the backups that the client should upload to directly, or [] if the batch is too large."""
+        """Return the backup servers that the client should upload to itself, or [] for a large batch."""
         if not batch.may_be_direct:
             return []
         batch.direct_until = now + _DIRECT_S
@@ -151,11 +151,11 @@ class Placement:
     def _backups(
         self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
     ) -> list[int]:
-        """Choose up to `missing` servers to copy the batch to.
+        """Choose up to `missing` backup servers to copy the batch to.
 
-        The order of preference is: the batch's own targets, other eligible servers, suspect targets, and
-        servers that cannot reach any source. The last two kinds are not used for the `slow` extra jobs that
-        only hedge against slow servers.
+        Servers assigned to the batch come first, then other eligible servers. Unhealthy or partitioned
+        servers come last, and are not used for the `slow` extra jobs, which duplicate copies that may be
+        stalled.
         """
         by_number, reaches = self._members.by_number, self._partitions.reaches
         targets = [number for number in batch.targets if by_number[number].keeps_uploads]
@@ -254,7 +254,7 @@ class Placement:
         return not self._members.by_number[batch.targets[0]].keeps_uploads
 
     def _direct(self, batch: Batch, taken: set[int], now: float) -> list[int]:
-        """Return the targets that the client is still uploading to directly, excluding suspect servers."""
+        """Return the healthy servers that the client itself is still expected to upload the batch to."""
         if now >= batch.direct_until:
             return []
         by_number = self._members.by_number
@@ -277,7 +277,7 @@ class Placement:
         return targets
 
     def _without_origin(self, batch: Batch, avoid: set[int]) -> set[int]:
-        """Return the candidates that lack the page this batch is copied from, unless all of them lack it."""
+        """For a server-side copy, return the servers that lack the source page, or none if all lack it."""
         if not batch.origins:
             return set()
         candidates = set(self.candidates(batch.size_bytes)) - avoid
@@ -295,7 +295,8 @@ class Placement:
 
     def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
         """Return the primary and backup servers for an upload, or an error if there are too few. A server in
-        `avoid` is never the primary. It is a backup only if no other is equally well separated."""
+        `avoid` is never the primary, and is a backup only if no other is in an equally good failure domain.
+        """
         candidates = self.candidates(size_bytes)
         targets = self._partitions.choose(self._in_order(candidates, copies, [], avoid), copies)
         if targets and targets[0] in avoid:
@@ -338,8 +339,8 @@ class Placement:
             self._loads.reserve(number, size_bytes)
 
     def place_again(self, batch: Batch, avoid: set[int]) -> Error | None:
-        """Choose new targets if the primary lacks the batch and is unusable. Return an error on failure. A
-        server that already has the batch becomes the primary, because it can acknowledge immediately."""
+        """Choose new servers for an upload whose primary server failed before storing it, or return an error.
+        A server that already has the batch becomes the primary, because it can acknowledge at once."""
         primary, holders = batch.targets[0], self.holders(batch)
         if primary in holders or (primary not in avoid and self._members.by_number[primary].keeps_uploads):
             return None

@@ -34,12 +34,13 @@ class ReportValidator:
         self._logged: dict[tuple[int, str], int] = {}  # (server, kind) → the incarnation last logged
 
     def beat(self, server: Server, beat: Beat) -> Effects | None:
-        """Return None if the heartbeat's metrics are plausible, otherwise the log effects."""
+        """Return None if a heartbeat's metrics are plausible, otherwise a list of warnings to log."""
         fault = self._loads.validate_beat(server.number, beat)
         return self.refuse(server, FIGURES, fault) if fault else None
 
     def records(self, server: Server, records: list[Record]) -> Effects:
-        """Warn about implausible records. They are still added to the server's inventory."""
+        """Warn if a web server reports an unknown page version or a wrong digest. The report is still used.
+        """
         effects: Effects = []
         newest = self._batches.newest_version
         for record in records:
@@ -52,7 +53,7 @@ class ReportValidator:
         return effects
 
     def refuse(self, server: Server, what: str, text: str) -> Effects:
-        """Count an implausible report, and log the first of its kind from this server incarnation."""
+        """Count a web server's implausible report. Each kind is logged once per run of that server."""
         self._counters[f"impossible: {what}"] += 1
         if self._logged.get((server.number, what)) == server.incarnation:
             return []
