@@ -767,7 +767,7 @@ class Applied(_Message, tag="applied"):
 
 
 class ReadCatalog(_Message, tag="read-catalog"):
-    """A request from another balancer for a chunk of catalog snapshot `copy`, or of a new one if empty."""
+    """A balancer's request for a chunk of a catalog snapshot. `copy` is its id, or empty to start one."""
 
     copy: OptionalId
     offset: Count
@@ -1079,7 +1079,7 @@ class Visits(_Message, tag="visits"):
 
 
 class Counted(_Message, tag="counted"):
-    """The reply to a traffic report. `number` is the web server's id, or -1 until it has registered."""
+    """The reply to a traffic report. `number` is the web server's number, or -1 until it registers."""
 
     number: Annotated[int, Meta(ge=-1, le=65_535)]
     epoch: Epoch

@@ -105,7 +105,7 @@ class PageReading:
         """Check and store the page's per-chunk digests. Raise WrongBytes if they or a chunk are corrupt."""
         has_right_length = len(joined) == -(-self._page.size // CHUNK_BYTES) * 32
         if not has_right_length or blake3(joined).digest() != self._page.list_digest:
-            raise WrongBytes(f"wrong digest list for {self._page.name}", source)
+            raise WrongBytes(f"received corrupt chunk checksums for {self._page.name}", source)
         self.digests = joined
         self._verify_chunks()
 

@@ -161,7 +161,7 @@ class Rebuild:
             source.retry_at = now + _RETRY_S
             return []
         if answer.after and answer.after <= source.cursor:
-            source.fault = f"its manifest cursor does not advance in bucket {answer.bucket}"
+            source.fault = f"listing its pages makes no progress in hash bucket {answer.bucket}"
             source.records = []
             text = f"skipped {source.hello.name}: {source.fault}. Restart or repair that server"
             return [Log("error", text)]
@@ -210,7 +210,7 @@ class Rebuild:
         silent_s = now - source.heard_at
         if source.awaited and silent_s >= self._config.rebuild_absent_s:
             source.absent = True
-            text = f"{source.hello.name} has sent no manifest data for {silent_s:.0f} s: "
+            text = f"{source.hello.name} has sent none of its page list for {silent_s:.0f} s: "
             effects.append(Log("warning", f"{text}it is skipped unless it responds before the rebuild ends"))
         return effects
 
@@ -255,7 +255,7 @@ class Rebuild:
             Log("warning", _NOT_RECOVERED),
         ]
         if absent:
-            text = f"servers not read: {', '.join(absent)}; pages stored only there are kept and reported"
+            text = f"servers not read: {', '.join(absent)}; their data is kept, but may not be in the catalog"
             effects.append(Log("warning", text))
         return effects
 

@@ -60,7 +60,7 @@ _ROUTE_BITS: Final = 2
 #: The memory limit for requests that are delayed after a restart, and the overhead counted per request.
 _HELD_BACK_BYTES: Final = 16 * MIB
 _REQUEST_BYTES: Final = 500
-_STARTING: Final = Error(TryAgain.code, "this balancer has just started, and too many requests wait", 0.1)
+_STARTING: Final = Error(TryAgain.code, "the balancer is still starting and its request queue is full", 0.1)
 
 _TEXT_MAX: Final = 500
 _ONLY_ONE: Final = Error(Refused.code, "cannot copy the catalog: this balancer does not run with --peers")

@@ -146,7 +146,7 @@ def test_a_server_that_falls_silent_is_waited_for_by_name_then_left_out() -> Non
     site.wait(CONFIG.rebuild_absent_s)
     assert site.versions() == {"/a": make_version(7, 1)}, "half a manifest may show half a batch"
     assert site.told("warning", "web-2", "12 s", "skipped")
-    assert site.told("warning", "not read", "web-2", "kept and reported")
+    assert site.told("warning", "not read", "web-2", "their data is kept")
     known = {each.name for each in site.result.servers} if site.result else set()
     assert known == {"web-1", "web-2"}, "known, so that its pages are awaited"
 
@@ -193,7 +193,7 @@ def test_a_cursor_that_does_not_rise_is_the_servers_fault(cursors: list[bytes]) 
         question.bucket, [record("/wrong", 9)], next(pages)
     )
     site.hello("web-2", record("/a", 9))
-    assert len(site.told("error", "skipped web-2", "cursor")) == 1
+    assert len(site.told("error", "skipped web-2", "makes no progress")) == 1
     site.hello("web-2", record("/a", 9))
     assert len(site.told("error")) == 1, "the same life is not read again"
     site.wait(CONFIG.rebuild_quiet_s + 0.5)

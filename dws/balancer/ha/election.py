@@ -427,11 +427,11 @@ class LeaderElection:
         return self._read(tag.checks, now) if tag.checks or not self._has_all else []
 
     def _no_log(self, now: float) -> Effects:
-        """Create the missing log in etcd. Stop instead if this catalog has used a log before: it was lost."""
+        """Create the missing log in etcd, or stop the balancer if an earlier log has been lost."""
         if self._position.digest:
             return self._leave(
                 f"etcd has no log any more, but this catalog has applied {self._position.number} entries "
-                "from it: etcd lost its data, or this is a different etcd. Nothing was dropped. Start the "
+                "from it: etcd lost its data, or this is a different etcd. No data was deleted. Start the "
                 "balancer with the newest catalog once with `--peers none`, then again with --peers",
                 error=True,
             )
@@ -475,7 +475,7 @@ class LeaderElection:
                 error=True,
             )
         if self._position.log and leader and decode_leader(leader[0].value).epoch >= self._epoch:
-            return self._leave("the log was recreated from another catalog: copying that catalog", copy=True)
+            return self._leave("the log in etcd was recreated: copying the leader's catalog", copy=True)
         return self._leave(
             "this catalog has diverged from its cluster's log in etcd. To keep this catalog, stop the other "
             "balancers and delete the log (`etcdctl del --prefix`). Otherwise, move this catalog away",
@@ -554,7 +554,7 @@ class LeaderElection:
         if self._proposal is None or self._proposal.position != self._position:
             epoch = max(self._epoch, self.leader.epoch if self.leader else 0) + 1
             if epoch >= 1 << EPOCH_BITS:
-                raise OverflowError(f"epochs are used up: {epoch} would not fit in {EPOCH_BITS} bits")
+                raise OverflowError(f"too many leader elections: epoch {epoch} exceeds {EPOCH_BITS} bits")
             nonce = self._rng.getrandbits(63)
             leader_value = encode(Leader(self._me.id, epoch, nonce, self._me.name, self._me.endpoint))
             start = encode(LogEntry(self._position.digest, self._cluster, epoch, nonce, []))

@@ -87,7 +87,7 @@ def _other_position(position: Position, items: list[Item]) -> EndRun | None:
     if not items:
         return EndRun(
             f"the log in etcd ends before entry {position.number}, which this catalog already has: etcd was "
-            "restored from a backup. Nothing was dropped. Start the balancer with the newest "
+            "restored from a backup. No data was deleted. Start the balancer with the newest "
             "catalog once with `--peers none`, then again with --peers and a new etcd prefix",
             error=True,
         )
@@ -112,7 +112,7 @@ def _follow(position: Position, items: list[Item]) -> ReadResult | EndRun:
 def _other_entry(number: int) -> EndRun:
     return EndRun(
         f"log entry {number} in etcd differs from the entry in this catalog: etcd was restored from a backup "
-        "and written to since. Nothing was dropped. Move this catalog away so that it is copied from "
+        "and written to since. No data was deleted. Move this catalog away so that it is copied from "
         "another balancer, or, to keep this catalog, start the balancer once with `--peers none`",
         error=True,
     )

@@ -97,7 +97,7 @@ class Members:
         if hello.cluster and hello.cluster != self._head.cluster:
             return WrongCluster(
                 f"server {hello.name} belongs to cluster {hello.cluster.hex()}, but this catalog belongs to "
-                f"{self._head.cluster.hex()}; nothing was dropped. Start the balancer on the right catalog, "
+                f"{self._head.cluster.hex()}; no data was deleted. Start the balancer on the right catalog, "
                 f"or with --rebuild if that is lost"
             )
         if self._is_from_before_rebuild(hello):
@@ -105,16 +105,18 @@ class Members:
             knows_start, decision = True, max(decision, hello.decision)
         if hello.cluster and not knows_start:
             return BehindCatalog(
-                f"this catalog is an old copy: it does not know start {hello.start_epoch} of the balancer, "
-                f"which {hello.name} saw; nothing was dropped. Restore the newest catalog, or use --rebuild"
+                f"this catalog is an old copy: it has no record of balancer run {hello.start_epoch}, which "
+                f"{hello.name} saw; no data was deleted. Restore the newest catalog, or use --rebuild"
             )
         if hello.decision > decision:
             return BehindCatalog(
-                f"{hello.name} has seen decision {hello.decision}, but this catalog ends at {decision}, so "
-                f"it is an old copy; nothing was dropped. Restore the newest catalog, or start with --rebuild"
+                f"{hello.name} has seen catalog change {hello.decision}, but this catalog ends at "
+                f"{decision}, so it is an old copy; no data was deleted. Restore the newest catalog, or "
+                "start with --rebuild"
             )
         if not hello.cluster and hello.pages:
-            return Refused(f"{hello.name} has {hello.pages} pages but no cluster: adopt them with --rebuild")
+            text = f"{hello.name} has {hello.pages} pages but no cluster id"
+            return Refused(f"{text}: start the balancer with --rebuild to add them to its catalog")
         if known is not None and hello.incarnation < known.incarnation:
             return Stale(f"a newer run of {hello.name} has registered; is its data directory in use twice?")
         if any(self._has_same_name(server, hello) for server in self.by_number.values()):

@@ -136,7 +136,7 @@ class Server(Struct, eq=False):
         self._update_state("contested")
 
     def set_health(self, why: str, now: float) -> bool:
-        """Set why the server is unhealthy ("" if healthy). Return True if it became or ceased to be so."""
+        """Set why the server is unhealthy ("" if healthy). Return True if it switched between the two."""
         changed = bool(why) != bool(self.unhealthy)
         self.unhealthy = why
         if changed:

@@ -118,7 +118,7 @@ class Maintenance:
 
     def _refusal_to_forget(self, server: Server, request: Forget) -> DwsError | None:
         if server.liveness != DEAD:
-            return Refused(f"{server.name} is {server.state}: stop it first, and wait until it is shown dead")
+            return Refused(f"{server.name} is {server.state}: stop it first, and wait for its state `dead`")
         if request.force:
             return None
         joining = self._members.still_to_sync()

@@ -149,7 +149,7 @@ class Rebalancer:
         return stored(self._catalog.groups, self._repair.replicas.counting)
 
     def _only(self, takers: frozenset[int], full: Utilization) -> Utilization:
-        """Return the bytes stored on each of `takers`, except servers that are out of space below the mean.
+        """Return the bytes stored per server, omitting those that should get pages but have no space.
         """
         some = {number: size_bytes for number, size_bytes in full.items() if number in takers}
         mean = sum(some.values()) / len(some) if some else 0.0

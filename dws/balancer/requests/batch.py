@@ -157,7 +157,7 @@ def _validate_extras(pages: list[PutPage]) -> Error | None:
     total = sum(len(page.name.encode()) + len(page.packed_extra) for page in pages)
     if total > BATCH_METADATA_MAX_BYTES:
         size = f"{total:,} bytes (limit: {BATCH_METADATA_MAX_BYTES:,})"
-        return Error(OverBound.code, f"the batch's page names and extras take {size}; put fewer at once")
+        return Error(OverBound.code, f"page names and user metadata take {size}; put fewer pages at once")
     return None
 
 

@@ -483,7 +483,8 @@ class Batches:
 
     def _refuse(self, batch_id: bytes) -> Outcome:
         """Mark a batch id that this balancer run does not know as failed, so that it can never commit."""
-        outcome = Outcome(NEVER, 0, 0, 0, text="no such batch in this epoch; none of its pages are visible")
+        text = "the balancer has no record of this write since its last start; no page was changed"
+        outcome = Outcome(NEVER, 0, 0, 0, text=text)
         self._remember(batch_id, outcome)
         return outcome
 
@@ -503,13 +504,13 @@ class Batches:
                 self._effects.append(Answer(waiter[0], outcome))
 
     def _stale(self) -> Error:
-        text = f"stale epoch (current: {self._head.epoch}): query the batch's outcome, then reserve again"
-        return Error(Stale.code, text)
+        text = f"the request is for another run of the balancer (current epoch: {self._head.epoch})"
+        return Error(Stale.code, f"{text}: check whether the write took effect, then retry it")
 
     def _next_version(self) -> int:
         self._counter += 1
         if self._counter >= 1 << COUNTER_BITS:
-            raise OverflowError("this epoch has run out of version numbers: restart the balancer")
+            raise OverflowError("page version numbers are exhausted for this run: restart the balancer")
         return make_version(self._head.epoch, self._counter)
 
     def _collect(self, *more: Effect) -> Effects:

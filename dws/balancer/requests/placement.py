@@ -377,9 +377,10 @@ class Placement:
                 return Error(TryAgain.code, text, _RETRY_S)
             free = sorted((self._loads.bytes_free(server.number) for server in alive), reverse=True)
             if free[copies - 1] < size_bytes:
-                text = f"not enough disk space for {size_bytes:,} bytes on each of {copies} servers, only for"
-                return Error(Full.code, f"{text} {max(0, free[copies - 1]):,}: remove pages, or add a server")
-            return Error(TryAgain.code, "all servers with free space are busy or being avoided", _RETRY_S)
+                text = f"not enough disk space for {size_bytes:,} bytes on each of {copies} servers"
+                text += f" (available: {max(0, free[copies - 1]):,} bytes)"
+                return Error(Full.code, f"{text}: remove pages, or add a server")
+            return Error(TryAgain.code, "servers with free space are busy or failed this client", _RETRY_S)
         # Any server that is not dead may become usable soon: it may not have registered since the balancer
         # started, or it may be briefly unresponsive.
         if sum(server.liveness != DEAD and not server.draining for server in servers) >= copies:

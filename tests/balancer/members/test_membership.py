@@ -70,8 +70,8 @@ def welcomed(to: Members, each: Hello, now: float = 0.0) -> None:
         ({}, True, "", ""),
         ({"cluster": b"", "start_epoch": 0, "decision": 0}, False, "", ""),
         ({"cluster": OTHERS}, True, "wrong-cluster", OTHERS.hex()),
-        ({}, False, "behind", f"start {EPOCH}"),
-        ({"decision": DECISION + 1}, True, "behind", f"decision {DECISION + 1}"),
+        ({}, False, "behind", f"balancer run {EPOCH}"),
+        ({"decision": DECISION + 1}, True, "behind", f"catalog change {DECISION + 1}"),
         ({"cluster": b"", "decision": 0, "pages": 3}, False, "refused", "3 pages"),
         ({"pages_endpoint": "tcp://*:5"}, True, "bad-request", "tcp://*:5"),
         ({"jobs_endpoint": "ipc:///tmp/x"}, True, "bad-request", "ipc"),
@@ -88,7 +88,7 @@ def test_a_hello_is_examined_for_its_cluster_its_start_and_its_decision(
 def test_the_error_says_which_side_is_behind_and_what_to_do() -> None:
     refusal = members().examine(hello(decision=DECISION + 1), True, DECISION)
     assert f"this catalog ends at {DECISION}" in str(refusal)
-    assert "nothing was dropped" in str(refusal) and "--rebuild" in str(refusal)
+    assert "no data was deleted" in str(refusal) and "--rebuild" in str(refusal)
 
 
 def test_a_hello_of_an_earlier_incarnation_is_refused() -> None:
