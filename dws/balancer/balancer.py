@@ -340,12 +340,12 @@ class Balancer:
         return effects + self._changed(changed, now)
 
     def _answered(self, event: Answered, now: float) -> Effects:
-        return self._asked(event.tag, event.message, now)
+        return self._dispatch_reply(event.tag, event.message, now)
 
     def _unanswered(self, event: Unanswered, now: float) -> Effects:
-        return self._asked(event.tag, None, now)
+        return self._dispatch_reply(event.tag, None, now)
 
-    def _asked(self, purpose: Any, answer: Any, now: float) -> Effects:
+    def _dispatch_reply(self, purpose: Any, answer: Any, now: float) -> Effects:
         """Pass a web server's reply to the component that asked. A wrong reply type counts as a timeout."""
         server = self.members.by_number[purpose.server]
         match purpose:

@@ -53,7 +53,7 @@ class _Source(Struct):
     retry_at: float = inf
     records: list[Record] = []
     absent: bool = False
-    fault: str = ""
+    skip_reason: str = ""
     """Why the rebuild ignores this web server until it restarts, or "" if it is not ignored."""
 
     @property
@@ -62,7 +62,7 @@ class _Source(Struct):
 
     @property
     def awaited(self) -> bool:
-        return not (self.done or self.absent or self.fault)
+        return not (self.done or self.absent or self.skip_reason)
 
 
 class _Reading(Purpose, frozen=True):
@@ -147,7 +147,7 @@ class Rebuild:
 
     def _source_of(self, reading: _Reading) -> _Source | None:
         for source in self._sources.values():
-            if reading == _Reading(source.number, source.asked) and not (source.done or source.fault):
+            if reading == _Reading(source.number, source.asked) and not (source.done or source.skip_reason):
                 return source
         return None
 
@@ -161,9 +161,9 @@ class Rebuild:
             source.retry_at = now + _RETRY_S
             return []
         if answer.after and answer.after <= source.cursor:
-            source.fault = f"listing its pages makes no progress in hash bucket {answer.bucket}"
+            source.skip_reason = f"listing its pages makes no progress in hash bucket {answer.bucket}"
             source.records = []
-            text = f"skipped {source.hello.name}: {source.fault}. Restart or repair that server"
+            text = f"skipped {source.hello.name}: {source.skip_reason}. Restart or repair that server"
             return [Log("error", text)]
         source.heard_at = self._news_at = now
         source.absent = False
@@ -241,7 +241,7 @@ class Rebuild:
         return f"{source.bucket} of {MANIFEST_BUCKETS} buckets read{silence}"
 
     def _skipped(self) -> list[str]:
-        return [source.hello.name for source in self._sources.values() if source.absent or source.fault]
+        return [source.hello.name for source in self._sources.values() if source.absent or source.skip_reason]
 
     def _never_connected(self) -> list[str]:
         return [known.name for key, known in self._expected.items() if key not in self._sources]

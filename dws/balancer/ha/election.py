@@ -420,8 +420,8 @@ class LeaderElection:
         self._log_seen_at = now
         self._error = ""
         self._observe_leader(leader, alive, now)
-        if fault := self._check_log(decode_log_identity(cluster[0].value), leader, oldest):
-            return fault
+        if end_run := self._check_log(decode_log_identity(cluster[0].value), leader, oldest):
+            return end_run
         self._oldest = number_of(oldest[0]) if oldest else 0
         self._has_all = bool(end) and int(end[0].value, 16) <= self._position.number
         return self._read(tag.checks, now) if tag.checks or not self._has_all else []

@@ -76,8 +76,8 @@ class LogReader:
         is_quick = now - tag.asked_at <= QUICK_S
         self._count = min(2 * self._count, ENTRIES_MAX) if is_quick else max(1, self._count // 2)
         items = list(answer.found[0])
-        if tag.checks and (fault := _other_position(tag.position, items)):
-            return fault
+        if tag.checks and (end_run := _other_position(tag.position, items)):
+            return end_run
         return _follow(tag.position, items)
 
 

@@ -76,8 +76,8 @@ class Standby:
             ClientAsked: lambda event, now: [Answer(event.token, not_leading())],
             ServerAsked: self._server_asked,
             Beaten: self._beaten,
-            Answered: lambda event, now: self._asked(event.tag, event.message, now),
-            Unanswered: lambda event, now: self._asked(event.tag, None, now),
+            Answered: lambda event, now: self._dispatch_reply(event.tag, event.message, now),
+            Unanswered: lambda event, now: self._dispatch_reply(event.tag, None, now),
             DecisionsApplied: self._decided,
             Tick: self._tick,
         }
@@ -180,7 +180,7 @@ class Standby:
         request = Changes(server.incarnation, shown)
         return [Ask(server.number, request, RecentChanges(server.number), _TIMEOUT_S)]
 
-    def _asked(self, purpose: Any, answer: Any, now: float) -> Effects:
+    def _dispatch_reply(self, purpose: Any, answer: Any, now: float) -> Effects:
         server = self._by_number.get(purpose.server)
         if isinstance(purpose, RecentChanges):
             self._asking.discard(purpose.server)

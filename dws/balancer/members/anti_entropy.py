@@ -79,7 +79,7 @@ class AntiEntropy:
     ) -> None:
         self._catalog = catalog
         # Server → (incarnation, change number) up to which a former standby already knows its pages.
-        self._shown = dict(shown or {})
+        self._preloaded = dict(shown or {})
         self._config = config
         self._sessions: dict[int, _Session] = {}
 
@@ -110,7 +110,7 @@ class AntiEntropy:
         session.ahead = {}
         session.asked += 1
         session.shown, session.awaited = -1, None
-        incarnation, number = self._shown.pop(server.number, (0, 0))
+        incarnation, number = self._preloaded.pop(server.number, (0, 0))
         if incarnation == server.incarnation:
             session.shown = number
             return [self._ask(server.number, session, Changes(incarnation, number))]

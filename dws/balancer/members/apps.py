@@ -36,11 +36,11 @@ from patterns.heartbeat import Watcher
 SUSPECT_S: Final = 2.0
 DEAD_S: Final = 5.0
 #: How long a dead process stays in the status output.
-SHOWN_S: Final = 60.0
+DEAD_LISTED_S: Final = 60.0
 #: After this long, a newly started balancer has heard from all processes.
 SETTLED_S: Final = 3.0
 #: After this long, all HTTP processes know that an app process is draining. They poll once a second.
-TOLD_S: Final = 2.0
+NOTIFIED_S: Final = 2.0
 
 _IDLE: Final = AppBeat(0, 0, 0, 0, 0.0, [], 0.0)
 
@@ -62,7 +62,7 @@ class _Process:
     @property
     def is_idle(self) -> bool:
         """True if the process is draining, has finished its requests and will receive no more."""
-        return self.left_at is not None and not self.beat.busy and self.beat_at >= self.left_at + TOLD_S
+        return self.left_at is not None and not self.beat.busy and self.beat_at >= self.left_at + NOTIFIED_S
 
 
 class AppRegistry:
@@ -85,8 +85,8 @@ class AppRegistry:
     def hello(self, hello: AppHello, now: float) -> AppWelcome | Error:
         known = self._processes.get(hello.peer)
         if known is None or known.hello != hello:
-            if fault := _validate(hello):
-                return Error(BadRequest.code, f"{hello.name[:200]}: {fault}")
+            if problem := _validate(hello):
+                return Error(BadRequest.code, f"{hello.name[:200]}: {problem}")
             self._has_changed = True
             if known is not None:
                 known.hello = hello
@@ -109,7 +109,7 @@ class AppRegistry:
         self._has_changed |= bool(self._watcher.poll(now))
         for peer, process in list(self._processes.items()):
             # A process that shut down cleanly need not stay in the status output.
-            if now - self._heard_at(peer) >= (DEAD_S if process.hello.ending else SHOWN_S):
+            if now - self._heard_at(peer) >= (DEAD_S if process.hello.ending else DEAD_LISTED_S):
                 self._watcher.forget(peer)
                 del self._processes[peer]
                 self._has_changed = True
@@ -216,6 +216,6 @@ def _validate(hello: AppHello) -> str | None:
     if hello.prefix != "/":
         if not hello.prefix.endswith("/"):
             return f"its prefix {hello.prefix[:200]!r} must end with '/'"
-        if fault := site_name_error(hello.prefix[:-1]):
-            return f"its prefix {hello.prefix[:200]!r} {fault}"
+        if problem := site_name_error(hello.prefix[:-1]):
+            return f"its prefix {hello.prefix[:200]!r} {problem}"
     return endpoint_error(hello.endpoint)

@@ -31,7 +31,7 @@ class Probe(Purpose, frozen=True):
 class _Evidence(Struct):
     probe_at: float
     since: float
-    asked: bool = False  # a probe is in flight; only one is sent at a time
+    in_flight: bool = False  # a probe is in flight; only one is sent at a time
     failed: int = 0  # consecutive failed probes
     disk: str = ""  # the disk problem reported by the last heartbeat, if any
 
@@ -66,14 +66,14 @@ class Health:
             self._excused_until = now + PROBE_TIMEOUT_S
         self._ticked = now
         watched = self._watched.items()
-        due = [number for number, evidence in watched if evidence.probe_at <= now and not evidence.asked]
+        due = [number for number, evidence in watched if evidence.probe_at <= now and not evidence.in_flight]
         period = self._config.period_s
         for number in due:
             # Probe again at the next configured fraction of the period, or after probe_s if that is sooner.
             age = now % period
             waits = [part * period - age for part in self._config.probe_fractions if part * period > age]
             self._watched[number].probe_at = now + min([self._config.probe_s, *waits])
-            self._watched[number].asked = True
+            self._watched[number].in_flight = True
         return [Ask(number, Ping(), Probe(number, now), PROBE_TIMEOUT_S) for number in due]
 
     def answered(self, server: Server, now: float) -> bool:
@@ -81,7 +81,7 @@ class Health:
         evidence = self._watched.get(server.number)
         if evidence is None:
             return False
-        evidence.asked = False
+        evidence.in_flight = False
         evidence.failed = 0
         return self._judge(server, evidence, now)
 
@@ -95,7 +95,7 @@ class Health:
         if not self.counts(server.number, asked_at):
             return False
         evidence = self._watched[server.number]
-        evidence.asked = False
+        evidence.in_flight = False
         if now < self._excused_until:
             return False
         evidence.failed += 1

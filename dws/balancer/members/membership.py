@@ -86,10 +86,10 @@ class Members:
         if self.behind is not None:
             return BehindCatalog(self.behind.text)
         for endpoint in (hello.pages_endpoint, hello.jobs_endpoint):
-            if fault := endpoint_error(endpoint):
-                return BadRequest(f"{hello.name} announced an invalid endpoint: {fault}")
-        if hello.http_endpoint and (fault := endpoint_error(hello.http_endpoint, ("http", "https"))):
-            return BadRequest(f"{hello.name} announced an invalid endpoint: {fault}")
+            if problem := endpoint_error(endpoint):
+                return BadRequest(f"{hello.name} announced an invalid endpoint: {problem}")
+        if hello.http_endpoint and (problem := endpoint_error(hello.http_endpoint, ("http", "https"))):
+            return BadRequest(f"{hello.name} announced an invalid endpoint: {problem}")
         try:
             parse_place(hello.place)
         except ValueError as error:

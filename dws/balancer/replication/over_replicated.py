@@ -53,7 +53,7 @@ class Proof(Purpose, frozen=True):
 class _Check(Struct):
     """A pending deletion of excess replicas from one server.
 
-    `asked` maps the servers that keep their replicas to their incarnations. `good` maps those that have
+    `verifiers` maps the servers that keep their replicas to their incarnations. `good` maps those that have
     replied to the pages that they found intact.
     """
 
@@ -61,7 +61,7 @@ class _Check(Struct):
     server: int
     key: GroupKey
     records: dict[str, int]  # name → version
-    asked: dict[int, int]
+    verifiers: dict[int, int]
     good: dict[int, set[str]] = {}
     state: str = VERIFYING
 
@@ -165,9 +165,9 @@ class SurplusReplicas:
             records[name] = entry.version
             size_bytes += entry.size
         stay = [number for number in key.holders if number in self._replicas.counting and number != server]
-        asked = {number: self._members.by_number[number].incarnation for number in stay}
+        verifiers = {number: self._members.by_number[number].incarnation for number in stay}
         self._serial += 1
-        self._checks[self._serial] = _Check(self._serial, server, key, records, asked)
+        self._checks[self._serial] = _Check(self._serial, server, key, records, verifiers)
         timeout_s = VERIFY_TIMEOUT_S + size_bytes / VERIFY_BYTES_S
         return [
             Ask(
@@ -176,20 +176,20 @@ class SurplusReplicas:
                 Proof(number, self._serial),
                 timeout_s,
             )
-            for number, incarnation in asked.items()
+            for number, incarnation in verifiers.items()
         ]
 
     def verified(self, number: int, serial: int, answer: object, now: float) -> None:
         """Handle a server's report on whether its replicas are intact. An error cancels the deletion."""
         check = self._checks.get(serial)
-        if check is None or check.state != VERIFYING or number not in check.asked:
+        if check is None or check.state != VERIFYING or number not in check.verifiers:
             return
         if not isinstance(answer, Verified):
             self._give_up(check, now)
             return
         names = list(check.records)
         check.good[number] = {names[index] for index in answer.good if index < len(names)}
-        if len(check.good) == len(check.asked):
+        if len(check.good) == len(check.verifiers):
             self._drop(check, now)
 
     def _drop(self, check: _Check, now: float) -> None:
@@ -220,10 +220,10 @@ class SurplusReplicas:
         """Return True if the servers that verified their replicas are still usable, and are enough."""
         same = all(
             number in self._replicas.counting and self._members.by_number[number].incarnation == incarnation
-            for number, incarnation in check.asked.items()
+            for number, incarnation in check.verifiers.items()
         )
         server = self._members.by_number[check.server]
-        return same and server.live and len(check.asked) >= self._replicas.wanted(check.key.copies)
+        return same and server.live and len(check.verifiers) >= self._replicas.wanted(check.key.copies)
 
     def _give_up(self, check: _Check, now: float) -> None:
         self._backoff_until[check.key] = now + self._config.garbage_s

@@ -135,11 +135,11 @@ class Rebalancer:
         too_near = self._repair.too_near
         return "misplaced copies" if too_near.jobs or (too_near.pending and not too_near.why) else ""
 
-    def _may_move(self, key: GroupKey, giver: int, taker: int) -> bool:
+    def _may_move(self, key: GroupKey, source: int, target: int) -> bool:
         """Return True if a group of pages can move between two servers without losing a failure domain."""
-        holders = [*self._repair.replicas.counted(key.holders), taker]
-        is_reachable = self._partitions.reaches(taker, key.holders)
-        return is_reachable and giver in self._members.domains.may_drop(holders)
+        holders = [*self._repair.replicas.counted(key.holders), target]
+        is_reachable = self._partitions.reaches(target, key.holders)
+        return is_reachable and source in self._members.domains.may_drop(holders)
 
     def _takers(self) -> frozenset[int]:
         """Return the servers that take part in rebalancing: those that accept writes."""

@@ -109,13 +109,13 @@ class ReplicaCounts:
             if server.unhealthy:
                 server.expire(self._config.dead_s, now)
         self.counting = frozenset(server.number for server in servers if server.counts)
-        awaited = self._await_those_gone(before, now)
+        awaited = self._in_grace_period(before, now)
         if (self.counting, awaited) != (before, self.awaited):
             self.look_again(now)
         self.awaited = awaited
         return self.counting != before
 
-    def _await_those_gone(self, before: frozenset[int], now: float) -> frozenset[int]:
+    def _in_grace_period(self, before: frozenset[int], now: float) -> frozenset[int]:
         """Return the offline servers that still have time to come back before their pages are repaired."""
         by_number, by_id = self._members.by_number, self._members.by_id
         for number in before - self.counting:

@@ -104,20 +104,20 @@ def plan(
         left = float(weight(groups[key].pages, groups[key].size_bytes))
         while left >= PAGE_BYTES:
             moves = (
-                (giver, taker)
-                for giver in _most_first(key.holders, excess)
-                for taker in _most_first(lack, lack)
-                if taker not in key.holders and may_move(key, giver, taker)
+                (source, target)
+                for source in _most_first(key.holders, excess)
+                for target in _most_first(lack, lack)
+                if target not in key.holders and may_move(key, source, target)
             )
             if (move := next(moves, None)) is None:
                 break
             if len(transfers) == _TRANSFERS_MAX:
                 return transfers
-            giver, taker = move
-            size_bytes = min(excess[giver], lack[taker], left)
-            transfers.append(Transfer(key, taker, size_bytes))
-            excess[giver] -= size_bytes
-            lack[taker] -= size_bytes
+            source, target = move
+            size_bytes = min(excess[source], lack[target], left)
+            transfers.append(Transfer(key, target, size_bytes))
+            excess[source] -= size_bytes
+            lack[target] -= size_bytes
             left -= size_bytes
     return transfers
 

@@ -115,9 +115,9 @@ class Batches:
         ended = self._ended(request.batch)
         if ended is not None:
             return self._reserve_ended(request, ended)
-        fault = self._validate(request)
-        if fault is not None:
-            return fault
+        error = self._validate(request)
+        if error is not None:
+            return error
         copies = request.copies or self._config.copies
         conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
         failing = self._failing(conditions, visible_only=True)

@@ -78,12 +78,12 @@ class Placement:
 
     def found(self, batch: Batch, number: int, record: Record) -> bool:
         """Record that a server stores a page of the batch. Return False if it differs from other replicas."""
-        asked = batch.pages[record.name]
-        if record.packed_extra != asked.packed_extra and (asked.packed_extra or len(batch.pages) > 1):
+        requested = batch.pages[record.name]
+        if record.packed_extra != requested.packed_extra and (requested.packed_extra or len(batch.pages) > 1):
             # Use the metadata from Reserve: its size was validated, and older servers do not store any.
-            record = replace(record, packed_extra=asked.packed_extra)
+            record = replace(record, packed_extra=requested.packed_extra)
         first = batch.records.setdefault(record.name, record)
-        if not _is_copy(first, record) or (asked.digest and asked.digest != record.digest):
+        if not _is_copy(first, record) or (requested.digest and requested.digest != record.digest):
             return False
         batch.found.setdefault(number, set()).add(record.name)
         return True

@@ -16,7 +16,7 @@ from dws.messages import Beat, Record
 from dws.names import format_version
 
 #: These strings are part of counter names in the status output.
-FIGURES: Final = "figures that cannot be"
+BAD_METRICS: Final = "figures that cannot be"
 NEVER_GIVEN: Final = "versions that were never given"
 OTHER_BYTES: Final = "other bytes for a visible version"
 WRONG_BUCKET: Final = "records in the wrong bucket"
@@ -35,8 +35,8 @@ class ReportValidator:
 
     def beat(self, server: Server, beat: Beat) -> Effects | None:
         """Return None if a heartbeat's metrics are plausible, otherwise a list of warnings to log."""
-        fault = self._loads.validate_beat(server.number, beat)
-        return self.refuse(server, FIGURES, fault) if fault else None
+        problem = self._loads.validate_beat(server.number, beat)
+        return self.refuse(server, BAD_METRICS, problem) if problem else None
 
     def records(self, server: Server, records: list[Record]) -> Effects:
         """Warn if a web server reports an unknown page version or a wrong digest. The report is still used.

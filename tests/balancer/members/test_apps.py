@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.members.apps import DEAD_S, SETTLED_S, SHOWN_S, SUSPECT_S, TOLD_S, AppRegistry
+from dws.balancer.members.apps import DEAD_LISTED_S, DEAD_S, NOTIFIED_S, SETTLED_S, SUSPECT_S, AppRegistry
 from dws.limits import APPS_MAX
 from dws.messages import AppBeat, AppHello, Apps, AppStatus, AppWelcome, Drain, Error, Maintained, Resume
 
@@ -94,7 +94,7 @@ def test_a_process_gets_requests_from_its_hello_on() -> None:
         (SUSPECT_S - 0.5, "alive", "a1"),
         (SUSPECT_S, "suspect", "a1"),
         (DEAD_S, "dead", ""),
-        (SHOWN_S, "", ""),
+        (DEAD_LISTED_S, "", ""),
     ],
 )
 def test_silence(silence_s: float, state: str, getting: str) -> None:
@@ -217,10 +217,10 @@ def test_a_process_is_drained_once_nobody_can_send_it_more() -> None:
     town = Town()
     town.start("a1")
     town.drain("shop")
-    town.wait(TOLD_S - 0.5)
+    town.wait(NOTIFIED_S - 0.5)
     assert town.states() == "draining"
     town.beats["a1"] = AppBeat(1, 0, 0, 0, 0.0, [], 0.0)
-    town.wait(TOLD_S)
+    town.wait(NOTIFIED_S)
     assert town.states() == "draining"
     town.beats["a1"] = AppBeat(0, 1, 0, 0, 0.0, [], 0.0)
     town.wait(0.5)
