@@ -1,4 +1,4 @@
-"""Diagnosis of nodes that do not respond because of a key mismatch, such as keys on one side only."""
+"""Diagnosis of nodes that do not reply because authentication fails, such as when only one side has keys."""
 
 import logging
 import threading
@@ -48,7 +48,7 @@ def _probe(endpoint: str, key: ClientKey | None, timeout_s: float) -> Handshake:
 
 
 def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
-    """Return the error message for a handshake result, or "" if the handshake was not rejected."""
+    """Return the error message for a failed authentication handshake, or "" if it was not rejected."""
     role = key.role if key else ""
     where = f"the cluster at {endpoint}"
     hint = "to get a key, run `dws keys show ROLE` on a cluster host"
@@ -71,15 +71,15 @@ class KeyMismatchLog:
         self._given_up = self._had_no_keys = False
 
     def silent(self, endpoint: str) -> None:
-        """Start a probe of `endpoint` after a request to it timed out, unless a probe ran recently."""
+        """Test in the background, at most every few seconds, whether a silent peer rejects the key."""
         now = time.monotonic()
         if now >= self._next_probe_at:
             self._next_probe_at = now + _PROBE_INTERVAL_S
             threading.Thread(target=self._diagnose, args=[endpoint], name="dws-refused", daemon=True).start()
 
     def given_up(self) -> bool:
-        """Return True if the caller must recreate its socket, and reset that flag. libzmq never reconnects a
-        socket with keys after it has met a peer without keys."""
+        """Return True, once, if the caller must recreate its socket: libzmq never reconnects an encrypted
+        socket after it has met a peer without encryption."""
         given_up, self._given_up = self._given_up, False
         return given_up
 

@@ -53,11 +53,11 @@ class Keyring:
         """The function that sets the node's current key on a socket, before the socket connects."""
 
     def listening(self, port: str) -> Secure:
-        """Return the function that secures a listening socket. `port` is ALL or NODES."""
+        """Return a function that enables encryption on a listening socket, open to ALL roles or to NODES."""
         return lambda socket: listen(socket, self._keys.identity, port)
 
     def admit(self, port: str, public: bytes, address: str) -> str:
-        """Authenticate a connection for the ZAP handler. Return its user id, or "" to reject it."""
+        """Check a new connection's public key. Return a user id for the peer, or "" to reject the peer."""
         self.refresh()
         role = self._roles.get(public)
         if role == NODE:
@@ -90,7 +90,7 @@ class Keyring:
         return Error(NotAllowed.code, text)
 
     def secrets(self) -> list[Secret]:
-        """Return the currently valid secrets, which are used to verify tokens."""
+        """Return the cluster secrets that have not expired, which are used to verify access tokens."""
         self.refresh()
         return self._valid
 
@@ -143,7 +143,7 @@ class Keyring:
 
 
 def keyring_of(path: Path | None) -> Keyring | None:
-    """Load the keyring from `path`, or return None if `path` is None (a cluster without keys)."""
+    """Load the cluster keys from `path`, or return None if there is no path (authentication is off)."""
     return Keyring(path) if path is not None else None
 
 

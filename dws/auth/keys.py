@@ -41,7 +41,7 @@ _HEADING: Final = """\
 
 @dataclass(frozen=True)
 class ClientKey:
-    """A client's credentials for one role. `server` is the public key of the cluster's nodes."""
+    """A client's credentials for one role, such as admin. `server` is the public key of the cluster."""
 
     role: str
     server: bytes
@@ -70,7 +70,7 @@ class ClientKey:
         return cls.parse(_secret_text(path))
 
     def secure(self, socket: "zmq.Socket[bytes]") -> None:
-        """Set this key on a socket. Call this before the socket connects."""
+        """Configure a socket to authenticate and encrypt with this key. Call this before it connects."""
         dial(socket, self.server, self.pair)
 
     def line(self) -> str:
@@ -89,13 +89,13 @@ class RotatingKey:
 
     @property
     def secure(self) -> Rotating:
-        """The function that gives a socket the current key."""
+        """The function that configures a socket to authenticate with the current key."""
         return Rotating(self.current().server, lambda: self.current().pair)
 
 
 @dataclass(frozen=True)
 class Secret:
-    """A cluster secret, valid until `until` (exclusive). Nodes connect with it from `used_from` onwards."""
+    """A secret from which cluster keys are derived. Nodes use it from `used_from`; it expires at `until`."""
 
     value: bytes = field(repr=False)
     used_from: datetime
@@ -119,7 +119,7 @@ class Secret:
 
 @dataclass(frozen=True)
 class ClusterKeys:
-    """The contents of the cluster key file: the cluster's identity and one or more secrets, newest first."""
+    """The contents of the cluster key file: the cluster's key pair and one or more secrets, newest first."""
 
     identity: KeyPair
     secrets: tuple[Secret, ...]
@@ -129,8 +129,8 @@ class ClusterKeys:
         return cls(KeyPair.of(token_bytes(_SECRET_BYTES)), (Secret(token_bytes(_SECRET_BYTES), now),))
 
     def rotated(self, now: datetime, overlap: timedelta) -> Self:
-        """Return a copy with a new secret, in which the old secrets expire after `overlap`. Nodes switch to
-        the new secret halfway through, which leaves time to distribute the file."""
+        """Return these keys with a new secret added, and the old secrets set to expire after `overlap`. Nodes
+        start to use the new secret after half that time, which leaves time to distribute the file."""
         new = Secret(token_bytes(_SECRET_BYTES), now + overlap / 2)
         before = (replace(secret, until=min(secret.until, now + overlap)) for secret in self.valid(now))
         return type(self)(self.identity, (new, *before))
@@ -147,7 +147,7 @@ class ClusterKeys:
         return ClientKey(role, self.identity.public, self.valid(now)[0].pair(role))
 
     def node(self, now: datetime) -> ClientKey:
-        """Return the key that a node connects with. It avoids secrets that other nodes may not have yet."""
+        """Return the key that a node connects with, from a secret that all nodes should have by now."""
         valid = self.valid(now)
         known = next((secret for secret in valid if secret.used_from <= now), valid[-1])
         return ClientKey(NODE, self.identity.public, known.pair(NODE))

@@ -23,8 +23,8 @@ _FAILURES_PER_ROUND: Final = 1024
 
 
 class SocketSecurity:
-    """The security setup of one node's sockets. Create it before the sockets. `path` is the cluster key file,
-    or None to run without keys. An invalid file raises ConfigError."""
+    """Sets up encryption and authentication for one node's sockets. Create it before the sockets. `path` is
+    the cluster key file, or None to turn both off. An invalid file raises ConfigError."""
 
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", path: Path | None) -> None:
         self.keyring = keyring_of(path)
@@ -33,16 +33,16 @@ class SocketSecurity:
 
     @property
     def counters(self) -> dict[str, Mapping[str, int]]:
-        """The counts of refused keys, by their group name, to be added to the node's counters."""
+        """The counts of connections that failed authentication, as a group for the node's metrics."""
         return {GROUP: self.keyring.refusals} if self.keyring is not None else {}
 
     @property
     def connecting(self) -> Secure | None:
-        """The function that secures a socket before it connects to another node, or None without keys."""
+        """The function that sets up encryption on an outgoing socket, or None if encryption is off."""
         return self.keyring.secure if self.keyring is not None else None
 
     def listening(self, port: str) -> Secure | None:
-        """Return the function that secures a listening socket, or None. `port` is keyring.ALL or NODES."""
+        """Return a function that encrypts a listening socket, if enabled. `port` is "all" or "nodes"."""
         return self.keyring.listening(port) if self.keyring is not None else None
 
     def attend(self, reactor: Reactor) -> None:
@@ -51,7 +51,7 @@ class SocketSecurity:
             reactor.add(self._zap.socket, self._zap.drain, _ROUND)
 
     def count_foreign_keys(self, reactor: Reactor, socket: "zmq.Socket[bytes]") -> None:
-        """Count the peers that connect to a listening socket with the keys of another cluster."""
+        """Start counting connections to a listening socket that use the keys of another cluster."""
         if self.keyring is not None:
             monitor = ForeignKeyMonitor(socket, partial(self.keyring.refusals.add, Reason.FOREIGN))
             self._monitors.append(monitor)
@@ -72,7 +72,7 @@ class SocketSecurity:
             )
 
     def close(self) -> None:
-        """Call this before a socket given to `count_foreign_keys` is closed."""
+        """Stop authenticating and monitoring connections. Call this before closing the monitored sockets."""
         for monitor in self._monitors:
             monitor.close()
         if self._zap is not None:

@@ -25,7 +25,7 @@ _Time = Annotated[float, Meta(ge=0, lt=253_402_300_800)]
 
 
 class BadToken(Exception):
-    """A token is invalid. The message is worded to follow "the token", as in "has expired"."""
+    """An access token is invalid. The message is a predicate, such as "has expired", without a subject."""
 
 
 class Grant(Struct, frozen=True):

@@ -1,8 +1,8 @@
-"""Client-side tracking of which balancer is the leader, and of a relay if the leader is unreachable.
+"""Client-side tracking of which balancer is the leader, and of how to reach it.
 
-Send each request to `asked`, in the form that `wrapped` returns. Once that balancer has been silent for
-SILENT_S, send `probes` every PROBE_S. Pass their replies to `answered`, and also any other Error
-that names a leader or says that there is none.
+A relay is a standby balancer that forwards requests to a leader that the client cannot reach. Send each
+request to the endpoint `asked`, in the form that `wrapped` returns. After SILENT_S without a reply, send
+`probes` every PROBE_S. Pass their replies to `answered`, and also any Error whose `leader` field is set.
 
 A silent balancer may be busy or waiting on purpose. So the client switches only to a balancer that claims
 leadership or, if a Ping goes unanswered, to a relay that can reach the leader. Relaying doubles the number of
@@ -28,7 +28,7 @@ _RELAYED_PING: Final = Relay(encode(Ping()), PING_S)
 
 
 class LeaderTracker:
-    """Tracks which of one or more balancer endpoints is the leader. Its epoch is kept in `directory`."""
+    """Tracks which balancer is the leader, and stores the leader's epoch (term number) in `directory`."""
 
     def __init__(self, endpoints: Sequence[str], directory: Directory) -> None:
         self.endpoint = endpoints[0]
@@ -44,10 +44,10 @@ class LeaderTracker:
         self._reported_leader = ""
         """The leader according to a standby balancer. It may be missing from the configured endpoints."""
         self._leader_by_standby: dict[str, str] = {}
-        """Maps each possible relay (a standby balancer that has replied) to the leader that it named."""
+        """Maps each standby balancer that could forward requests to the leader that it reported."""
         self._has_timed_out = False
         self._is_guess = False
-        """True if `endpoint` is only the next entry in the list and has not claimed leadership."""
+        """True if the client is trying the next configured balancer, which has not claimed leadership."""
         self._has_pinged = False  # True while `endpoint` has not replied to a Ping
         self._direct_retry_at = 0.0
 
@@ -57,7 +57,7 @@ class LeaderTracker:
 
     @property
     def asked(self) -> str:
-        """The endpoint to send requests to: the relay if there is one, otherwise the leader."""
+        """Where to send requests: the leader, or a standby balancer that forwards them to the leader."""
         return self.relay or self.endpoint
 
     def wrapped(self, request: Any, timeout_s: float) -> Any:
@@ -83,7 +83,7 @@ class LeaderTracker:
         return looks
 
     def direct_probes(self, now: float) -> list[tuple[str, Ping | Relay]]:
-        """Return periodic probes that check whether a relay is still needed. Call this on every send."""
+        """Return the pings that test whether the leader is directly reachable again. Call on every send."""
         if not self.relay or now < self._direct_retry_at:
             return []
         self._direct_retry_at = now + DIRECT_RETRY_S
@@ -94,7 +94,7 @@ class LeaderTracker:
         self._has_timed_out = True
 
     def answered(self, endpoint: str, answer: Any, look: Ping | Relay | None = None) -> bool:
-        """Process the reply to a probe, or any Error reply whose `leader` is not None.
+        """Update the presumed leader from the reply to a probe, or from an Error with leader information.
 
         Return True if the client switched balancers, in which case all pending requests must be resent. A
         switch after an Error returns False, because each failed request is retried after its `retry_s`.
@@ -109,7 +109,7 @@ class LeaderTracker:
         return False
 
     def _on_relayed_reply(self, endpoint: str, answer: Any) -> bool:
-        """Process the reply to a relayed Ping. Return True if `endpoint` became the relay."""
+        """Handle a Ping reply that a standby forwarded. Return True if requests now go via that standby."""
         leader = self._leader_by_standby.get(endpoint)
         if type(answer) is not Pong or leader is None or not self._has_pinged or self._is_stale(answer.epoch):
             return False
@@ -118,7 +118,7 @@ class LeaderTracker:
         return True
 
     def _is_stale(self, epoch: int) -> bool:
-        """Return True if a leader with this epoch has been replaced and does not know it yet."""
+        """Return True if `epoch` is that of a former leader, which does not know that it was replaced."""
         return epoch < self._directory.epoch and not self._has_timed_out
 
     def _on_leader_reply(self, endpoint: str, epoch: int) -> bool:

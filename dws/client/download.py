@@ -49,9 +49,9 @@ class Page(Struct, gc=False):
 
 
 class LocatePages(Operation):
-    """Looks up pages at the balancer, retrying while a replica may still become available.
+    """Asks the balancer which servers store some pages, and retries while a replica may still come online.
 
-    Cached locations are tried first if they are fresh enough. Subclasses continue in `located`.
+    Cached locations are tried first if they are fresh enough. Subclasses override `located` to read the data.
     """
 
     def __init__(self, directory: Directory, deadline: float, names: list[str]) -> None:
@@ -137,14 +137,14 @@ class LocatePages(Operation):
         return self.start(now)
 
     def again(self, now: float, why: str) -> list[Send]:
-        """Back off, then look up all names again, so that the result never mixes two catalog states."""
+        """Back off, then look up all pages again, so that the result is still one consistent snapshot."""
         self.release_links()
         self._last_error = why
         self._round += 1
         return self.pause(now, min(_BACKOFF_MAX_S, _BACKOFF_S * self._round))
 
     def outdated(self, now: float) -> list[Send]:
-        """Repeat the lookup at once because a cached location was stale. The server is not penalized."""
+        """Repeat the lookup at once because a cached location was stale, without blaming the server."""
         self.release_links()
         return self.start(now)
 
@@ -173,16 +173,16 @@ class _ServerQueue(Struct, gc=False):
 
 
 class ReadPages(LocatePages):
-    """Reads many small pages with distinct names. The result is (bytes by name, pages too large to read).
+    """Reads many small pages. The result is a pair: the content by name, and the pages too large to read.
 
-    A page that would block a slow link is read in pieces. The deadline is extended whenever data arrives.
+    The names must be distinct. On a slow link, pages are read in pieces. Any data extends the deadline.
     """
 
     def __init__(self, directory: Directory, deadline: float, names: list[str]) -> None:
         super().__init__(directory, deadline, names)
         self._patience_s = 0.0
         self.received_bytes = 0
-        """Bytes received since the last lookup. Only exceeding all earlier rounds counts as progress."""
+        """Bytes received since the last lookup. A retry counts as progress only once it gets further."""
         self._most_bytes = 0
         self._got: dict[str, bytes] = {}
         self._large: list[Page] = []
@@ -413,7 +413,7 @@ def no_live_copy(name: str, later: Later) -> Unavailable:
 
 
 def report_corruption(server: int, pages: list[Page]) -> list[Send]:
-    """Return a message that asks the server to verify pages it delivered corrupt. The reply is ignored."""
+    """Return a request that has a server check its copies of pages that arrived corrupt from it."""
     if not pages:
         return []
     message = Doubt([(page.name, page.version) for page in pages])

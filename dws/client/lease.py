@@ -1,14 +1,14 @@
-"""The client side of a read lease, which keeps cached page locations valid until it expires.
+"""The client side of a read lease: the balancer's promise to report page changes before they take effect.
 
-All results of one `find`, including missing pages, are current at its `now`. This requires a clock that keeps
-running while the host is suspended, and is at most 10 % slower than the balancer's clock.
+While the lease lasts, cached locations are current, and so is the cached fact that a page does not exist.
+This requires a clock that keeps running during suspend, and is at most 10 % slower than the balancer's.
 
     hold = lease.poll(now)          # after each `answered`, and when `find` returns None; send the result
-    lease.answered(answer, now)     # once for each Hold that `poll` returned
+    lease.answered(answer, now)     # once for each lease request (Hold) that `poll` returned
     lease.learn(names, located, now)
 
-A lookup reply carries the number of the last catalog change that it reflects. A page is not cached if a later
-change to it is known, whether that change is still pending or has overtaken the reply.
+Changes to the balancer's catalog of pages are numbered, and a lookup reply carries the last number that it
+includes. A page is not cached if a later change to it is known, whether pending or already applied.
 """
 
 from collections import OrderedDict
@@ -37,7 +37,10 @@ NAMES_MAX: Final = 10_000
 
 
 class Lease:
-    """A read lease and its location cache. `holder` is a random 16-byte id, new for each process run."""
+    """A cache of page locations that the balancer keeps current, by sending invalidations, for a set time.
+
+    `holder` identifies this process to the balancer: 16 random bytes, new at each start.
+    """
 
     def __init__(self, holder: bytes) -> None:
         self.locations = Locations(LOCATION_S)
@@ -46,16 +49,16 @@ class Lease:
         self._absent: OrderedDict[str, None] = OrderedDict()
         self._heard: Mark | None = None
         self._changed: OrderedDict[str, int] = OrderedDict()
-        """Maps a name to the catalog change that a lookup must reflect to be current. Oldest first."""
+        """The number of each page's last known change, oldest first. Earlier lookup replies are stale."""
         self._others_changed = 0
-        """The catalog change that a lookup must reflect for any name that is not in `_changed`."""
+        """For pages not in `_changed`: lookup replies from before this change number count as stale."""
         self.until = -inf
         self._read_at = -inf
         self._ask_at = -inf
         self._asked_at: float | None = None
-        """The send time of the Hold request in flight, if there is one."""
+        """The send time of the lease request in flight, if there is one."""
         self._is_wanted = False
-        """True if the last Hold requested a lease, False if it released one."""
+        """True if the last lease request took or renewed the lease, False if it released the lease."""
 
     def find(self, names: Sequence[str], now: float) -> list[PageLocation | None] | None:
         """Return the cached location of each page (None if missing), or None if a lookup is needed."""
@@ -93,7 +96,7 @@ class Lease:
             self._absent.pop(name, None)
 
     def poll(self, now: float) -> Hold | None:
-        """Return the Hold request to send now, if any. Writers wait for it: it confirms invalidations."""
+        """Return the lease request to send now, if any. It confirms invalidations, which writers await."""
         if self._asked_at is not None or now < self._ask_at:
             return None
         hold = self._hold(LEASE_MAX_S) if now < self._read_at + IDLE_S else self.release()
@@ -102,12 +105,12 @@ class Lease:
         return hold
 
     def release(self) -> Hold | None:
-        """End the lease now. Return the Hold that tells the balancer to stop waiting, if one is needed."""
+        """End the lease. Return a request, if needed, that stops writers from waiting for this process."""
         self.until = self._read_at = -inf
         return self._hold(0.0) if self._is_wanted else None
 
     def answered(self, answer: object, now: float) -> None:
-        """Process the result of the last Hold request: a reply, an error, or None if it timed out."""
+        """Process the result of the last lease request: a reply, an error, or None if it timed out."""
         asked_at, self._asked_at = self._asked_at, None
         assert asked_at is not None, "no Hold request is in flight"
         if isinstance(answer, Held):

@@ -2,11 +2,11 @@
 
 - A page that `find` returns was visible at some time within the last `max_stale_s` seconds.
 - The pages of one `find` come from one lookup, so they were visible together.
-- `find` never returns a version older than one already seen through a lookup, `saw` or `forget`.
+- `find` never returns a version older than one that this client has already seen or written.
 
-Version numbers do not show which version is newer, so events are ordered by a logical clock (`moment`). A
-lookup that started after the last news of a page is at least as new as that news. A lookup that was already
-in flight may be older: if it reports a different version, the next reader must query the balancer.
+Version numbers do not show which version is newer, so events are ordered by a counter (`moment`). A lookup
+that started after the client last learned something about a page is at least as new. A lookup that was
+already in flight may be older: if it reports a different version, the next reader must query the balancer.
 """
 
 from collections import OrderedDict
@@ -33,14 +33,14 @@ _OVERHEAD_BYTES: Final = 600
 
 
 class LookupStart(NamedTuple):
-    """The start of a lookup, on the cache's logical clock and in seconds."""
+    """When a page lookup started: as a value of the cache's event counter, and in seconds."""
 
     moment: int
     at_s: float
 
 
 class _Location(Struct, gc=False):
-    """A cache entry. `found` is None if a new lookup is needed. `heard` is the reply's logical time."""
+    """A cached page location. `found` is None if unusable, and `heard` is the event number of the reply."""
 
     found: PageLocation | None
     asked: LookupStart
@@ -61,11 +61,12 @@ class Locations:
         self._bytes = 0
         self._moment = 0
         self._forgot = 0
-        """The latest logical time at which there was news of a page that is not in `_known`."""
+        """The number of the last event that may have concerned an uncached page. Older lookups may be stale.
+        """
         self._failed: dict[int, int] = {}
-        """The logical time at which each server last failed a read. It has at most one entry per server."""
+        """Maps each server to the event number of its last failed read. Older lookups skip that server."""
         self.nearness: Mapping[int, int] = {}
-        """How close each server is to the reader (higher is closer). Empty if the reader has no place."""
+        """How close each server is to the reader (higher is closer). Empty if its location is not set."""
 
     def find(self, names: Sequence[str], now: float) -> list[PageLocation] | None:
         """Return the cached locations of all these pages, or None if they must all be looked up."""
@@ -125,7 +126,7 @@ class Locations:
             self._keep(name, _Location(found, asked, self._moment))
 
     def saw(self, versions: Mapping[str, int]) -> None:
-        """Evict entries that differ from versions seen outside a lookup. Version 0 is a missing page."""
+        """Evict pages whose cached version differs from `versions`, in which 0 means a missing page."""
         self._moment += 1
         self._forgot = self._moment
         for name, version in versions.items():

@@ -32,7 +32,7 @@ _PENALTY_MAX_S: Final = 60.0
 
 
 class Send(Struct, gc=False):
-    """A request to send to a server, or to the balancer if `server` is 0. `tag` identifies its reply."""
+    """A request to send to web server number `server` (0: the balancer). `tag` comes back with the reply."""
 
     server: int
     message: Any
@@ -47,10 +47,10 @@ class _Penalty(Struct):
 
 
 class Directory:
-    """One client's view of the cluster: the epoch, the servers, and the servers to avoid.
+    """One client's view of the cluster: the leader's epoch, the web servers, and which failed recently.
 
     Args:
-        max_stale_s: How stale a read may be. With 0, a read returns data visible after the read began.
+        max_stale_s: How stale a read may be. With 0, a read sees all writes that finished before it began.
         place: The client's location, as returned by `parse_place`.
     """
 
@@ -59,7 +59,7 @@ class Directory:
         self.locations = Locations(max_stale_s) if max_stale_s else None
         """The location cache, or None if every read queries the balancer."""
         self.lease: Lease | None = None
-        """The read lease of this process, if it has one."""
+        """This process's location cache that the balancer keeps current with invalidations, if any."""
         self.epoch = 0
         self.table = 0
         self.servers: dict[int, ServerRef] = {}
@@ -83,7 +83,7 @@ class Directory:
 
     @property
     def is_near(self) -> bool:
-        """True if uploads have measured a link fast enough to send small pages to both replicas."""
+        """True if past uploads were so fast that the client can send small pages to each replica itself."""
         return any(line.piece_bytes >= DIRECT_MAX_BYTES for line in self._lines_up.values())
 
     def learn(self, located: Located) -> None:
@@ -119,7 +119,7 @@ class Directory:
             self.locations.forget(names)
 
     def observe_reply(self, request: Any, answer: Any) -> None:
-        """Evict cached locations whose version differs from the one in a stat, listing or why reply."""
+        """Evict a page's cached location if a metadata reply, such as a listing, shows another version."""
         if self.locations is None:
             return
         match request, answer:
@@ -177,11 +177,11 @@ class Operation:
         raise NotImplementedError
 
     def hoped_until(self, tag: Any) -> float:
-        """Return an extended deadline for a timed-out request whose server is still sending, or 0."""
+        """Return a later deadline for an overdue request if its server is still sending data, else 0."""
         return 0.0
 
     def release_links(self) -> None:
-        """Release link capacity. Called when the operation stops waiting for its in-flight requests."""
+        """Give back this operation's share of each send window, once it stops waiting for replies."""
 
     def resume(self, now: float) -> list[Send]:
         """Continue the operation after a pause, and return the requests to send."""
@@ -204,7 +204,7 @@ class Operation:
 
     @property
     def waits_for_caller(self) -> bool:
-        """True while waiting for the caller to supply or consume data, which does not count as silence."""
+        """True while the caller must supply or consume data, so that no reply from the cluster is due."""
         return False
 
     def wake_at(self) -> float:
@@ -246,7 +246,7 @@ class Operation:
     def to_balancer(
         self, message: Any, tag: Any, timeout_s: float = BALANCER_TIMEOUT_S, names: int = 0
     ) -> Send:
-        """Build a balancer request. Its timeout grows with `names`, the page count of request or reply."""
+        """Build a request to the balancer, with a longer timeout the more page `names` it involves."""
         self._asked_balancer = True
         if not self.directory.epoch:
             timeout_s += _CONNECT_S

@@ -1,4 +1,4 @@
-"""Splits the pages of one upload attempt into Stage messages, and tracks which must be resent."""
+"""Splits the pages of one upload attempt into data messages (Stage), and tracks which must be resent."""
 
 from collections import deque
 from typing import Any, Protocol
@@ -16,12 +16,12 @@ class PageSource(Protocol):
     """The source of a page's bytes during an upload."""
 
     rereadable: bool
-    """True if the source can be read again. If not, the put fails when its primary server is lost."""
+    """True if the source can be read again. If not, the put fails when the receiving server fails."""
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return `length` bytes at `offset`, or fewer at the end. Offsets only grow unless `rereadable`.
+        """Return `length` bytes at `offset`, or fewer at the end. Only `rereadable` sources must seek.
 
-        The only page of a staged batch may raise BlockingIOError if its bytes are not available yet.
+        The source of a single-page upload may raise BlockingIOError if its bytes are not available yet.
         """
 
 
@@ -38,7 +38,7 @@ class PutItem(Struct):
     expires: int = 0
     packed_extra: bytes = b""
     has_late_extra: bool = False
-    """True for a stream whose `packed_extra` is set only when its end is reached."""
+    """True if the user metadata is known only once the page's stream has been read to its end."""
 
 
 class _Sent(Struct):
@@ -66,8 +66,8 @@ class Outbox:
         spans = {i: items[i].source for i in self._wanted if isinstance(items[i].source, SpanSource)}
         self.spans = SpanOutbox(spans)
         self._unsent = deque(index for index in self._wanted if index not in spans)
+        # The number of bytes already sent of the first page in `_unsent`.
         self._offset = 0
-        """The number of bytes already sent of the first page in `_unsent`."""
         self._resend: deque[int] = deque()
         self._sent: dict[int, _Sent] = {}
         self._acknowledged: dict[int, int] = {}  # page index → bytes that the server has acknowledged
@@ -101,7 +101,7 @@ class Outbox:
         return self.spans.digests.get(index, self._items[index].digest)
 
     def next_messages(self, share: Share) -> list[tuple[int, list[StagePart], bytes]]:
-        """Return (serial, parts, data) of each Stage message to send now, and charge it to `share`."""
+        """Return (serial, page ranges, data) of each message to send now, and charge the send window."""
         messages = []
         self.started = True
         self.is_starved = False
@@ -125,7 +125,7 @@ class Outbox:
         return messages
 
     def _next_message(self, piece_bytes: int) -> _Sent:
-        """Build a message from part of a page, or several small pages. It is empty at a stream's end."""
+        """Build the next data message, from part of one page or from several small pages."""
         parts: list[StagePart] = []
         bodies: list[bytes] = []
         free_bytes = piece_bytes
@@ -152,7 +152,7 @@ class Outbox:
         return _Sent(parts, bodies[0] if len(bodies) == 1 else b"".join(bodies))
 
     def whole(self) -> bytes:
-        """Return the bytes of all pages, concatenated in the order of `described`. Raises OSError."""
+        """Return the bytes of all pages to upload, concatenated in order. Raises OSError."""
         return b"".join(self._read(index, 0, self._items[index].size)[0] for index in self._wanted)
 
     def _read(self, index: int, offset: int, length: int) -> tuple[bytes, bool]:
@@ -184,15 +184,15 @@ class Outbox:
         self._resend = deque(self._sent)
 
     def is_lost(self, serial: int, have: int) -> bool:
-        """Return True if the server has lost acknowledged bytes of the message's last page."""
+        """Return True if a server that reports `have` bytes of a page has lost bytes it acknowledged."""
         if serial not in self._sent:
             return False
         last = self._sent[serial].parts[-1]
         return have < last.offset and have < self._acknowledged.get(last.page, 0)
 
     def acknowledged(self, serial: int, have: int) -> bool:
-        """Record that the server has `have` bytes of the message's last page. Return False, and queue a
-        resend, if the message arrived out of order."""
+        """Process the reply to message `serial`: the server now has `have` bytes of the last page in it.
+        Return False, and queue a resend, if the message arrived out of order."""
         if serial not in self._sent:
             return True
         sent = self._sent[serial]

@@ -1,8 +1,9 @@
 """The commit protocol that puts and removals share: start a batch, await its outcome, or abort it.
 
-The balancer decides each batch id once, so querying an unknown outcome is safe. A batch is retried under a
-new id only if its epoch has ended and the balancer has confirmed that the old id never took effect. An error
-other than OutcomeUnknown means that the batch cannot take effect: if it still could, it is aborted first.
+The balancer commits or rejects a batch only once, so it is safe to ask again for the outcome. A batch is
+retried under a new id only after a balancer restart or failover, and only once the balancer has confirmed
+that the old id never took effect. Unless the error is OutcomeUnknown, a failed write will never take effect:
+the client aborts a batch that might still commit before it reports the error.
 """
 
 from collections.abc import Callable, Iterable
@@ -24,14 +25,14 @@ NOT_ASKED: Final = "the balancer did not say whether the write took effect; chec
 
 
 class BatchOperation(Operation):
-    """The base class of atomic writes, which the balancer either commits ("decides") or rejects.
+    """The base class of atomic writes of a batch of pages, which the balancer either commits or rejects.
 
     The batch can take effect until `deadline`. `patience_s` is the longest time without progress, which ends
-    a stalled upload long before its deadline. Request tags have the form (kind, attempt, ...).
+    a stalled upload long before its deadline. Each request's `tag` is (request kind, attempt number, ...).
     """
 
     places_at_once = False
-    """True if `place` may use the cached epoch without a Ping, because a late arrival is harmless."""
+    """True if the write can start without first pinging the balancer, as a delayed start is harmless."""
 
     def __init__(
         self, directory: Directory, deadline: float, new_id: Callable[[], bytes], patience_s: float = inf
@@ -45,19 +46,19 @@ class BatchOperation(Operation):
         """Incremented with each batch id, so that replies about an earlier batch can be ignored."""
         self._epoch = 0
         self._decision = 0
-        """The number of the balancer's latest catalog change when the batch began."""
+        """The sequence number of the last change to any page, as of the start of this batch."""
         self._may_be_decided = False
         self._stored = 0
         """The number of stored copies in the balancer's last reply."""
         self._asked = 0
-        """The number from the balancer's last liveness check, which the next Await must echo."""
+        """The id of the balancer's last "is this write still wanted?" query. Sending it back means yes."""
         self._awaiting = 0
-        """The attempt whose Await is in flight, or 0. Only one Await is in flight at a time."""
+        """The number of the attempt whose outcome is being requested, or 0. Prevents duplicate requests."""
         self._last_error = ""
         self._abort_error: DwsError | None = None
         self.is_wanted: Callable[[], bool] = lambda: True
-        """Returns False if the caller no longer wants the write. Called before the batch can take effect, and
-        again if another write has changed its pages since."""
+        """A callback that returns False to cancel the write. It is called before the batch can commit, and
+        again if another write has changed the same pages since."""
 
     @property
     def ends_at(self) -> float:
@@ -108,7 +109,7 @@ class BatchOperation(Operation):
         raise NotImplementedError
 
     def place(self, now: float) -> list[Send]:
-        """Return the request that registers the batch with the balancer, in `self._epoch`."""
+        """Return the request that announces this batch of changes to the balancer."""
         raise NotImplementedError
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
@@ -127,7 +128,7 @@ class BatchOperation(Operation):
         raise NotImplementedError
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
-        """Handle a failed condition. The batch will never become visible."""
+        """Handle a rejected conditional write: a page did not have the expected version."""
         self.fail(Conflict(text))
         return []
 
@@ -155,7 +156,7 @@ class BatchOperation(Operation):
         return self.take(tag, message, now)
 
     def _is_progress(self, answer: Any) -> bool:
-        """Return True if the reply shows progress: no error, or for an open batch, ongoing replication."""
+        """Return True if the reply resets the idle timeout: it is no error, and replication advances."""
         if isinstance(answer, Outcome) and answer.state == "open":
             more = answer.stored > self._stored
             self._stored = answer.stored
@@ -231,7 +232,7 @@ class BatchOperation(Operation):
         return [self.to_balancer(request, ("await", self._attempt), AWAIT_TIMEOUT_S + BALANCER_TIMEOUT_S)]
 
     def _was_never(self, text: str) -> list[Send]:
-        """Handle a batch id that will never take effect. Query the epoch: a new epoch allows a retry."""
+        """Handle a batch that will never commit: ask if the balancer restarted, which allows a retry."""
         self._last_error = text
         self._may_be_decided = False
         self._awaiting = self._attempt
@@ -250,12 +251,12 @@ class BatchOperation(Operation):
         return []
 
     def begin_anew(self, now: float) -> list[Send]:
-        """Restart the batch under a new id. The old id must be certain never to take effect."""
+        """Retry the write under a new batch id. Call this only if the old batch can never commit."""
         self._batch = self._new_id()
         return self.start(now)
 
     def give_up(self, error: DwsError, now: float) -> list[Send]:
-        """Fail with `error`, but first abort the batch if it could still take effect."""
+        """Fail with `error`. If the balancer might still commit the batch, abort the batch first."""
         if not self._may_be_decided:
             self.fail(error)
             return []

@@ -52,12 +52,12 @@ class StreamPage(LocatePages):
         self._patience_s = patience_s
         self._reading: PageReading | None = None
         self.share: Share | None = None
-        """This read's share of the send window to the current replica, the first in `page.holders`."""
+        """This read's share of the flow-control window of the server that it currently reads from."""
         self._since_round = 0  # requests of earlier rounds were for another version
         self._ignored: set[int] = set()
         """Replicas that sent corrupt data. Their further replies are ignored."""
         self._suspects: set[int] = set()
-        """Replicas that ever sent corrupt data. Their replies count as progress only once verified."""
+        """Replicas that ever sent corrupt data. Only their verified chunks reset the idle timeout."""
 
     @property
     def is_asked(self) -> bool:
@@ -108,7 +108,7 @@ class StreamPage(LocatePages):
             self.share = None
 
     def _begin(self, reading: PageReading, holder: int, now: float) -> list[Send]:
-        """Switch to this replica, and re-request from it everything that is in flight elsewhere."""
+        """Continue the read from server `holder`, and request again all bytes that have not arrived."""
         reading.lost()
         self.release_links()
         # After a new lookup, a replica that sent corrupt data may be the only one left.

@@ -1,4 +1,4 @@
-"""Server-side copy: builds a new page from byte ranges of stored pages, bypassing the client."""
+"""Server-side copy: builds a new page from byte ranges of stored pages, which the client never downloads."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
@@ -8,7 +8,7 @@ from dws.messages import Assembled, AssemblePart, Span
 
 
 class SpanSource:
-    """A PutItem source that consists of byte ranges (spans) of stored pages."""
+    """The content of a new page, given as byte ranges (spans) of pages that are already stored."""
 
     rereadable = True
 
@@ -18,24 +18,24 @@ class SpanSource:
 
     @property
     def origin(self) -> tuple[str, int] | None:
-        """The (name, version) of a page whose file the new page can share if it is a full copy, or None."""
+        """The (name, version) of the source page if this may be a full copy, which can reuse its file."""
         first = self.spans[0]
         may_share = len(self.spans) == 1 and not first.start and first.end > INLINE_MAX_BYTES
         return (first.name, first.version) if may_share else None
 
 
 class SpanOutbox:
-    """Splits the spans of one upload attempt into Assemble requests. `sources` is keyed by page index."""
+    """Splits an upload's server-side copies into requests. `sources` maps a page's index to its ranges."""
 
     def __init__(self, sources: Mapping[int, SpanSource]) -> None:
         self.bytes_done = 0
         self.digests: dict[int, bytes] = {}
         self.is_asked = False
-        """True while an Assemble request is in flight. Only one is in flight at a time."""
+        """True while a server-side copy request is in flight. Only one is in flight at a time."""
         self._unsent = _parts(sources)
         self._before_bytes = 0
         self.parts = list(islice(self._unsent, ASSEMBLE_MAX_PARTS))
-        """The parts to request until the server has staged them. Empty once all parts are staged."""
+        """The byte ranges that the server is to copy next. Empty once it has copied all ranges."""
 
     def record_progress(self, answer: Assembled) -> None:
         self.bytes_done = self._before_bytes + answer.done_bytes

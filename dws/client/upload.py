@@ -1,4 +1,4 @@
-"""Operations that put and remove pages. A put reserves servers, stages its bytes, and then commits."""
+"""Operations that put and remove pages. A put gets servers assigned, sends its bytes, and then commits."""
 
 from collections.abc import Callable, Iterable
 from math import inf
@@ -63,9 +63,9 @@ class PutBatch(BatchOperation):
     """Uploads one batch of pages atomically. The result is a BatchResult.
 
     Args:
-        on_staged: Called with the number of bytes that the primary server has received.
+        on_staged: Called with the number of bytes that the primary (first) server has received.
         on_stored: Called with the stored and the required number of copies. Costs extra requests.
-        direct: Send a small batch to the backup servers too, instead of having them copy it.
+        direct: Send a small batch to every replica server, instead of having them copy it from the primary.
         keep_s: The pages expire this long after the commit. 0 means never.
     """
 
@@ -104,9 +104,9 @@ class PutBatch(BatchOperation):
         self._with_bytes = False
         """True if the Commit request in flight carries the page data."""
         self._unacknowledged: dict[int, float] = {}
-        """The send time of each unacknowledged Commit with data, by server."""
+        """Maps each server that was sent the batch directly, and has not replied yet, to the send time."""
         self._seen = 0
-        """The number of copies last reported to `on_stored`."""
+        """The number of stored copies last reported to the progress callback."""
         self._placement = 0
         self._tries = 0
         self._met_full = False
@@ -214,8 +214,8 @@ class PutBatch(BatchOperation):
         return super().abort() + self._unstage()
 
     def _unstage(self) -> list[Send]:
-        """Return a request that has the primary server discard staged data before its own timeout. Return
-        none after a Commit, because only the balancer decides the outcome then."""
+        """Return a request that has the receiving server discard the uploaded data now. Return no request
+        once a commit was sent, because only the balancer may abort the batch then."""
         primary = self._primary
         if primary is None or self._outbox is None or self._may_be_decided:
             return []
@@ -223,8 +223,8 @@ class PutBatch(BatchOperation):
         return [Send(primary.number, Unstage(self._batch), tag, _UNSTAGE_TIMEOUT_S)]
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
-        """Handle a conflict. Retry if it only concerns pages that were skipped as unchanged and have changed
-        since, because the caller set no condition on those."""
+        """Handle a version conflict. Retry if the caller set no condition on the conflicting pages: they were
+        skipped as unchanged, and another client has changed them since."""
         asked = {item.name for item in self._items if item.condition != ANY}
         if names and asked.isdisjoint(names) and self.can_repeat():
             return self.begin_anew(now)
@@ -338,7 +338,7 @@ class PutBatch(BatchOperation):
         return self.pause(now, message.retry_s or _RETRY_S)
 
     def _restage(self, error: Any, now: float) -> list[Send]:
-        """Handle an error from the primary server: restart the upload if possible, otherwise fail."""
+        """Handle an error from the server that receives the upload: restart the upload, or else fail."""
         if not isinstance(error, Error):
             return self.give_up(DwsError(f"unexpected reply to an upload: {type(error).__name__}"), now)
         if error.code == Full.code and not self._met_full and self.can_repeat():
@@ -387,7 +387,7 @@ class PutBatch(BatchOperation):
         return sends
 
     def _take_primary(self, message: Any, now: float) -> list[Send]:
-        """Handle the reply to a repeated Reserve: fail if the primary server restarted or was replaced."""
+        """Fail the upload if the balancer reports that the receiving server restarted or was replaced."""
         primary = self._primary
         assert primary is not None
         named = message.primary if isinstance(message, Reserved) else None
@@ -413,10 +413,9 @@ class PutBatch(BatchOperation):
     def _commit_direct(
         self, outbox: Outbox, primary: ServerRef, backups: list[ServerRef], now: float
     ) -> list[Send]:
-        """Send a small batch with its data to the primary and all backup servers at once.
+        """Send a small batch with its data to all servers that will store it, in parallel.
 
-        Replies from backups are not needed: if a backup does not report the batch, the balancer has it
-        copied.
+        Only the primary's reply is needed: the balancer has the batch copied to any server that missed it.
         """
         if not self.is_wanted():
             return self.cancelled_by_caller(now)
@@ -432,7 +431,7 @@ class PutBatch(BatchOperation):
         return sends + self.await_() + self._request_progress()
 
     def _request_progress(self) -> list[Send]:
-        """Return a request for replication progress. A separate Await gets the outcome without delay."""
+        """Return a request that asks the balancer how many copies are stored, for progress reporting."""
         if self._on_stored is None:
             return []
         request = Await(self._batch, self._seen, AWAIT_TIMEOUT_S, self._asked)
@@ -506,7 +505,7 @@ class PutBatch(BatchOperation):
 
 
 class RemovePages(BatchOperation):
-    """Removes pages from the catalog atomically. The result is the number of pages that existed."""
+    """Removes pages from the cluster atomically. The result is the number of pages that existed."""
 
     def __init__(
         self, directory: Directory, deadline: float, new_id: Callable[[], bytes], names: dict[str, int]

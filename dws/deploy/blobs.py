@@ -1,4 +1,4 @@
-"""Stores the blobs of a site's releases, and finds the missing and the unused ones.
+"""Stores the blobs of a site's releases (files named by their digest), and finds missing and unused ones.
 
 A blob counts as present only if its content matches the digest in its name. The cost of checking a release
 depends on how much it differs from the active release, not on the size of the site.
@@ -24,7 +24,7 @@ _PARTS_AT_ONCE: Final = 32
 
 
 class ReleaseCheck(NamedTuple):
-    """The result of checking a release: the blobs known to be missing, and its totals if none is."""
+    """The digests of a release's missing files or, if none is missing, its file count and total size."""
 
     lacking: set[bytes]
     files: int = 0
@@ -32,7 +32,7 @@ class ReleaseCheck(NamedTuple):
 
 
 class ReleaseBlobs:
-    """The blob store of one site. `known` holds manifests and parts that need no fetching, by digest."""
+    """Stores one site's release files under their digests. `known` caches manifest data by digest."""
 
     def __init__(self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
         self._client = client
@@ -43,15 +43,16 @@ class ReleaseBlobs:
         await self._client.put({self._name(blake3(blob).digest()): blob for blob in blobs})
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
-        """Store a blob unless a valid copy exists, as `source` may not match `digest`. Raises Conflict."""
+        """Upload a large file under its `digest`, unless it is already stored. Raises Conflict on a race."""
         name = self._name(digest)
         [present] = await self._client.stat([name])
+        # Never replace a valid copy, because `source` may not match `digest`.
         if not (present and _is_readable_with_digest(present, digest)):
             version = present.record.version if present else ABSENT
             await self._client.put({name: source}, conditions={name: version})
 
     async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
-        """Create blobs by server-side copy from pages with these paths and digests. Return the others."""
+        """Copy existing pages into the release's storage, server-side. Return the digests not copied."""
         for path in digests:
             check_path(self._site, path)
         pages = await self._client.stat([self._site + path for path in digests])
@@ -68,8 +69,8 @@ class ReleaseBlobs:
         return [digest for digest in digests.values() if self._name(digest) not in spans]
 
     async def check(self, manifest: bytes, shown: Release | None) -> ReleaseCheck:
-        """Find a release's missing blobs. Blobs of the active release `shown` are assumed to be present,
-        unless the cluster has pages without any copy."""
+        """Find the files of a new release that are not stored yet. Files of the active release (`shown`) are
+        not checked again, unless the cluster reports pages that have lost all their copies."""
         if shown is None or not shown.manifest or (await self._client.status()).page_copies[0]:
             return await self._check(manifest, None)
         try:
@@ -78,7 +79,7 @@ class ReleaseBlobs:
             return await self._check(manifest, None)
 
     async def survey(self, manifests: set[bytes]) -> tuple[list[str], list[bytes]]:
-        """Return the names of the blobs that these manifests do not use, and the digests of missing blobs."""
+        """Return the names of stored files that no given manifest uses, and the digests of missing files."""
         parts = await self._parts(*manifests)
         files = {file.digest async for _, file in self._files(parts)}
         unseen = {self._name(digest): digest for digest in manifests | parts | files}
@@ -108,15 +109,16 @@ class ReleaseBlobs:
         return ReleaseCheck({file.digest for file in new - present}, files, size_bytes)
 
     async def _missing_manifest_blobs(self, digests: set[bytes]) -> set[bytes]:
-        """Return which of these manifests or parts are missing. Raises OverBound if one is too large."""
+        """Return the digests of manifest files that are not stored. Raises OverBound if one is too large."""
         present = await self._present(digests)
         if any(each.size > releases.PART_MAX_BYTES for each in present):
             raise OverBound(f"a manifest or manifest part exceeds the {releases.PART_MAX_BYTES:,} byte limit")
         return digests - {each.digest for each in present}
 
     async def _present(self, digests: Iterable[bytes]) -> set[File]:
-        """Return which of these blobs exist. They are queried in groups to limit memory use."""
+        """Return the digest and size of each of these files that is stored with a readable copy."""
         wanted, present = list(digests), set[File]()
+        # Query in groups to limit memory use.
         for start in range(0, len(wanted), LOCATE_MAX_NAMES):
             some = wanted[start : start + LOCATE_MAX_NAMES]
             for digest, page in zip(some, await self._client.stat(map(self._name, some)), strict=True):

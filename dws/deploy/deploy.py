@@ -46,7 +46,7 @@ _ROUNDS_MAX: Final = 6
 
 
 class Link(Protocol):
-    """A thread-safe connection to the ReleaseStore of one site."""
+    """A thread-safe connection that runs one site's deploy steps, directly or through a gateway."""
 
     timeout_s: float
 
@@ -69,7 +69,7 @@ class ClientLink:
 
 
 def take(link: Link, step: Step) -> StepResult:
-    """Run a deploy step, retrying transient errors for up to the link's timeout."""
+    """Run a deploy step, retrying transient errors for up to `link.timeout_s` seconds."""
     return _retried(partial(link.take, step), link.timeout_s)
 
 
@@ -111,9 +111,10 @@ class Deploy:
         self._on_progress = on_progress
 
     def run(self, publish: PublishRelease) -> tuple[SiteState, SiteState]:
-        """Deploy, and return the site's state before and after. After a cluster error, the lock expires."""
+        """Run the deploy, and return the site's release state before and after."""
         turn = TakeTurn(publish.secret, publish.by)
         self._acquire_lock(turn)
+        # After a cluster error, the deploy lock is not released but left to expire.
         try:
             with self._renewing_lock(turn):
                 before, state = take(self._link, Look()).state, self._publish(publish)
@@ -192,7 +193,7 @@ class Deploy:
         self.sent_bytes += sum(map(self._contents.size_of, digests))
 
     def _adopt(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Have the cluster copy blobs from identical existing pages. Return the digests left to upload."""
+        """Have the cluster copy files that it already has as pages. Return the digests left to upload."""
         files, site = self._contents.sources, self._contents.site
         rest = [each for each in digests if each not in files]
         for batch in self._with_progress([each for each in digests if each in files]):
@@ -211,7 +212,7 @@ class Deploy:
 
 
 def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[list[bytes]]:
-    """Split blobs into upload batches. A large blob gets a batch of its own.
+    """Split a release's files, given as sizes by digest, into upload batches. A large file goes alone.
 
     The batch size adapts to the upload speed, because a gateway limits how long a request body may take, and
     an interrupted batch is resent in full.

@@ -1,4 +1,4 @@
-"""Find the blobs that a site's releases need and that a cluster or a backup does not have.
+"""Find the blobs (files stored under their digest) that a site's releases need but a cluster or backup lacks.
 
 A blob counts as present if a page has its name and its digest. Whether that page has a live copy is not
 checked here: `dws doctor` reports pages without copies separately.
@@ -25,16 +25,16 @@ ReadBlobs = Callable[[Sequence[bytes]], Iterable[tuple[bytes, bytes]]]
 
 
 class IncompleteSite(NamedTuple):
-    """A site that cannot serve all its releases. `site` has no trailing slash."""
+    """A site with a release whose files are missing or damaged. `site` has no trailing slash."""
 
     site: str
     reason: str
 
 
 def missing_blobs(state: SiteState, present: Container[bytes], read: ReadBlobs) -> dict[int, set[bytes]]:
-    """Return the digests of the missing blobs of each incomplete release, by release number.
+    """Return the digests of the missing files of each incomplete release, by release number.
 
-    If a manifest or one of its parts is missing, the blobs that it lists are unknown and are not included.
+    If a release's manifest (its file list) is missing in whole or in part, only that loss can be reported.
     """
 
     def read_present(digests: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
@@ -66,10 +66,10 @@ def _incomplete(site: str, state: SiteState, missing: dict[int, set[bytes]]) -> 
 
 
 class SiteBlobs:
-    """Collects the digests of one site's blobs from backup entries.
+    """Collects the digests of one site's release files while a backup is read entry by entry.
 
-    In a backup, a site's blobs are adjacent and come before its state. So when the state arrives, `site`
-    and `digests` describe that site, and only one site is in memory at a time.
+    In a backup, a site's files are adjacent and precede the page that lists its releases. When that page
+    arrives, `site` and `digests` are complete, so only one site is in memory at a time.
     """
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class SiteBlobs:
         self.digests: set[bytes] = set()
 
     def add(self, entry: BackupEntry) -> bool:
-        """Record the next entry. Return True if it is a site's state."""
+        """Record the next backup entry. Return True if it is the page that lists a site's releases."""
         site, folder, _ = entry.name.partition(RELEASES_FOLDER)
         if not folder:
             return False
@@ -88,13 +88,13 @@ class SiteBlobs:
         return entry.name == state_name(site)
 
     def missing(self, archive: Archive, state: SiteState) -> dict[int, set[bytes]]:
-        """Return `missing_blobs` for the entries so far. Raises IntegrityError if a manifest is damaged."""
+        """Return, by release, the digests missing from the backup. A bad manifest raises IntegrityError."""
         present = {digest for digest in self.digests if archive.has(digest.hex())}
         return missing_blobs(state, present, lambda some: ((each, archive.read(each.hex())) for each in some))
 
 
 def check_backup(archive: Archive, backup: str, is_wanted: Callable[[str], bool]) -> Iterator[IncompleteSite]:
-    """Yield the incomplete sites of a backup. `is_wanted` selects sites by the name of their state page."""
+    """Yield each site whose releases lack files in a backup. `is_wanted` filters by page name."""
     blobs = SiteBlobs()
     for entry in archive.entries(backup):
         if not (blobs.add(entry) and is_wanted(entry.name)):
@@ -108,7 +108,7 @@ def check_backup(archive: Archive, backup: str, is_wanted: Callable[[str], bool]
 
 
 def missing_in_cluster(client: "Client", site: str, state: SiteState) -> dict[int, set[bytes]]:
-    """Return `missing_blobs` for the blobs that the cluster has now."""
+    """Return the digests of a site's release files that the cluster lacks, by release number."""
     records = client.list(blob_name(site, b""))
     present = {record.digest for record in records if record.name == blob_name(site, record.digest)}
     return missing_blobs(state, present, partial(_read_from_cluster, client, site))

@@ -1,10 +1,10 @@
 """The deploy steps that read and change a site's releases, used by the command line and by gateways.
 
-A release is added only once all its blobs are stored. Any step can safely be repeated or interrupted.
+A release is added only once all its files (blobs) are stored. Any step can safely be repeated or interrupted.
 
-A step that adds a release or deletes blobs first rewrites the `fence` page, then checks, and then writes on
-condition that the fence is unchanged. So no blob is deleted between its check and its use, however long a
-process stalls. The `turn` page (the deploy lock) only queues deploys; nothing is lost if it expires early.
+A step that adds a release or deletes files first rewrites a marker page, the fence. It then checks which
+files are needed, and commits only if no other step has rewritten the fence. So no file is deleted between its
+check and its use, however long a process stalls. The deploy lock only queues deploys, and may expire safely.
 """
 
 import secrets
@@ -42,7 +42,7 @@ class _Step(Struct, frozen=True, tag=True):
 
 
 class Look(_Step, frozen=True):
-    """A deploy step that returns the site's release state."""
+    """A deploy step that returns a site's releases, and which of them is active."""
 
 
 class TakeTurn(_Step, frozen=True):
@@ -57,13 +57,13 @@ class Store(_Step, frozen=True):
 
 
 class Adopt(_Step, frozen=True):
-    """A deploy step that copies existing pages with these paths and digests into blobs, where possible."""
+    """A deploy step that copies a site's existing pages into release storage, to save uploading them."""
 
     digests: Annotated[dict[str, Digest], Meta(max_length=BATCH_MAX_PAGES)]
 
 
 class PublishRelease(_Step, frozen=True, tag="Publish"):
-    """A deploy step that adds a release, or reports its missing blobs. None leaves a setting unchanged."""
+    """A deploy step that adds a release, or lists its missing files. Options left at None are unchanged."""
 
     secret: _Secret
     by: _By
@@ -74,15 +74,16 @@ class PublishRelease(_Step, frozen=True, tag="Publish"):
 
 
 class Show(_Step, frozen=True):
-    """A deploy step that activates a release. `grace_s` caps the current grace periods and is not saved."""
+    """A deploy step that makes a stored release the active one, which visitors see."""
 
     number: int
     is_rollback: bool = False
+    # Shortens, this once, how long the files of replaced releases are still served.
     grace_s: _Grace | None = None
 
 
 class Sweep(_Step, frozen=True):
-    """A deploy step that deletes unused blobs, and reports blobs that a release needs but are missing."""
+    """A deploy step that deletes stored files that no release uses, and reports needed but missing ones."""
 
 
 class EndTurn(_Step, frozen=True):
@@ -95,8 +96,8 @@ Step = Look | TakeTurn | Store | Adopt | PublishRelease | Show | Sweep | EndTurn
 class StepResult(Struct, frozen=True):
     """The result of a deploy step.
 
-    `other` names the holder of the deploy lock or, after EndTurn, a deploy that waits for it. `may_adopt` is
-    True if the site serves ordinary pages, from which the missing blobs (`lacking`) might be copied.
+    `other` names the deploy that holds the lock or, after an unlock, the one that waits for it. `lacking` has
+    the digests of missing files, and `may_adopt` is True if they might be copied from the site's own pages.
     """
 
     state: SiteState = SiteState()
@@ -106,7 +107,7 @@ class StepResult(Struct, frozen=True):
 
 
 class ReleaseStore:
-    """Runs deploy steps for one site. `is_wanted` can abort a change of the site's state, as in `put`."""
+    """Runs deploy steps for one site. If `is_wanted` returns False, a release change is not committed."""
 
     def __init__(
         self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None,
@@ -200,11 +201,11 @@ class ReleaseStore:
         return await self._change(shown)
 
     async def _has_pages(self) -> bool:
-        """Return True if the site has any pages outside its releases folder."""
+        """Return True if the site has pages that were stored directly, not as part of a release."""
         return (await self._client.listing(f"{self._site}/", delimiter=RELEASES_FOLDER[1:], limit=1)).more
 
     async def _ordinary_pages(self, now: float) -> Release | None:
-        """Return a release that stands for the site's ordinary pages, or None if it has none."""
+        """Return a placeholder release for the site's pages that were stored without a deploy, if any."""
         files = size_bytes = 0
         async for record in records(self._client, f"{self._site}/", delimiter=RELEASES_FOLDER[1:]):
             if not site_name_error(record.name):
@@ -223,14 +224,13 @@ class ReleaseStore:
         return lacking[: releases.FILES_MAX]
 
     async def _new_fence(self) -> dict[str, int]:
-        """Rewrite the fence page, and return a write condition that holds while it is unchanged."""
+        """Rewrite the marker page that detects concurrent deploys. Return {its name: its new version}."""
         return {self._fence: (await self._client.put({self._fence: secrets.token_bytes(16)})).version}
 
     async def _state(self) -> tuple[SiteState, int]:
-        """Return the site's state, and a page version that is not newer than that state.
-
-        The stat evicts an outdated cached location, so the state is current even if stale reads are allowed.
-        """
+        """Return the site's list of releases, and the page version to use when conditionally updating it."""
+        # The version is read first, so it is never newer than the state. This stat also evicts an outdated
+        # cached location, so the state is current even if stale reads are allowed.
         record = await self._record(state_name(self._site))
         if record is None:
             return SiteState(), ABSENT
@@ -256,10 +256,8 @@ class ReleaseStore:
 
 
 def _other_deployer(lock: Record | None, secret: str) -> str:
-    """Return who holds this lock, or an empty string if it is free or belongs to the deploy with `secret`.
-
-    Every lock is stored with an expiry. One without it was left by a rebuild, and nobody would release it.
-    """
+    """Return who holds the deploy lock, or "" if it is free or held by the deploy with this `secret`."""
+    # Locks are stored with an expiry. One without it was left by a catalog rebuild, and has no holder.
     if lock is None or not lock.expires or _is_owned_by(lock, secret):
         return ""
     return lock.extra.get("by", "somebody")

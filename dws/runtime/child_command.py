@@ -33,7 +33,7 @@ def child_command(*arguments: str | Struct, safe_path: bool = True) -> list[str]
 
 
 def decode_argument(argument: str, kind: type[_Settings]) -> _Settings:
-    """Decode a structure that was passed to `child_command`."""
+    """Decode the JSON settings that the parent process passed as a command-line argument."""
     try:
         return msgspec.json.decode(argument, type=kind, dec_hook=lambda _, path: Path(path))
     except msgspec.DecodeError as error:

@@ -18,7 +18,7 @@ def is_installed() -> bool:
 
 
 def has_tokens() -> bool:
-    """Return True if PyJWT is installed. The `http` extra of earlier releases did not include it."""
+    """Return True if PyJWT, which access tokens need, is installed. Older installations may lack it."""
     return importlib.util.find_spec("jwt") is not None
 
 

@@ -36,7 +36,7 @@ class WorkerSlot:
         self._process: subprocess.Popen[bytes] | None = None
         self._lifeline = -1
         self._old: list[tuple[subprocess.Popen[bytes], int]] = []
-        """The replaced workers that are still finishing their requests, each with its lifeline pipe."""
+        """Replaced workers that are finishing their requests, each with its pipe to the parent."""
 
     def start(self) -> None:
         read, self._lifeline = os.pipe()
@@ -55,10 +55,8 @@ class WorkerSlot:
         self._starts += 1
 
     def look(self, now: float) -> int | None:
-        """Restart the worker if it has exited. Return its exit code if the first start had a usage error.
-
-        Later usage errors are retried, because the worker may have read a file that was still being written.
-        """
+        """Restart the worker if it has exited. If its first start failed with a usage error, return that exit
+        code instead. Later usage errors are retried: the worker may have read a half-written file."""
         for old in list(self._old):
             if old[0].poll() is not None:
                 self._old.remove(old)

@@ -1,7 +1,7 @@
 """Running a node as a child process, with restart backoff and log rotation.
 
-Each node runs in its own session, so Ctrl-C reaches only the supervisor. A lifeline pipe makes the node exit
-when the supervisor dies. The node's output is appended to its log, so the log can be truncated while in use.
+Each node runs in its own Unix session, so Ctrl-C reaches only the supervisor. The node watches a pipe (the
+lifeline) and exits when the supervisor dies. Its output is appended to its log, so the log can be truncated.
 """
 
 import json
@@ -77,7 +77,7 @@ class NodeProcess:
     def __init__(
         self, name: str, role: str, arguments: Sequence[str], data: Path, log: Path, backoff: Backoff
     ) -> None:
-        """Prepare to run `dws serve` with `arguments`. The node writes its node.json in `data`."""
+        """Prepare to run `dws serve` with `arguments`. `data` is the node's data directory."""
         self.name = name
         self.role = role
         self.arguments = list(arguments)
@@ -95,7 +95,7 @@ class NodeProcess:
         self._log_from = 0
 
     def start(self) -> None:
-        """Start the process. Its endpoint is known once `announced` returns True."""
+        """Start the process, without waiting for it to bind its port and publish its endpoint."""
         self.log.parent.mkdir(parents=True, exist_ok=True)
         # Remove any stale node.json. The new process could get the same pid, for example in a container.
         withdraw(self.data)

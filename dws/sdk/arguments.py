@@ -110,9 +110,9 @@ def check_expiry(keep_s: object, expires: Mapping[str, object]) -> None:
 
 
 def check_per_page(names: Container[str], **arguments: object) -> None:
-    """Raise unless each argument is None or a mapping whose keys are all among `names`.
+    """Raise an error unless each keyword argument is None or a mapping keyed by page names in `names`.
 
-    The protocol carries these values with the page that is written, so any other entry would be ignored.
+    Such options are sent along with their page, so an entry for any other page would be silently ignored.
     """
     for argument, values in arguments.items():
         if values is None:
@@ -151,7 +151,7 @@ def check_is_directory_path(directory: Any) -> None:
 
 
 def check_exclude(patterns: Any) -> None:
-    """Validate `exclude`. A single string is rejected: its character `*` would exclude everything."""
+    """Validate the `exclude` patterns. Reject a bare string, whose characters would each be a pattern."""
     if isinstance(patterns, str | bytes) or not isinstance(patterns, Iterable):
         raise TypeError(f"exclude: expected several patterns, such as a list of str, not {_kind(patterns)}")
 

@@ -74,7 +74,7 @@ class AsyncClient(ClientCalls):
         return AsyncOpenPage(self, await self._open(name))
 
     async def list(self, prefix: str = "/") -> AsyncIterator[Record]:
-        """Yield the record of every page whose name starts with `prefix`, sorted by name."""
+        """Yield the metadata of every page whose name starts with `prefix`, sorted by name."""
         listing = None
         while listing := await self._next_listing(prefix, listing):
             for record in listing.records:

@@ -1,7 +1,7 @@
 """The public client methods, shared by the blocking client and the asyncio client.
 
-The methods are coroutines that await only their runner. The asyncio runner suspends them. The thread runner
-blocks instead, and needs no event loop.
+The methods are coroutines that await only their I/O driver (the runner). The asyncio client's driver suspends
+them. The blocking client's driver blocks the thread instead, and needs no event loop.
 """
 
 import secrets
@@ -312,7 +312,7 @@ class ClientCalls(ClientState):
         """Store every file below `directory` as a page under the prefix `to`.
 
         Each batch of files is atomic, but the whole tree is not. Unchanged files are skipped. `_headers`
-        files are stored first and expire last. See `put` for the arguments that are not listed here.
+        files, which can set passwords, are stored first and expire last. See `put` for the other arguments.
 
         Args:
             follow_links: Store the targets of symbolic links. By default, a link is an error.
@@ -440,8 +440,8 @@ class ClientCalls(ClientState):
     ) -> RemoveResult:
         """Remove pages, and return the number that existed. A missing page is not an error.
 
-        Each group of 1,000 names is removed atomically, and `_headers` files go last. `conditions` and
-        `is_wanted` work as in `put`, and `timeout_s` applies to each group. Raises Conflict if a condition
+        Each group of 1,000 names is removed atomically, within `timeout_s`. `_headers` files, which can set
+        passwords, go last. `conditions` and `is_wanted` work as in `put`. Raises Conflict if a condition
         fails, and ConfigError if `conditions` has a name that is not in `names`.
         """
         removed = 0
@@ -461,7 +461,7 @@ class ClientCalls(ClientState):
     async def listing(
         self, prefix: str = "/", *, after: str = "", delimiter: str = "", limit: int = LIST_MAX_ENTRIES
     ) -> messages.Listing:
-        """Return up to `limit` records and folders whose names start with `prefix`, in UTF-8 byte order.
+        """Return up to `limit` pages and folders whose names start with `prefix`, in UTF-8 byte order.
 
         If the result's `more` is True, call again with its `last` as `after`. Names that contain `delimiter`
         after the prefix are grouped into `folders`, each of which ends with the delimiter.
@@ -473,7 +473,7 @@ class ClientCalls(ClientState):
         return listing
 
     async def _next_listing(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
-        """Return the part of a listing after `before` (the first part if None), or None at the end."""
+        """Return the listing results that follow `before` (None: the first results), or None at the end."""
         if before is None:
             return await self.listing(prefix)
         return await self.listing(prefix, after=before.last) if before.more else None
@@ -497,7 +497,7 @@ class ClientCalls(ClientState):
         return status
 
     async def drain(self, server: str, number: int = 0) -> messages.Maintained:
-        """Start copying all pages off a web server, or stop sending new requests to an app of that name.
+        """Start moving all pages off a web server. If `server` names an app, stop routing requests to it.
 
         `number` selects among servers with the same name. `status` reports how much is left to move. Raises
         Refused or TooFewServers if the server cannot be drained.
@@ -505,7 +505,7 @@ class ClientCalls(ClientState):
         return await self._maintain(Drain(server, number))
 
     async def pause(self, server: str, number: int = 0, *, for_s: float = 600.0) -> messages.Maintained:
-        """Suspend re-replication of a web server's pages for `for_s` seconds of planned downtime.
+        """Announce `for_s` seconds of downtime of a web server, during which its copies are not replaced.
 
         `number` selects among servers with the same name. Raises Refused if the balancer rejects the request.
         """
@@ -554,7 +554,7 @@ class ClientCalls(ClientState):
         return stats
 
     async def ping(self) -> int:
-        """Check that the balancer replies, and return its current epoch."""
+        """Check that the balancer replies. Return its epoch, which grows with each restart or failover."""
         epoch: int = (await self._call(Ping())).epoch
         return epoch
 
@@ -566,9 +566,9 @@ class ClientCalls(ClientState):
 
 
 class _IsWantedGuard:
-    """A context manager that wraps an `is_wanted` callback, which can run in another caller's thread.
+    """Wraps the callback that can cancel a write, because another caller's thread may run it.
 
-    An exception from the callback counts as False, and is raised to the callback's own caller on exit.
+    An exception from the callback cancels the write, and is re-raised when the `with` block exits.
     """
 
     def __init__(self, is_wanted: IsWanted) -> None:

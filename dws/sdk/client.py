@@ -148,14 +148,14 @@ class Client(ClientState):
         return OpenPage(complete(self._calls._open(name)))
 
     def list(self, prefix: str = "/") -> Iterator[messages.Record]:
-        """Yield the record of every page whose name starts with `prefix`, sorted by name."""
+        """Yield the metadata of every page whose name starts with `prefix`, sorted by name."""
         listing = None
         while listing := complete(self._calls._next_listing(prefix, listing)):
             yield from listing.records
 
 
 def calls_of(client: Client) -> ClientCalls:
-    """Return the client's methods as coroutines, for internal code. Run them with `complete`."""
+    """Return a blocking client's methods as coroutines, for code that serves both kinds of client."""
     return client._calls
 
 

@@ -65,7 +65,7 @@ class _Scanner:
         self._follow_links = follow_links
         self._excluded = excluded
         self._ancestors: dict[tuple[int, int], Path] = {}
-        """The directories currently being walked, by (device, inode). Used to detect link loops."""
+        """The directories currently being walked, by (device, inode). Used to detect symlink loops."""
 
     def add(self, path: str, prefix: str) -> None:
         """Scan a path that the user gave. Raises OSError if it does not exist."""

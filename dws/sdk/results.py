@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class Progress(Struct):
-    """The progress of a transfer. `bytes` is None if the total is unknown, and `copies` is 0 until known."""
+    """The progress of a transfer. The totals are `bytes` (None if unknown) and `copies` (0 if unknown)."""
 
     pages_done: int
     pages: int

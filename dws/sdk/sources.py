@@ -1,6 +1,6 @@
 """Sources of upload data: memory, files, streams and async iterables.
 
-`read` never blocks. The put's own caller does any slow reading, on demand, so other calls are not delayed.
+A source's `read` never blocks. The thread or task that called `put` does the slow I/O, and delays no others.
 """
 
 from collections import deque
@@ -38,15 +38,15 @@ class BytesSource:
 
 
 class BufferedSource:
-    """An upload source whose `read` raises BlockingIOError until `feed` has fetched the requested bytes.
+    """A buffer between a slow file or stream and an upload. `feed` fills it, and `read` never blocks.
 
-    Callers of `read` must hold `lock`.
+    `read` must be called under `lock`, and raises BlockingIOError if the bytes are not buffered yet.
     """
 
     def __init__(self, fetch: Fetch, lock: AbstractContextManager[Any], *, rereadable: bool) -> None:
         self.rereadable = rereadable
         self.on_end: Callable[[], None] | None = None
-        """Called by `feed` at the end of the data, before `read` can see the end."""
+        """A callback that runs when the underlying stream ends, before the upload sees that end."""
         self._fetch = fetch
         self._lock = lock
         self._parts: deque[bytes | memoryview] = deque()
@@ -60,7 +60,7 @@ class BufferedSource:
         return self._end < self._wanted_end and not self._has_ended and self._error is None
 
     async def feed(self) -> None:
-        """Fetch the bytes that `read` needs. An OSError is saved, and raised by `read` to fail the batch."""
+        """Buffer the bytes that the upload needs next. An OSError is saved, and raised later by `read`."""
         while True:
             with self._lock:
                 if not self.needs_data:
@@ -103,7 +103,7 @@ class BufferedSource:
 
 
 def fetch_from(chunks: AsyncIterable[bytes], name: str) -> Fetch:
-    """Adapt an async iterable to a Fetch function. The caller remains responsible for closing it."""
+    """Wrap an async iterable in a function that returns its next chunk. The caller closes the iterable."""
     iterator = aiter(chunks)
 
     async def fetch(offset: int, length: int) -> bytes:

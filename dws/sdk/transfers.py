@@ -1,6 +1,6 @@
 """The caller's side of uploads and large downloads, which run at the caller's pace in constant memory.
 
-File I/O, stream I/O and progress callbacks run in the caller's thread or task, outside the dispatcher's lock.
+File I/O, stream I/O and progress callbacks run in the caller's thread or task, without the client's lock.
 """
 
 import errno
@@ -137,7 +137,10 @@ def _awaitable(runner: Dispatcher, method: Callable[..., Any]) -> Callable[..., 
 
 
 class BatchWriter:
-    """Uploads one caller's batch. Call `run`, or start `operation` and `attend` whenever `needs_caller`."""
+    """Uploads one batch of pages, and reads its source and reports progress in the caller's thread.
+
+    Call `run`. Or start `operation` yourself, and call `attend` whenever `needs_caller` returns True.
+    """
 
     def __init__(
         self, runner: Dispatcher, items: list[PutItem], copies: int, keep_s: float, timeout_s: float,
@@ -185,7 +188,7 @@ class BatchWriter:
         return self.operation.finished or has_progress or (self._fed is not None and self._fed.needs_data)
 
     async def attend(self) -> bool:
-        """Report progress and feed the source. Return True once the batch is stored, or raise its error."""
+        """Report progress and read more source data. Return True once stored, or raise the upload error."""
         with self._runner.lock:
             is_over = self.operation.finished
         self._report_progress(self._on_progress or (lambda progress: None))
@@ -217,10 +220,10 @@ def put_deadline(items: list[PutItem], timeout_s: float) -> float:
 async def items_of(
     runner: Dispatcher, pages: Mapping[str, Any], files: ExitStack, *, has_expiry: bool
 ) -> list[PutItem]:
-    """Convert the `pages` of a put into PutItems. Opened files are registered with `files`.
+    """Prepare the `pages` argument of `put` for upload. Files that are opened are closed with `files`.
 
     Small sources are read at once, so that unchanged pages can be skipped by digest. A large file with an
-    expiry is also hashed first, because the put may only extend that expiry.
+    expiry time is also hashed first, because it may be unchanged and need only the new expiry time.
     """
     sources = pages.values()
     if all(isinstance(source, _BYTES) for source in sources) and sum(map(len, sources)) <= CHUNK_BYTES:
@@ -244,7 +247,7 @@ async def items_of(
 
 
 def set_extra(item: PutItem, extra: Extra) -> None:
-    """Set an item's user metadata. A function is called at once, or at the end of a one-time stream."""
+    """Set a page's user metadata. If `extra` is a function, call it now, or for a stream, at its end."""
     if not callable(extra):
         item.packed_extra = pack_extra(extra)
     elif item.source.rereadable:

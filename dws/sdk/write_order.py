@@ -1,9 +1,9 @@
-"""The order in which the pages of a tree are stored and removed.
+"""The order in which the pages of a directory tree are stored and removed.
 
 A `_headers` file can protect the pages below its folder with a password, and a large tree takes several
 batches. So `_headers` files are stored before all other pages, and removed after them. If a command fails
-half-way, the pages that exist still have their `_headers`. The same holds for the reservation of an app's
-prefix, which hides the app's data.
+half-way, the pages that exist are still protected. The same order applies to the page that reserves a prefix
+for an app, because that page hides the app's data from visitors.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -15,7 +15,7 @@ _Page = TypeVar("_Page")
 
 
 def is_headers_file(name: str) -> bool:
-    """Return True if gateways read passwords from a page with this name."""
+    """Return True if `name` is a `_headers` file, which can password-protect the pages in its folder."""
     return name.endswith("/_headers")
 
 
@@ -26,8 +26,8 @@ def _protects_pages(name: str) -> bool:
 def storing_stages(
     list_pages: Callable[[], Iterable[_Page]], name_of: Callable[[_Page], str]
 ) -> tuple[Iterator[_Page], Iterator[_Page]]:
-    """Return the pages that protect others, and the rest. No page of the second stage may become visible
-    before the first stage is stored.
+    """Split pages into two upload stages: access-control pages (such as `_headers`), then all others. The
+    first stage must be stored before any page of the second becomes visible.
 
     Args:
         list_pages: called once for each stage, so the pages need not fit in memory.
@@ -40,5 +40,5 @@ def storing_stages(
 
 
 def removal_order(names: Iterable[str]) -> list[str]:
-    """Return the names with the pages that protect others last, and otherwise in the given order."""
+    """Return the names in the given order, but with access-control pages (such as `_headers`) last."""
     return sorted(names, key=_protects_pages)

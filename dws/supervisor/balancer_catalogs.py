@@ -1,4 +1,4 @@
-"""Selection of the catalog to keep when a local cluster switches between one balancer and several.
+"""Chooses which page catalog to keep when a local cluster switches between one balancer and several.
 
 This runs before any balancer starts. The newest catalog contains every acknowledged write, so a single
 balancer continues with that catalog. Several balancers continue from their log in etcd, unless the first
@@ -19,8 +19,8 @@ FIRST: Final = balancer_name(1)
 
 
 def adopt_newest(data: Path) -> str:
-    """Copy the newest catalog under `data` to the first balancer. Return the source balancer's name, or "" if
-    no copy was needed."""
+    """Give the first balancer a copy of the newest page catalog of any balancer under `data`. Return the
+    source balancer's name, or "" if no copy was needed."""
     here = _catalogs(data)
     newest = max(here, key=_progress, default=data / FIRST)
     if newest.name == FIRST or (data / FIRST in here and _progress(newest) == _progress(data / FIRST)):
@@ -37,7 +37,7 @@ def adopt_newest(data: Path) -> str:
 
 
 def last_ran_alone(data: Path) -> bool:
-    """Return True if the first balancer last ran alone, so that etcd and the other catalogs are outdated."""
+    """Return True if the cluster last ran with one balancer, so that etcd and other catalogs are stale."""
     if not SharedLmdbCatalogStore.exists(data / FIRST):
         return False
     with closing(SharedLmdbCatalogStore(data / FIRST)) as store:
@@ -57,7 +57,7 @@ def _catalogs(data: Path) -> list[Path]:
 
 
 def _progress(directory: Path) -> tuple[int, int]:
-    """Return a catalog's (epoch, decision number), which is higher for a newer catalog."""
+    """Return a sort key, (epoch, number of the last change), that is higher for a newer page catalog."""
     with closing(SharedLmdbCatalogStore(directory)) as store:
         return store.head.epoch, store.head.decision
 

@@ -111,8 +111,8 @@ def flags_of(member: EtcdMember, members: tuple[EtcdMember, ...]) -> list[str]:
 
 
 def run(member: EtcdMember, data: Path, cluster: str) -> NoReturn:
-    """Replace this process with etcd, running as `member`. etcd inherits the lifeline to the parent.
-    `cluster` is the value for etcd's --initial-cluster, which also determines this member's host."""
+    """Replace this process with etcd, running as `member`. `cluster` is the value for etcd's
+    --initial-cluster option, which also determines this member's host."""
     check_installed()
     peer = dict(each.split("=", 1) for each in cluster.split(","))[member.name]
     client = f"http://{urlsplit(peer).hostname}:{member.port}"
@@ -125,4 +125,5 @@ def run(member: EtcdMember, data: Path, cluster: str) -> NoReturn:
     ]
     # Drop ETCD_* variables meant for another etcd on this host, which would override etcd's defaults.
     environment = {key: value for key, value in os.environ.items() if not key.startswith("ETCD_")}
+    # etcd inherits the lifeline pipe to the parent process.
     os.execvpe(_BINARY, arguments, environment)

@@ -117,7 +117,7 @@ def check_announced(host: str) -> None:
 
 
 def check_private(config: Config, keys: Path | None) -> None:
-    """Raise ConfigError if private prefixes are set without keys, since nobody could read them."""
+    """Raise ConfigError if pages are private but there are no cluster keys to sign access tokens with."""
     if config.private and keys is None:
         raise ConfigError(
             f"private prefixes such as {config.private[0]} require a cluster with keys, because tokens are"

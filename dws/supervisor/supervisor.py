@@ -87,7 +87,7 @@ class NodeInfo(Struct, frozen=True):
 
 
 class Supervisor:
-    """A supervisor of one local cluster. `say` receives a readable message per event, from any thread."""
+    """Starts, restarts and stops the nodes of a local cluster. `say` gets status lines, from any thread."""
 
     def __init__(self, options: ClusterOptions, say: Callable[[str], None] | None = None) -> None:
         self.options = options
@@ -100,7 +100,7 @@ class Supervisor:
         self.s3_url = ""
         """The S3 gateway's base URL, or "" if there is no S3 gateway."""
         self.keys: Path | None = None
-        """The path of the cluster key file, if the cluster has keys."""
+        """The path of the cluster key file, or None if the cluster runs without authentication."""
         self._say = say or (lambda line: None)
         self._lock_file: IO[str] | None = None
         self._nodes: list[NodeProcess] = []
@@ -179,7 +179,7 @@ class Supervisor:
         return connect(self.endpoint, key=admin_key(self.keys) if self.keys else None, **options)
 
     def _refuse_fewer(self) -> None:
-        """Refuse to start fewer web servers than before, because the omitted ones may hold all replicas."""
+        """Refuse to start fewer web servers than last time: the others may hold a page's only copies."""
         before = webservers_in(self.options.data)
         left_out = [name for name in before if number_of(name) > self.options.webservers]
         if left_out:
@@ -219,13 +219,13 @@ class Supervisor:
         self.endpoint = ",".join(map(self._address, self._balancers))
 
     def _last_ran_alone(self) -> bool:
-        """Return True if the first balancer has a catalog that etcd does not know about."""
+        """Return True if the cluster last ran with one balancer, whose changes are therefore not in etcd."""
         from dws.supervisor import balancer_catalogs
 
         return balancer_catalogs.last_ran_alone(self.options.data)
 
     def _await_lead(self, node: NodeProcess) -> None:
-        """Wait until this balancer is the leader. Another one would start the log from an empty catalog."""
+        """Wait until this balancer leads, so that its page catalog, not an empty one, initializes etcd."""
         self._await_announced(node)
         self.endpoint = self._address(node)
         deadline = time.monotonic() + self.options.start_timeout_s
@@ -240,7 +240,7 @@ class Supervisor:
                     raise
 
     def _start_etcd(self, *, reset: bool) -> str:
-        """Start the etcd members and return the balancers' --peers value. With `reset`, start empty."""
+        """Start etcd and return the balancers' --peers value. With `reset`, delete etcd's data first."""
         data = self.options.data
         if reset:
             from dws.supervisor import balancer_catalogs
@@ -338,7 +338,7 @@ class Supervisor:
                 node.start()
 
     def wait_until_alive(self, timeout_s: float, *, starting: bool = False) -> None:
-        """Wait until all web servers are in sync with the balancer. Raise TimedOut naming the rest."""
+        """Wait until all web servers are registered and in sync, or raise TimedOut naming the late ones."""
         began = reported_at = time.monotonic()
         with self.client(timeout_s=min(2.0, timeout_s)) as client:
             while True:
@@ -521,7 +521,7 @@ class Supervisor:
         (self.options.data / "cluster.json").unlink(missing_ok=True)
 
     def _renew_cluster_file(self) -> None:
-        """Rewrite cluster.json, and only report a failure. A full disk must not prevent node restarts."""
+        """Rewrite cluster.json. A failure is only logged, as a full disk must not prevent node restarts."""
         try:
             self._write_cluster_file()
         except (OSError, DwsError) as error:
@@ -551,7 +551,7 @@ def _failure(node: NodeProcess, what: str) -> str:
 
 
 def _sites_in(file: Path) -> list[str] | None:
-    """Return the sites that were uploaded at earlier starts, or None if the file is damaged."""
+    """Return the site directories that earlier starts uploaded, or None if their list is damaged."""
     try:
         return msgspec.json.decode(file.read_bytes(), type=list[str])
     except FileNotFoundError:

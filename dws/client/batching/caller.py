@@ -1,7 +1,7 @@
-"""Base classes for calls that share one operation, and for the operations that serve them.
+"""Base classes for client calls (such as `get`) that are served together by one network operation.
 
-Each caller is notified exactly once, by its own deadline, unless it cancels first. A shared operation ends
-when its last caller does.
+Each caller is notified exactly once, no later than its own deadline, unless it cancels first. A shared
+operation ends when its last caller does.
 """
 
 from collections.abc import Callable
@@ -42,7 +42,7 @@ class Callers:
 
 
 class Caller:
-    """One pending call that can share an operation with other calls.
+    """One pending client call, such as a `get`, that can share its requests with other calls.
 
     `patience_s` is its idle timeout. Creating a Caller raises TryAgain if too many calls are pending.
     """
@@ -92,9 +92,9 @@ AnyCaller = TypeVar("AnyCaller", bound=Caller)
 
 
 class SharedOperation(Operation, Generic[AnyCaller]):
-    """A mixin that lets an operation serve several callers, each with its own deadline.
+    """A mixin that lets one read or write operation serve several callers, each with its own deadline.
 
-    List it first among the base classes. The operation's own deadline must be the latest of its callers'.
+    List it first among the base classes. The operation's own deadline must be the latest caller deadline.
     """
 
     def serve(self, callers: list[AnyCaller]) -> None:

@@ -1,6 +1,6 @@
 """Request coalescing: combines the concurrent calls of one client into shared operations.
 
-- A name only joins a lookup that has not been sent. So a read returns data visible after the call began.
+- A read never shares a lookup that was already sent, so it sees all writes that finished before it began.
 - A call starts at once if nothing is in flight, and never waits long for calls on other pages.
 - Each caller has its own deadline and result. Cancelling one call does not affect the others.
 
@@ -40,9 +40,9 @@ _BATCHING_MIN_TIMEOUT_S: Final = 1.0
 
 
 def can_share(items: list[PutItem]) -> bool:
-    """Return True if these pages may share a batch with other callers' pages.
+    """Return True if these pages may be written in one atomic batch with other callers' pages.
 
-    A failed condition would force all callers to retry, and a value that cannot be encoded would fail them.
+    Conditional writes and values that might not be encodable are excluded: they could fail the whole batch.
     """
     return sum(item.size for item in items) <= SMALL_MAX_BYTES and all(
         item.condition == ANY
@@ -56,7 +56,7 @@ def can_share(items: list[PutItem]) -> bool:
 
 
 class _LookupQueue:
-    """A queue of callers that wait for one kind of balancer request (Locate or Stat)."""
+    """A queue of calls that wait to be combined into one page lookup or stat request to the balancer."""
 
     def __init__(self, make: Callable[[list[ReadCaller]], SharedRead | SharedStat]) -> None:
         self._make = make
@@ -117,10 +117,10 @@ class Coalescer:
         self._maybe_cached: list[ReadCaller] = []
         self._write_queue = WriteQueue()
         self._puts: dict[tuple[int, float], PutBatcher[PutCaller]] = {}
-        """One batcher per (copies, keep_s), because all pages of a batch share these settings."""
+        """One batcher per replica count and time to live, because all pages of a batch share both."""
 
     def get(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
-        """Queue an atomic read of up to LOCATE_MAX_NAMES distinct pages, with the result of ReadPages."""
+        """Queue a read of up to LOCATE_MAX_NAMES distinct pages as one consistent snapshot."""
         reader = self._reader(names, timeout_s, now, on_done)
         if self._directory.locations is None:
             self._reads.offer(reader)
@@ -150,7 +150,7 @@ class Coalescer:
         on_done: OnDone,
         is_wanted: Callable[[], bool] | None = None,
     ) -> Caller:
-        """Queue an atomic write of pages that pass `can_share`. See PutBatch for arguments and result."""
+        """Queue an atomic write of small pages, to be batched with others. They must pass `can_share`."""
         size_bytes = sum(item.size for item in items)
         writer = PutCaller(self._callers, [item.name for item in items], patience_s, now, on_done, size_bytes)
         writer.items, writer.deadline, writer.is_wanted = items, deadline, is_wanted
@@ -168,7 +168,7 @@ class Coalescer:
         self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
 
     def leave(self, caller: Caller) -> Operation | None:
-        """Cancel a call without notifying it. Return its operation if that is now unused and must stop."""
+        """Cancel a call silently. If no other call shares its operation, return that, to be stopped."""
         operation = caller.operation
         if not caller.finished:
             caller.leave()
@@ -180,7 +180,7 @@ class Coalescer:
             caller.fail(error)
 
     def wake_at(self) -> float:
-        """Return the earliest time at which `due` has work to do."""
+        """Return the earliest time at which a queued call should be started."""
         if self._ready or self._maybe_cached:
             return 0.0
         wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._write_queue.wake_at())

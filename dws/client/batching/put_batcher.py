@@ -40,7 +40,7 @@ class PutBatcher(Generic[Upload]):
         self._batches = self._uploads = 0  # in flight
         self._ended_at = -inf
         self._expected = 0
-        """The number of uploads expected soon: those that just finished, minus those that arrived since."""
+        """The number of clients whose upload just finished and that will probably upload again at once."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -50,7 +50,7 @@ class PutBatcher(Generic[Upload]):
         return not (self._waiting or self._batches)
 
     def offer(self, names: list[str], size_bytes: int, upload: Upload, now: float) -> None:
-        """Queue an upload. Its pages stay together, so they must fit in a batch and in SMALL_MAX_BYTES."""
+        """Queue an upload. It is never split, so it must fit in one batch and in SMALL_MAX_BYTES."""
         self._waiting.append(_Waiting(names, size_bytes, now, upload))
         self._expected = max(0, self._expected - 1)
 

@@ -41,7 +41,7 @@ class PutCaller(Caller):
     is_wanted: Callable[[], bool] | None
     on_end: Callable[[Caller], None] | None = None
     is_overdue = False
-    """True once the call has timed out and is waiting to learn the outcome of its batch."""
+    """True once the call has timed out and only waits to learn whether its write was committed."""
 
     def leave(self) -> None:
         super().leave()
@@ -54,7 +54,7 @@ class PutCaller(Caller):
 
 
 class SharedPut(SharedOperation[PutCaller], PutBatch):
-    """One batch with the pages of several callers. No two callers may write the same page.
+    """Writes the pages of several callers as one atomic batch. No two callers may write the same page.
 
     `begin` starts a retry operation. `ended` is called with the time of the last progress when this batch
     finishes, successfully or not.

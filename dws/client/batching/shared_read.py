@@ -24,7 +24,7 @@ OnServed = Callable[[dict[int, int]], None]
 
 
 class ReadCaller(Caller):
-    """A pending read or stat call. The result of a read is the same as that of ReadPages."""
+    """A pending call that reads pages or their metadata, and shares its requests with other calls."""
 
     why = ""
     """The last error for one of this caller's pages."""
@@ -37,10 +37,10 @@ def names_of(callers: Iterable[Caller]) -> list[str]:
 
 
 class SharedRead(SharedOperation[ReadCaller], ReadPages):
-    """One read operation for several callers.
+    """Reads the pages of several concurrent callers with shared requests.
 
-    `begin` starts a split-off operation. `remembered` holds cached locations of all pages, to skip the
-    lookup.
+    `begin` starts a separate read for callers that must retry. `remembered` holds cached locations of all the
+    pages, to skip the lookup.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         super().__init__(directory, max([reader.deadline for reader in readers]), [])
         self.serve(readers)
         self.is_looking = True
-        """True until the balancer replies. After that, a stalled server must not delay the next lookup."""
+        """True until the page lookup is answered. Only reads in this phase count as lookups in flight."""
         self._patience_s = max([reader.patience_s for reader in readers])
         self._progress_at = -inf
         self._begin = begin

@@ -1,8 +1,8 @@
 """A per-page write queue: concurrent puts of the same page run one after another.
 
-When one of several open batches for a page commits, the balancer has all the others confirm that they are
-still wanted, so the cost is quadratic. The queue is only an optimization. A call is therefore keyed by its
-first page alone, and skips the queue once half of its timeout has passed.
+Whenever a write of a page commits, the balancer asks every other pending writer of that page whether it still
+wants to write. N concurrent puts therefore cost N² messages. The queue is only an optimization, so a put is
+queued under its first page alone, and skips the queue once half of its timeout has passed.
 """
 
 from collections.abc import Callable

@@ -175,7 +175,6 @@ class LoopCalls:
 
 
 def _hoped_until(replied: Replied) -> float:
-    """Return the extended deadline from the callback's `hoped_until` method, or 0 if it has none."""
     hoped_until = getattr(replied, "hoped_until", None)
     return hoped_until() if hoped_until is not None else 0.0
 

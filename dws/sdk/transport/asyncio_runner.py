@@ -24,7 +24,7 @@ _DELAY_MIN_S: Final = 0.001
 
 
 class _Reply:
-    """The `Replied` callback of one request."""
+    """The callback that passes one request's reply or timeout back to the operation that sent it."""
 
     __slots__ = ("_asked", "_runner", "endpoint")
 
@@ -41,10 +41,9 @@ class _Reply:
 
 
 class LoopRunner(Dispatcher):
-    """Runs client operations on the event loop of `calls`, and closes `calls` when it is closed.
+    """Runs a client's reads and writes on an asyncio event loop. It owns and closes `calls`, its sockets.
 
-    `key` returns the key of the connections, and is used to diagnose a rejected key. `rng` generates batch
-    ids.
+    `key` returns the client's cluster key, to diagnose a rejected key. `rng` generates batch ids.
     """
 
     can_await = True

@@ -1,7 +1,7 @@
-"""Drives a client's operations: delivers replies, timeouts and ticks to them, and wakes their callers.
+"""Drives a client's operations: delivers replies, timeouts and timer ticks, and wakes their callers.
 
-Subclasses add sockets and waiting, for threads or for asyncio. Operations and the directory are modified only
-under `lock`. Public methods acquire it, and private methods expect it to be held.
+Subclasses add sockets and waiting, for threads or for asyncio. Operations and the client's view of the
+cluster change only under `lock`. Public methods acquire it, and private methods expect it to be held.
 """
 
 import os
@@ -51,13 +51,13 @@ Work = Operation | Caller
 
 
 class _Waiters:
-    """The calls that are asleep. Separate from the dispatcher, so that operations do not keep it alive."""
+    """The blocked callers. A separate object, so that operations hold no reference to the whole client."""
 
     def __init__(self) -> None:
         self._of: dict[Work, tuple[Callable[[], bool], Callable[[], None]]] = {}
 
     def add(self, works: Collection[Work], is_over: Callable[[], bool], wake: Callable[[], None]) -> None:
-        """Call `wake` whenever one of `works` advances and `is_over` returns True, possibly repeatedly."""
+        """Register `wake`, to be called each time one of the operations advances and `is_over()` is True."""
         for work in works:
             self._of[work] = is_over, wake
 
@@ -73,7 +73,7 @@ class _Waiters:
 
 
 class Dispatcher(ABC):
-    """The base class of the thread and asyncio runners of client operations. `rng` generates batch ids."""
+    """The base class of the I/O drivers (blocking and asyncio) that run a client's reads and writes."""
 
     can_await = False
     """True if calls may await other objects, such as the caller's async streams."""
@@ -93,34 +93,35 @@ class Dispatcher(ABC):
         self._count = partial(_count, self.served, directory)
         self.coalescer = Coalescer(directory, self.new_id, self._count)
         self._has_coalesced = False
-        """False until the first coalesced call. Until then, the coalescer does not need polling."""
+        """True once any call was queued for batching with other calls. Until then, that queue is ignored."""
         self._on_silence = on_silence
         self._key = key
         self._pid = os.getpid()
         self._waiters = _Waiters()
         self._running: set[Operation] = set()
         self._wanting: set[StreamPage] = set()
-        """Streaming reads that are waiting for free space in their link's window."""
+        """Streaming reads that are waiting for free space in their server's flow-control window."""
         self._tick_at = inf
-        """No running operation needs a tick before this time."""
+        """No running operation has a timeout or retry due before this time."""
         self._heard_at = 0.0
         self._silence_check_at = inf
         """When to check whether the lack of replies means a rejected key or a new leader."""
         self._silence_checked_at = 0.0
         self._refused_at = 0.0
-        """The earliest time of the next check for a rejected key."""
+        """The earliest time of the next check whether the cluster rejects this client's key."""
         self._silence_limit_s = SILENT_S if balancers.others else _REFUSED_LATER_S
         """How long the client waits without any reply before it checks for the cause."""
 
     @abstractmethod
     def has_concurrent_calls(self) -> bool:
-        """Return True if a new call could be coalesced with others. This only affects performance."""
+        """Return True if other calls are in progress that a new call might be batched with. Only a hint."""
 
     @abstractmethod
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
-        """Wait until `is_over` returns True, which it must do once `works` have finished.
+        """Wait until `is_over()` is True. It must be True, at the latest, when all `works` have finished.
 
-        `is_over` is called under the lock, immediately and whenever one of `works` may have advanced.
+        `is_over` is called under the lock, immediately and whenever one of those operations may have
+        advanced.
         """
 
     @abstractmethod
@@ -137,7 +138,7 @@ class Dispatcher(ABC):
 
     @abstractmethod
     def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
-        """Send a request; `_replied` or `_unanswered` follows. A bad endpoint may raise ZMQError."""
+        """Send a request, and later report its reply or timeout. An invalid endpoint may raise ZMQError."""
 
     @abstractmethod
     def _expire_requests(self, endpoint: str) -> None:
@@ -149,11 +150,11 @@ class Dispatcher(ABC):
 
     @abstractmethod
     def _reschedule(self) -> None:
-        """Update the wake-up timer, because `_wake_at` may now return an earlier time."""
+        """Update the wake-up timer, because the next timeout or queued call may now be due earlier."""
 
     @abstractmethod
     def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
-        """Run the blocking `look` check for a rejected key, and pass its result to `_refused`."""
+        """Run a blocking test of whether the cluster rejects the client's key, and act on its result."""
 
     def check_usable(self) -> None:
         """Raise DwsError if the client is closed, or WrongThread after a fork (libzmq's threads are gone)."""
@@ -181,7 +182,7 @@ class Dispatcher(ABC):
         return operation.result
 
     async def run_coalesced(self, join: Callable[..., Caller], *arguments: Any) -> Any:
-        """Run a call through `join`, a method of the coalescer, and return its result or raise its error."""
+        """Queue a call, using `enqueue`, for batching with others. Return its result or raise its error."""
         self.check_usable()
         with self.lock:
             if self.closed:
@@ -224,7 +225,7 @@ class Dispatcher(ABC):
             self._advance(operation, ())
 
     def count(self, sources: dict[int, int]) -> None:
-        """Add the number of pages or chunks that each server delivered to the `served` statistics."""
+        """Add the number of pages or chunks that each server delivered to the client's statistics."""
         with self.lock:
             self._count(sources)
 
@@ -243,7 +244,7 @@ class Dispatcher(ABC):
         self._advance(operation, operation.start(now))
 
     def _advance(self, operation: Operation, sends: Sequence[Send]) -> None:
-        """Send an operation's requests, tick it, and wake its caller. Other operations are not ticked."""
+        """Send one operation's requests, run its timers, and wake its caller if the wait is over."""
         if sends:
             self._send(operation, sends)
         if not operation.finished:
@@ -353,7 +354,7 @@ class Dispatcher(ABC):
             self._advance(operation, ())
 
     def _wake_at(self) -> float:
-        """Return the next time at which a timer is due or coalesced calls must start."""
+        """Return the next time at which a timer is due or queued calls must start."""
         return min(self._tick_at, self._silence_check_at, self.coalescer.wake_at())
 
     def _start_coalesced(self, now: float) -> None:
@@ -396,7 +397,7 @@ class Dispatcher(ABC):
             self._silence_check_at = min(self._silence_check_at, now)
 
     def _diagnose_silence(self, now: float) -> None:
-        """Check whether the leader changed or the key is rejected. libzmq reports neither."""
+        """Find out why no replies arrive: a new leader or a rejected client key. libzmq reports neither."""
         if all(operation.waits_for_caller for operation in list(self._running)):
             self._silence_check_at = now + self._silence_limit_s if self._running else inf
             return
@@ -427,8 +428,8 @@ class Dispatcher(ABC):
         self._silence_limit_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S
 
     def _refused(self, error: NotAllowed | None) -> None:
-        """Fail operations because the key is rejected. An operation that was running at the last reply may
-        have taken effect, so it continues until its deadline."""
+        """Fail operations with `error` because the cluster rejects the client's key. Operations that began
+        before the last reply may have taken effect, so they continue until their deadline."""
         if error is not None:
             for endpoint in (self.balancers.endpoint, *self.balancers.others):
                 # The socket may have stopped reconnecting.

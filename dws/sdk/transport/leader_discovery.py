@@ -1,4 +1,4 @@
-"""Leader discovery for clients and HTTP processes: adds DNS resolution and probe timing to the tracker."""
+"""Finds the leading balancer for a client or HTTP process: resolves host names and schedules probes."""
 
 from math import inf
 from typing import Any, Final
@@ -24,7 +24,7 @@ class LeaderDiscovery(LeaderTracker):
         self._search_at = -inf
 
     def search(self, heard_at: float, now: float) -> list[tuple[str, Ping | Relay]]:
-        """Return the probes to send if no reply came since `heard_at`, or none if probes were just sent."""
+        """Return the pings that look for the leader, rate-limited. `heard_at` is the last reply's time."""
         if now < self._search_at:
             return []
         self._search_at = now + PROBE_S
@@ -33,10 +33,11 @@ class LeaderDiscovery(LeaderTracker):
         return self.probes()
 
     def told(self, endpoint: str, answer: Any, look: Ping | Relay | None, now: float) -> str:
-        """Process a reply. After a switch, return the old endpoint, whose requests need resending, or ""."""
+        """Process a balancer's reply. If the client switches balancers, return the old endpoint, or ""."""
         if type(answer) is Error and answer.leader == "":
             self.set_endpoints(self.addresses.look_up(now))
         silent = self.asked
+        # The caller must resend the requests that are pending at the returned endpoint.
         return silent if self.answered(endpoint, answer, look) else ""
 
     def no_answer(self, tried_s: float) -> str:

@@ -1,4 +1,4 @@
-"""Requests from an event loop, with balancer requests retried until the leader replies or they time out."""
+"""An asyncio request layer that retries balancer requests until the leader replies or they time out."""
 
 import asyncio
 import random
@@ -28,7 +28,7 @@ TAKEOVER_WITHIN_S: Final = 5.0
 
 
 class _BalancerRequest:
-    """A pending balancer request, which is also the `Replied` callback for its reply."""
+    """A pending request to the balancer. It is called with its reply, and retries itself if needed."""
 
     __slots__ = ("_calls", "endpoint", "ends_at", "message", "replied")
 
@@ -52,7 +52,7 @@ class _BalancerRequest:
 
 
 class LeaderCalls(LoopCalls):
-    """A LoopCalls that sends each request addressed to `balancer` to the current leader.
+    """Sends requests from an event loop, and routes those addressed to `balancer` to the current leader.
 
     `balancer` is one endpoint, or several separated by commas. `max_stale_s` and `place` configure
     `directory`, the view of the cluster that the whole process shares.
@@ -78,7 +78,7 @@ class LeaderCalls(LoopCalls):
         self.waiting = 0
         """The number of balancer requests that have no reply yet."""
         self.is_heard = False
-        """True if the balancer has replied since the last timer check."""
+        """True if the balancer has replied since the last periodic check for timeouts."""
         self._heard_at = 0.0
         self._closed = False
 
@@ -110,7 +110,7 @@ class LeaderCalls(LoopCalls):
     send_once = LoopCalls.send
 
     def hasten(self, endpoint: str) -> None:
-        """Make pending requests time out now if their callback's `endpoint` is this balancer."""
+        """Make the pending requests to the balancer at `endpoint` time out now, so that they are resent."""
         self._calls.requester.hasten(lambda replied: getattr(replied, "endpoint", "") == endpoint)
 
     def _silence_text(self, endpoint: str, waited_s: float) -> str:
@@ -126,7 +126,7 @@ class LeaderCalls(LoopCalls):
         super().close()
 
     def retry_if_needed(self, pending: _BalancerRequest, body: "memoryview | None") -> bool:
-        """Retry a request that got no reply or a possible error, if appropriate. Return True if retried."""
+        """Resend a request after a leader change or a temporary error. Return True if it is resent."""
         now = time.monotonic()
         if body is None:
             if now < pending.ends_at:

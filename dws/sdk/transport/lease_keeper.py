@@ -1,6 +1,6 @@
-"""Keeps the read lease of an HTTP process alive while it has visitors, and releases it on shutdown.
+"""Keeps an HTTP process's cache of page locations current, by renewing a lease at the balancer.
 
-Each invalidation is confirmed in the same event loop iteration, because a writer is waiting for it.
+The lease is held only while the process has visitors. Invalidations are confirmed at once, as writers wait.
 """
 
 import os
@@ -21,10 +21,10 @@ lease_clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME",
 
 
 class LeaseKeeper:
-    """Renews a read lease at the balancer. Use it only from the event loop's thread.
+    """Renews the lease under which the balancer reports page changes. Use it only in the loop's thread.
 
     `changed` is called with the names of invalidated pages, or with None if any page may have changed. A
-    result of `find` stays valid until that call, or until the time `until`.
+    result of `find` stays valid until that call, or until the lease expires (`until`).
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class LeaseKeeper:
         self._changed([name])
 
     def release(self) -> None:
-        """Release the lease permanently."""
+        """Give up the lease on cached page locations, and never request it again."""
         self._is_wanted = False
         self._changed(None)
         if (hold := self._lease.release()) is not None:

@@ -1,7 +1,7 @@
-"""Batches the page lookups of an HTTP process into Locate requests, and caches the cluster status.
+"""Batches an HTTP process's page lookups into few balancer requests, and caches the cluster status.
 
-The balancer chooses a server for each lookup and counts it as assigned load. So a reply is reused only under
-a read lease, or if the operator allows stale reads.
+The balancer balances load by choosing a server at each lookup. So a reply is reused only while the balancer
+promises to report changes (a read lease), or if the operator allows stale reads.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ Answered = Callable[[list[Any], list[str], "Located | DwsError"], None]
 
 
 class _Batch:
-    """The names of one Locate request, and the HTTP request that waits for each."""
+    """The page names of one lookup request to the balancer, and the HTTP request that waits for each."""
 
     __slots__ = ("askers", "beside", "names")
 
@@ -60,7 +60,7 @@ class LookupBatcher:
         self._holding = holding
         self._answered = answered
         self.private: tuple[str, ...] | None = None
-        """The prefixes of private pages, or None until the balancer has reported them."""
+        """The prefixes of pages that require a token to read, or None until the balancer reports them."""
         self._private_at = 0.0
         self._http: dict[int, str] = {}
         self._http_table = -1
@@ -73,9 +73,9 @@ class LookupBatcher:
         self._asked_status: asyncio.Future[Any] | None = None
 
     def locate(self, name: str, asker: Any, beside: tuple[str, ...] = ()) -> None:
-        """Queue a lookup of `name`. The `answered` callback later receives `asker` with the reply.
+        """Queue a lookup of `name` for the HTTP request `asker`, which is passed back with the reply.
 
-        `beside` holds up to BESIDE_MAX additional names for the same Locate, deduplicated across requests.
+        `beside` holds up to BESIDE_MAX more names to look up at the same time, deduplicated across requests.
         """
         batch = self._batch
         if batch is None:
@@ -97,12 +97,12 @@ class LookupBatcher:
         return found[0] if found is not None else None
 
     def forget_remembered(self) -> None:
-        """Make `remembered` return None for every page until it is looked up again."""
+        """Clear the cache of possibly stale page locations, so that every page is looked up again."""
         if (locations := self.directory.locations) is not None:
             locations.clear()
 
     def is_visible(self, name: str, version: int, *, may_be_stale: bool) -> bool:
-        """Return True if this version is known to be the visible one, without asking the balancer."""
+        """Return True if the caches show that `version` is the page's current version. Sends no lookup."""
         if (leased := self._holding.find((name,))) is not None:
             found = leased[0]
         else:
@@ -110,7 +110,7 @@ class LookupBatcher:
         return found is not None and found[VERSION] == version
 
     async def locate_together(self, names: list[str]) -> Located:
-        """Look up pages as one consistent snapshot, from the lease's cache or with a separate Locate."""
+        """Look up pages as one consistent snapshot, from an up-to-date cache or else from the balancer."""
         if names and (pages := self._holding.find(names)) is not None:
             return Located(self.directory.epoch, self.directory.table, None, pages)
         request, asked = self._request(names), self._begin()
@@ -120,7 +120,7 @@ class LookupBatcher:
         return checked
 
     async def learn_private(self) -> None:
-        """Refresh `private` if it is old. If the balancer is unreachable, the previous value stays."""
+        """Refresh the list of token-protected prefixes if it is old. If that fails, keep the old list."""
         now = self._loop.time()
         if self.private is not None and now - self._private_at < _PRIVATE_AGE_S:
             return
@@ -200,7 +200,7 @@ class LookupBatcher:
         return locations.begin(time.monotonic()) if locations is not None else None
 
     def _apply_reply(self, located: Any, names: list[str], asked: LookupStart | None) -> None:
-        """Update the server table and the caches from a lookup reply. Raises Unreachable if it is invalid."""
+        """Update the known web servers and page locations from a lookup reply, or raise Unreachable."""
         if not isinstance(located, Located) or len(located.pages) != len(names):
             raise Unreachable("the balancer sent an unexpected reply to a page lookup")
         self.directory.learn(located)

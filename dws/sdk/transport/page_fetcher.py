@@ -41,8 +41,8 @@ class _PageInfo(Struct):
 
 
 class _PendingChunk(Struct):
-    """A chunk in flight. `is_asked` is True once all of it is requested, so that the next chunk can follow.
-    `wanted_until` is the page offset up to which its readers want to read ahead."""
+    """A chunk that is being fetched. `is_asked` is True once all its bytes have been requested.
+    `wanted_until` is the page offset up to which later chunks should then be prefetched."""
 
     task: "asyncio.Task[Chunk]"
     is_asked: bool = False

@@ -46,7 +46,7 @@ _held: Final[set[tuple[Any, Readiness]]] = set()
 
 
 def complete(call: Coroutine[Any, Any, Result]) -> Result:
-    """Run a coroutine that awaits only a Runner, which blocks and never suspends, and return its result."""
+    """Run a blocking client's coroutine to its end without an event loop, and return its result."""
     try:
         call.send(None)
     except StopIteration as end:
@@ -96,9 +96,9 @@ class Runner(Dispatcher):
         self._poller: int | None = None
         """The id of the thread that polls the sockets."""
         self._sleeps_until = -inf
-        """The polling thread's wake-up time, or -inf if it is awake or has been signalled."""
+        """When the polling thread's poll times out, or -inf if that thread is awake or being woken."""
         self._followers: dict[SimpleQueue[None], None] = {}
-        """The queue that each other waiting thread sleeps on, in arrival order."""
+        """One wake-up queue per thread that waits while another thread polls, in arrival order."""
         _held.add((self._context, readiness))
         self._closing = threading.Event()
         super().__init__(balancers, directory, rng, on_silence, key)
@@ -134,7 +134,7 @@ class Runner(Dispatcher):
             self._close_descriptors()
 
     def _close_descriptors(self) -> None:
-        """Close the polling descriptors, unless a thread is polling. That thread closes them on leaving."""
+        """Close the epoll and wake-up descriptors. If a thread is polling, it closes them afterwards."""
         if self._poller is None and (self._context, self._readiness) in _held:
             _held.remove((self._context, self._readiness))
             self._readiness.close()
@@ -181,7 +181,7 @@ class Runner(Dispatcher):
                 self._hand_over()
 
     def _should_yield_polling(self) -> bool:
-        """Return True in the main thread if others can poll, as Ctrl-C here would lose their replies."""
+        """Return True if the main thread should let another thread poll, because Ctrl-C loses replies."""
         return bool(self._followers) and threading.current_thread() is threading.main_thread()
 
     def _hand_over(self) -> None:
@@ -296,7 +296,7 @@ class Runner(Dispatcher):
 
 
 def _drain_monitors(calls: Calls[PendingRequest], lock: "threading.RLock", closing: threading.Event) -> None:
-    """Serve the monitors of an idle client, whose sockets would otherwise reconnect with an expired key."""
+    """Handle an idle client's socket events, so that its sockets reconnect with the current cluster key."""
     while not closing.wait(_LONGEST_WAIT_S):
         with lock:
             calls.drain_monitors()

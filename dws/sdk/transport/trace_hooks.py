@@ -25,7 +25,7 @@ class Observer(Protocol):
         self, now: float, request_id: int, endpoint: str, body: bytes, data_bytes: int, patience_s: float,
         *, is_on_the_way: bool,
     ) -> None:  # fmt: skip
-        """Report a sent request. `is_on_the_way` is False if a full queue dropped it, so it will expire."""
+        """Report a sent request. `is_on_the_way` is False if a full send queue dropped the request."""
 
     def received(self, now: float, request_id: int, body: memoryview, data_bytes: int) -> None:
         """Report the reply to a pending request."""
@@ -38,7 +38,7 @@ class Observer(Protocol):
 
 
 class _ObservedRequester(Requester[Tag]):
-    """A Requester that reports timeouts and late replies, and records the id of the last reply."""
+    """Tracks pending requests, and reports their timeouts and late replies to an observer."""
 
     def __init__(self, first_id: int, observer: Observer, pending_max: int) -> None:
         super().__init__(first_id, pending_max=pending_max, learn_realm=True)
@@ -65,7 +65,7 @@ class _ObservedRequester(Requester[Tag]):
 
 
 class ObservedCalls(Calls[Tag]):
-    """A Calls that reports every request and reply to an Observer."""
+    """A client's request/reply sockets, which report every request and reply to an observer."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ def make_calls(
     used: "Callable[[zmq.Socket[bytes]], None]" = nobody_to_tell,
     pending_max: int = PENDING_MAX,
 ) -> Calls[Tag]:
-    """Create a client's Calls object, with tracing hooks only if there is an observer."""
+    """Create a client's request/reply layer, with tracing hooks only if there is an observer."""
     if observer is not None:
         return ObservedCalls(
             observer, context, first_id, on_socket, frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=secure,
