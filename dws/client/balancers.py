@@ -76,11 +76,11 @@ class LeaderTracker:
             return []
         # Probe the silent balancer too: if it replies, it is only slow with the other requests. Its probe is
         # sent first, so even on a slow link its reply arrives before a relayed one.
-        looks: list[tuple[str, Ping | Relay]] = [(endpoint, Ping()) for endpoint in [self.endpoint, *others]]
+        probes: list[tuple[str, Ping | Relay]] = [(endpoint, Ping()) for endpoint in [self.endpoint, *others]]
         if self._has_pinged:
-            looks += [(endpoint, _RELAYED_PING) for endpoint in self._leader_by_standby]
+            probes += [(endpoint, _RELAYED_PING) for endpoint in self._leader_by_standby]
         self._has_pinged = True
-        return looks
+        return probes
 
     def direct_probes(self, now: float) -> list[tuple[str, Ping | Relay]]:
         """Return the pings that test whether the leader is directly reachable again. Call on every send."""
@@ -130,8 +130,8 @@ class LeaderTracker:
         # The same epoch means the same leader under another address, and an older epoch means a deposed
         # leader. Switch to it only if the current balancer timed out, or if the current one is a guess made
         # during an etcd election and the old leader has kept its role.
-        leads_on = self._is_guess and epoch == self._directory.epoch
-        if epoch <= self._directory.epoch and not self._has_timed_out and not leads_on:
+        still_leads = self._is_guess and epoch == self._directory.epoch
+        if epoch <= self._directory.epoch and not self._has_timed_out and not still_leads:
             return False
         self._directory.epoch = epoch
         self._switch_to(endpoint)

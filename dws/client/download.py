@@ -231,14 +231,14 @@ class ReadPages(LocatePages):
             while source.pages and share.room() > 0:
                 page = source.pages[0]
                 if page.size > share.line.piece_bytes or page.name in self._readings:
-                    sends += self._ask_in_pieces(server, source, now)
+                    sends += self._request_pieces(server, source, now)
                 else:
-                    sends.append(self._ask_for_whole(server, source, now))
+                    sends.append(self._request_whole_pages(server, source, now))
         if not (self._fetching or self._readings or any(each.pages for each in self._sources.values())):
             self.finish((self._got, self._large))
         return sends
 
-    def _ask_for_whole(self, server: int, source: _ServerQueue, now: float) -> Send:
+    def _request_whole_pages(self, server: int, source: _ServerQueue, now: float) -> Send:
         """Return one Fetch request for as many of the server's queued pages as fit in a reply."""
         share, pages = source.share, source.pages
         piece_bytes = share.line.piece_bytes
@@ -256,7 +256,7 @@ class ReadPages(LocatePages):
         tag = "fetched", self._round, server, share, now, self._serial, size_bytes
         return Send(server, request, tag, share.line.patience_s)
 
-    def _ask_in_pieces(self, server: int, source: _ServerQueue, now: float) -> list[Send]:
+    def _request_pieces(self, server: int, source: _ServerQueue, now: float) -> list[Send]:
         page, share = source.pages[0], source.share
         _, reading = self._readings.setdefault(page.name, (page, PageReading(page)))
         sends = [
@@ -274,8 +274,8 @@ class ReadPages(LocatePages):
             return []
         if tag[0] == "read":
             return self._take_piece(tag, message, data, now)
-        _, _, server, share, asked_at, serial, size_bytes = tag
-        share.came(size_bytes, asked_at, now)
+        _, _, server, share, sent_at, serial, size_bytes = tag
+        share.came(size_bytes, sent_at, now)
         if serial not in self._fetching:
             return []  # the pages were already requested from another server
         _, group = self._fetching.pop(serial)
@@ -324,8 +324,8 @@ class ReadPages(LocatePages):
         self._last_error = why
 
     def _take_piece(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
-        _, _, server, share, asked_at, read = tag
-        share.came(read.length, asked_at, now)
+        _, _, server, share, sent_at, read = tag
+        share.came(read.length, sent_at, now)
         if read.name not in self._readings:
             return self._advance(now)  # the reply freed part of the send window
         page, reading = self._readings[read.name]
@@ -354,12 +354,12 @@ class ReadPages(LocatePages):
         if tag[0] not in ("fetched", "read"):
             return super().hoped_until(tag)
         share: Share = tag[3]
-        asked_at: float = tag[4]
+        sent_at: float = tag[4]
         source = self._sources.get(tag[2])
         if source is not None and source.share is share:
-            return share.line.silent_at(asked_at)
+            return share.line.silent_at(sent_at)
         # Pieces from an abandoned server are still useful if they arrive late.
-        return asked_at + LATE_S if tag[0] == "read" else 0.0
+        return sent_at + LATE_S if tag[0] == "read" else 0.0
 
     def unanswered(self, tag: Any, now: float) -> list[Send]:
         if tag[0] == "located":

@@ -54,8 +54,8 @@ class Lease:
         """For pages not in `_changed`: lookup replies from before this change number count as stale."""
         self.until = -inf
         self._read_at = -inf
-        self._ask_at = -inf
-        self._asked_at: float | None = None
+        self._retry_at = -inf
+        self._sent_at: float | None = None
         """The send time of the lease request in flight, if there is one."""
         self._is_wanted = False
         """True if the last lease request took or renewed the lease, False if it released the lease."""
@@ -97,11 +97,11 @@ class Lease:
 
     def poll(self, now: float) -> Hold | None:
         """Return the lease request to send now, if any. It confirms invalidations, which writers await."""
-        if self._asked_at is not None or now < self._ask_at:
+        if self._sent_at is not None or now < self._retry_at:
             return None
         hold = self._hold(LEASE_MAX_S) if now < self._read_at + IDLE_S else self.release()
         if hold is not None:
-            self._asked_at = now
+            self._sent_at = now
         return hold
 
     def release(self) -> Hold | None:
@@ -111,16 +111,16 @@ class Lease:
 
     def answered(self, answer: object, now: float) -> None:
         """Process the result of the last lease request: a reply, an error, or None if it timed out."""
-        asked_at, self._asked_at = self._asked_at, None
-        assert asked_at is not None, "no Hold request is in flight"
+        sent_at, self._sent_at = self._sent_at, None
+        assert sent_at is not None, "no Hold request is in flight"
         if isinstance(answer, Held):
             self._apply_invalidations(answer)
-            self.until = asked_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf
+            self.until = sent_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf
         elif isinstance(answer, Error | DwsError) and answer.code in (BadRequest.code, NotAllowed.code):
             # The balancer is too old for leases, has them disabled, or denies them to this key.
-            self._ask_at = now + _REFUSED_RETRY_S
+            self._retry_at = now + _REFUSED_RETRY_S
         else:
-            self._ask_at = asked_at + _RETRY_S
+            self._retry_at = sent_at + _RETRY_S
 
     def _hold(self, lease_s: float) -> Hold:
         self._serial += 1

@@ -61,8 +61,7 @@ class Locations:
         self._bytes = 0
         self._moment = 0
         self._forgot = 0
-        """The number of the last event that may have concerned an uncached page. Older lookups may be stale.
-        """
+        """The number of the last event that may concern an uncached page. Older lookups may be stale."""
         self._failed: dict[int, int] = {}
         """Maps each server to the event number of its last failed read. Older lookups skip that server."""
         self.nearness: Mapping[int, int] = {}

@@ -61,11 +61,11 @@ class Outbox:
         self.is_starved = False
         """True if the send window had free space but the source had no bytes ready."""
         self._items = items
-        self._wanted = [index for index in range(len(items)) if index not in skip]
+        self._to_send = [index for index in range(len(items)) if index not in skip]
         self._in_pieces = in_pieces
-        spans = {i: items[i].source for i in self._wanted if isinstance(items[i].source, SpanSource)}
+        spans = {i: items[i].source for i in self._to_send if isinstance(items[i].source, SpanSource)}
         self.spans = SpanOutbox(spans)
-        self._unsent = deque(index for index in self._wanted if index not in spans)
+        self._unsent = deque(index for index in self._to_send if index not in spans)
         # The number of bytes already sent of the first page in `_unsent`.
         self._offset = 0
         self._resend: deque[int] = deque()
@@ -92,7 +92,7 @@ class Outbox:
         """Return (index, item, size, digest) for every page to commit."""
         return [
             (index, self._items[index], self._sizes.get(index, self._items[index].size), self._digest(index))
-            for index in self._wanted
+            for index in self._to_send
         ]
 
     def _digest(self, index: int) -> bytes:
@@ -153,7 +153,7 @@ class Outbox:
 
     def whole(self) -> bytes:
         """Return the bytes of all pages to upload, concatenated in order. Raises OSError."""
-        return b"".join(self._read(index, 0, self._items[index].size)[0] for index in self._wanted)
+        return b"".join(self._read(index, 0, self._items[index].size)[0] for index in self._to_send)
 
     def _read(self, index: int, offset: int, length: int) -> tuple[bytes, bool]:
         """Return `length` bytes of a page, and True if they are its last. Raises OSError."""

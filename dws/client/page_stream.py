@@ -137,13 +137,13 @@ class StreamPage(LocatePages):
     def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
         if tag[0] == "located":
             return super().answered(tag, message, data, now)
-        _, round_, holder, share, asked_at, *read = tag
+        _, round_, holder, share, sent_at, *read = tag
         if round_ < self._since_round or holder in self._ignored:
             return []
         reading, page = self._reading, self.page
         assert reading is not None and page is not None
         if read:
-            share.came(read[0].length, asked_at, now)
+            share.came(read[0].length, sent_at, now)
         if not isinstance(message, ReadData | DigestList):
             if share is not self.share:
                 return []
@@ -175,8 +175,8 @@ class StreamPage(LocatePages):
         if tag[0] not in ("digests", "read"):
             return super().hoped_until(tag)
         share: Share = tag[3]
-        asked_at: float = tag[4]
-        return share.line.silent_at(asked_at) if share is self.share else asked_at + LATE_S
+        sent_at: float = tag[4]
+        return share.line.silent_at(sent_at) if share is self.share else sent_at + LATE_S
 
     def unanswered(self, tag: Any, now: float) -> list[Send]:
         if tag[0] == "located":

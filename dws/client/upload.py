@@ -197,8 +197,8 @@ class PutBatch(BatchOperation):
     def hoped_until(self, tag: Any) -> float:
         if tag[0] != "staged" or tag[3] is not self._share:
             return 0.0
-        _, _, _, share, asked_at, _, _ = tag
-        return float(share.line.silent_at(asked_at))
+        _, _, _, share, sent_at, _, _ = tag
+        return float(share.line.silent_at(sent_at))
 
     def release_links(self) -> None:
         if self._share is not None:
@@ -225,8 +225,8 @@ class PutBatch(BatchOperation):
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
         """Handle a version conflict. Retry if the caller set no condition on the conflicting pages: they were
         skipped as unchanged, and another client has changed them since."""
-        asked = {item.name for item in self._items if item.condition != ANY}
-        if names and asked.isdisjoint(names) and self.can_repeat():
+        conditional = {item.name for item in self._items if item.condition != ANY}
+        if names and conditional.isdisjoint(names) and self.can_repeat():
             return self.begin_anew(now)
         return super().conflicted(text, names, now)
 
@@ -293,8 +293,8 @@ class PutBatch(BatchOperation):
         return sends
 
     def _take_staged(self, outbox: Outbox, tag: Any, message: Any, now: float) -> list[Send]:
-        _, _, _, share, asked_at, serial, size_bytes = tag
-        share.came(size_bytes, asked_at, now)
+        _, _, _, share, sent_at, serial, size_bytes = tag
+        share.came(size_bytes, sent_at, now)
         if isinstance(message, Error):
             if message.code == TryAgain.code:
                 outbox.failed(serial)

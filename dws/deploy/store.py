@@ -117,7 +117,7 @@ class ReleaseStore:
         self._client = client
         self._site = site
         self._blobs = ReleaseBlobs(client, site, known)
-        self._turn, self._next, self._fence = (site + each for each in releases.LOCKS)
+        self._lock_page, self._waiter_page, self._fence = (site + each for each in releases.LOCKS)
 
     async def take(self, step: Step) -> StepResult:
         """Run one deploy step. Raises TryAgain if a concurrent deploy interfered."""
@@ -126,13 +126,13 @@ class ReleaseStore:
                 case Look():
                     return StepResult((await self._state())[0])
                 case TakeTurn():
-                    return StepResult(other=await self._take_turn(step))
+                    return StepResult(other=await self._acquire_lock(step))
                 case PublishRelease():
                     return await self._publish(step)
                 case Show():
                     return StepResult(await self._show(step))
                 case EndTurn():
-                    return StepResult(other=await self._end_turn(step))
+                    return StepResult(other=await self._release_lock(step))
                 case Store():
                     await self._blobs.store(step.blobs)
                 case Adopt():
@@ -149,10 +149,10 @@ class ReleaseStore:
         except Conflict:
             raise self._busy() from None
 
-    async def _take_turn(self, step: TakeTurn) -> str:
-        held = await self._record(self._turn)
+    async def _acquire_lock(self, step: TakeTurn) -> str:
+        held = await self._record(self._lock_page)
         other = _other_deployer(held, step.secret)
-        name = self._next if other else self._turn
+        name = self._waiter_page if other else self._lock_page
         conditions = {} if other else {name: held.version if held else ABSENT}
         extras = {name: {"by": step.by}}
         await self._client.put(
@@ -160,10 +160,11 @@ class ReleaseStore:
         )
         return other
 
-    async def _end_turn(self, step: EndTurn) -> str:
-        held, waiting = await self._record(self._turn), await self._record(self._next)
+    async def _release_lock(self, step: EndTurn) -> str:
+        held, waiting = await self._record(self._lock_page), await self._record(self._waiter_page)
         if held is not None and _is_owned_by(held, step.secret):
-            await self._client.remove([self._turn, self._next], conditions={self._turn: held.version})
+            conditions = {self._lock_page: held.version}
+            await self._client.remove([self._lock_page, self._waiter_page], conditions=conditions)
         return _other_deployer(waiting, step.secret)
 
     async def _publish(self, step: PublishRelease) -> StepResult:

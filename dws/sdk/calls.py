@@ -480,10 +480,10 @@ class ClientCalls(ClientState):
 
     async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:
         """Return each page's metadata (`record`) and servers (`holders`), or None for a missing page."""
-        wanted = checked_names(names)
+        listed = checked_names(names)
         stats: list[messages.PageStat | None] = []
-        for start in range(0, len(wanted), LOCATE_MAX_NAMES):
-            some = wanted[start : start + LOCATE_MAX_NAMES]
+        for start in range(0, len(listed), LOCATE_MAX_NAMES):
+            some = listed[start : start + LOCATE_MAX_NAMES]
             if self._runner.has_concurrent_calls():
                 stats += await self._runner.run_coalesced(self._runner.coalescer.stat, some, self.timeout_s)
             else:
@@ -576,13 +576,13 @@ class _IsWantedGuard:
         self._error: Exception | None = None
 
     def __enter__(self) -> IsWanted:
-        return None if self._is_wanted is None else partial(self._ask, self._is_wanted)
+        return None if self._is_wanted is None else partial(self._call_guarded, self._is_wanted)
 
     def __exit__(self, *exc: object) -> None:
         if self._error is not None:
             raise self._error
 
-    def _ask(self, is_wanted: Callable[[], bool]) -> bool:
+    def _call_guarded(self, is_wanted: Callable[[], bool]) -> bool:
         try:
             return self._error is None and is_wanted()
         except Exception as error:

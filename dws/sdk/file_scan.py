@@ -113,8 +113,8 @@ class _Scanner:
         return links_to_directory or entry.is_dir(follow_symlinks=False)
 
     def _take(self, name: str, file: Path, info: os.stat_result) -> None:
-        if fault := _file_error(name, file, info):
-            self._add_error(file, fault)
+        if error_text := _file_error(name, file, info):
+            self._add_error(file, error_text)
         else:
             self.files.append(PlannedFile(name, file, info.st_size))
 
@@ -132,8 +132,8 @@ def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
         return f"is too large: {info.st_size:,} bytes (page size limit: {PAGE_MAX_BYTES // GIB} GiB)"
     if not os.access(file, os.R_OK):
         return "is not readable: permission denied"
-    fault = name_error(name)
-    return f"invalid page name: {fault}" if fault else None
+    error_text = name_error(name)
+    return f"invalid page name: {error_text}" if error_text else None
 
 
 def _duplicate_errors(files: list[PlannedFile]) -> Iterator[str]:

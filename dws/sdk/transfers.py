@@ -162,8 +162,8 @@ class BatchWriter:
         def on_staged(size_bytes: int) -> None:
             progress.bytes_done = size_bytes
 
-        def on_stored(count: int, wanted: int) -> None:
-            stored.append((count, wanted))
+        def on_stored(count: int, required: int) -> None:
+            stored.append((count, required))
 
         self.operation = PutBatch(
             runner.directory, put_deadline(items, timeout_s), runner.new_id, items, copies, on_staged,

@@ -95,13 +95,13 @@ def check(options: ClusterOptions) -> None:
     if options.http_port is not None:
         _check_http(options.http_port)
     for host in (options.host, options.advertise):
-        if fault := host_error(host):
-            raise ConfigError(fault)
+        if reason := host_error(host):
+            raise ConfigError(reason)
     announced = options.advertise or options.host
     check_announced(announced)
     # Binding port 0 tests only whether the address belongs to this host.
-    if fault := fault_of_port(options.host, 0):
-        raise ConfigError(f"host {options.host}: {fault}; --host must be an address of this host")
+    if reason := fault_of_port(options.host, 0):
+        raise ConfigError(f"host {options.host}: {reason}; --host must be an address of this host")
     # The supervisor itself connects to the announced name, so it must resolve.
     address(announced)
     if options.site is not None and not options.site.is_dir():
@@ -134,27 +134,27 @@ def _check_http(port: int) -> None:
 
 def check_http_port(host: str, port: int) -> None:
     """Raise DwsError if the gateway's port is in use."""
-    fault = fault_of_port(host, port)
-    if fault:
+    reason = fault_of_port(host, port)
+    if reason:
         raise DwsError(
-            f"port {port} on {host}: {fault}. The gateway needs it: stop the program that uses it, or choose"
+            f"port {port} on {host}: {reason}. The gateway needs it: stop the program that uses it, or choose"
             " another --http-port (0 picks a free one; --no-http starts no gateway)"
         )
 
 
 def check_s3_port(host: str, port: int) -> None:
     """Raise DwsError if the S3 gateway's port is in use."""
-    if fault := fault_of_port(host, port):
-        raise DwsError(f"port {port} on {host}: {fault}. Free the port, or choose another --s3-port")
+    if reason := fault_of_port(host, port):
+        raise DwsError(f"port {port} on {host}: {reason}. Free the port, or choose another --s3-port")
 
 
 def check_ports(host: str, port: int) -> None:
     """Raise DwsError if one of the balancer's three ports is in use."""
     for number in range(port, port + BALANCER_PORTS):
-        fault = fault_of_port(host, number)
-        if fault:
+        reason = fault_of_port(host, number)
+        if reason:
             raise DwsError(
-                f"port {number} on {host}: {fault}. The balancer needs"
+                f"port {number} on {host}: {reason}. The balancer needs"
                 f" {port} to {port + BALANCER_PORTS - 1}: free these ports, or choose another --port"
                 " (0 picks free ones)"
             )

@@ -367,7 +367,7 @@ class Supervisor:
             down = [node.name for node in self._nodes if not (node.is_running() and node.announced())]
             # The balancer that replies also reports the states of the other balancers.
             roles = (WEBSERVER, BALANCER) if self.options.balancers > 1 else (WEBSERVER,)
-            wanted = {node.name: self._address(node) for node in self._nodes if node.role in roles}
+            endpoints = {node.name: self._address(node) for node in self._nodes if node.role in roles}
         if down:
             return ", ".join(f"{name} (down)" for name in down)
         try:
@@ -377,7 +377,7 @@ class Supervisor:
             states |= {(each.name, each.endpoint): each.state for each in status.balancers}
         except (Unreachable, TimedOut):
             return "balancer (not responding)"
-        found = {name: states.get((name, endpoint), "not registered") for name, endpoint in wanted.items()}
+        found = {name: states.get((name, endpoint), "not registered") for name, endpoint in endpoints.items()}
         return ", ".join(f"{name} ({state})" for name, state in found.items() if state not in _UP)
 
     def _state(self, server: ServerStatus) -> str:

@@ -158,12 +158,12 @@ class Coalescer:
             self._ready.append(self._put([writer], copies, keep_s))
         else:
             writer.on_end = self._write_queue.leave
-            self._write_queue.enter(writer, partial(self._join, writer, size_bytes, copies, keep_s), now)
+            self._write_queue.enter(writer, partial(self._enqueue, writer, size_bytes, copies, keep_s), now)
         return writer
 
-    def _join(self, writer: PutCaller, size_bytes: int, copies: int, keep_s: float, now: float) -> None:
+    def _enqueue(self, writer: PutCaller, size_bytes: int, copies: int, keep_s: float, now: float) -> None:
         if (copies, keep_s) not in self._puts:
-            self._puts = {kind: joining for kind, joining in self._puts.items() if not joining.is_idle}
+            self._puts = {kind: batcher for kind, batcher in self._puts.items() if not batcher.is_idle}
             self._puts[copies, keep_s] = PutBatcher()
         self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
 
@@ -184,9 +184,9 @@ class Coalescer:
         if self._ready or self._maybe_cached:
             return 0.0
         wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._write_queue.wake_at())
-        for joining in self._puts.values():
-            if len(joining):
-                wake_at = min(wake_at, joining.wake_at())
+        for batcher in self._puts.values():
+            if len(batcher):
+                wake_at = min(wake_at, batcher.wake_at())
         return wake_at
 
     def due(self, now: float) -> list[Operation]:
@@ -198,9 +198,9 @@ class Coalescer:
         due += self._reads.take(now)
         due += self._stats.take(now)
         self._write_queue.tick(now)
-        for (copies, keep_s), joining in self._puts.items():
-            while batch := joining.take(now):
-                ended = partial(joining.ended, len(batch))
+        for (copies, keep_s), batcher in self._puts.items():
+            while batch := batcher.take(now):
+                ended = partial(batcher.ended, len(batch))
                 if writers := [writer for writer in batch if not writer.finished]:
                     for writer in writers:
                         # All pending writes share one link. A stalled write still hits its idle timeout.

@@ -26,18 +26,18 @@ _DELAY_MIN_S: Final = 0.001
 class _Reply:
     """The callback that passes one request's reply or timeout back to the operation that sent it."""
 
-    __slots__ = ("_asked", "_runner", "endpoint")
+    __slots__ = ("_pending", "_runner", "endpoint")
 
-    def __init__(self, runner: "LoopRunner", asked: PendingRequest) -> None:
+    def __init__(self, runner: "LoopRunner", pending: PendingRequest) -> None:
         self._runner = runner
-        self._asked = asked
-        _, _, self.endpoint = asked
+        self._pending = pending
+        _, _, self.endpoint = pending
 
     def __call__(self, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
-        self._runner.on_reply(self._asked, body, frame)
+        self._runner.on_reply(self._pending, body, frame)
 
     def hoped_until(self) -> float:
-        return self._runner.hoped_until(self._asked)
+        return self._runner.hoped_until(self._pending)
 
 
 class LoopRunner(Dispatcher):
@@ -107,11 +107,11 @@ class LoopRunner(Dispatcher):
         finally:
             self._waiters.remove((operation,))
 
-    def on_reply(self, asked: PendingRequest, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
+    def on_reply(self, pending: PendingRequest, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
         if body is None:
-            self._unanswered(asked, time.monotonic())
+            self._unanswered(pending, time.monotonic())
         else:
-            self._replied(asked, body, frame)
+            self._replied(pending, body, frame)
         self._reschedule()
 
     def _run_due_work(self) -> None:
@@ -140,8 +140,8 @@ class LoopRunner(Dispatcher):
             self._timer = self.loop.call_later(max(_DELAY_MIN_S, wake_at - now), self._on_timer)
             self._timer_at = wake_at
 
-    def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
-        reply = _Reply(self, asked)
+    def _request(self, pending: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
+        reply = _Reply(self, pending)
         try:
             self._calls.send_once(reply.endpoint, message, timeout_s, reply, data)
         except Unreachable:
@@ -153,9 +153,9 @@ class LoopRunner(Dispatcher):
     def _drop(self, endpoint: str) -> None:
         self._calls.drop(endpoint)
 
-    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
-        def found(looking: "asyncio.Future[NotAllowed | None]") -> None:
-            self._refused(looking.result())
+    def _check_key_rejection(self, diagnose: Callable[[], NotAllowed | None]) -> None:
+        def found(diagnosis: "asyncio.Future[NotAllowed | None]") -> None:
+            self._refused(diagnosis.result())
             self._reschedule()
 
-        self.loop.run_in_executor(None, look).add_done_callback(found)
+        self.loop.run_in_executor(None, diagnose).add_done_callback(found)

@@ -107,7 +107,7 @@ class Dispatcher(ABC):
         self._silence_check_at = inf
         """When to check whether the lack of replies means a rejected key or a new leader."""
         self._silence_checked_at = 0.0
-        self._refused_at = 0.0
+        self._key_check_at = 0.0
         """The earliest time of the next check whether the cluster rejects this client's key."""
         self._silence_limit_s = SILENT_S if balancers.others else _REFUSED_LATER_S
         """How long the client waits without any reply before it checks for the cause."""
@@ -153,7 +153,7 @@ class Dispatcher(ABC):
         """Update the wake-up timer, because the next timeout or queued call may now be due earlier."""
 
     @abstractmethod
-    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
+    def _check_key_rejection(self, diagnose: Callable[[], NotAllowed | None]) -> None:
         """Run a blocking test of whether the cluster rejects the client's key, and act on its result."""
 
     def check_usable(self) -> None:
@@ -181,14 +181,14 @@ class Dispatcher(ABC):
         self.raise_if_failed(operation)
         return operation.result
 
-    async def run_coalesced(self, join: Callable[..., Caller], *arguments: Any) -> Any:
+    async def run_coalesced(self, enqueue: Callable[..., Caller], *arguments: Any) -> Any:
         """Queue a call, using `enqueue`, for batching with others. Return its result or raise its error."""
         self.check_usable()
         with self.lock:
             if self.closed:
                 raise DwsError(_CLOSED)
             self._has_coalesced = True
-            caller = join(*arguments, time.monotonic(), self._waiters.moved)
+            caller = enqueue(*arguments, time.monotonic(), self._waiters.moved)
             self._reschedule()
         try:
             await self.until((caller,), lambda: caller.finished or self._fail_if_lost(caller))
@@ -407,22 +407,22 @@ class Dispatcher(ABC):
         # If other balancers are known, wait for their replies before suspecting the key.
         is_alone = not others or self._heard_at < self._silence_checked_at
         self._silence_checked_at = now
-        if is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._refused_at:
+        if is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._key_check_at:
             from dws.auth.key_mismatch import refusal
 
             endpoints, key = ",".join([balancers.endpoint, *others]), self._key() if self._key else None
             self._check_key_rejection(partial(refusal, endpoints, key, _REFUSED_WITHIN_S))
-            self._refused_at = time.monotonic() + _REFUSED_LATER_S
+            self._key_check_at = time.monotonic() + _REFUSED_LATER_S
         self._silence_limit_s = SILENT_S if others else _REFUSED_LATER_S
         is_more_to_come = others or balancers.addresses.is_pending
         self._silence_check_at = time.monotonic() + (PROBE_S if is_more_to_come else _REFUSED_LATER_S)
 
-    def _send_probes(self, looks: Sequence[tuple[str, Any]]) -> None:
-        for endpoint, look in looks:
-            self._request((None, look, endpoint), look, PING_S)
+    def _send_probes(self, probes: Sequence[tuple[str, Any]]) -> None:
+        for endpoint, probe in probes:
+            self._request((None, probe, endpoint), probe, PING_S)
 
-    def _update_leader(self, endpoint: str, answer: Any, look: Any, now: float) -> None:
-        if left := self.balancers.told(endpoint, answer, look, now):
+    def _update_leader(self, endpoint: str, answer: Any, probe: Any, now: float) -> None:
+        if left := self.balancers.told(endpoint, answer, probe, now):
             self._expire_requests(left)
         # Even a client with one configured balancer may now know of a second one, the leader.
         self._silence_limit_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S

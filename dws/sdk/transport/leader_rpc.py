@@ -152,8 +152,8 @@ class LeaderCalls(LoopCalls):
             pending(None, None)
 
     def _send_to_leader(self, pending: _BalancerRequest, now: float) -> None:
-        for endpoint, look in self.balancers.direct_probes(now):
-            self._send_probe(endpoint, look)
+        for endpoint, probe in self.balancers.direct_probes(now):
+            self._send_probe(endpoint, probe)
         left_s = pending.ends_at - now
         message = self.balancers.wrapped(pending.message, left_s)
         super().send(pending.endpoint, message, left_s, pending)
@@ -164,26 +164,26 @@ class LeaderCalls(LoopCalls):
             self.is_heard = False
             self._heard_at = now
         if self.waiting and now >= self._heard_at + SILENT_S:
-            for endpoint, look in self.balancers.search(self._heard_at, now):
-                self._send_probe(endpoint, look)
+            for endpoint, probe in self.balancers.search(self._heard_at, now):
+                self._send_probe(endpoint, probe)
         super()._expire()
 
-    def _send_probe(self, endpoint: str, look: Ping | Relay) -> None:
+    def _send_probe(self, endpoint: str, probe: Ping | Relay) -> None:
         def answered(body: "memoryview | None", _: "zmq.Frame | None") -> None:
             if body is not None:
-                self._update_leader(endpoint, body, look)
+                self._update_leader(endpoint, body, probe)
 
         # Skip the probe if the limit on pending requests has been reached.
         with suppress(Unreachable):
-            super().send(endpoint, look, PING_S, answered)
+            super().send(endpoint, probe, PING_S, answered)
 
-    def _update_leader(self, endpoint: str, body: memoryview, look: Ping | Relay | None = None) -> float:
+    def _update_leader(self, endpoint: str, body: memoryview, probe: Ping | Relay | None = None) -> float:
         """Update the known leader from a reply. Return the retry delay, or 0 if a retry would not help."""
         try:
             answer = messages.decode_reply(body)
         except messages.MalformedMessage:
             return 0.0
-        if left := self.balancers.told(endpoint, answer, look, time.monotonic()):
+        if left := self.balancers.told(endpoint, answer, probe, time.monotonic()):
             self.hasten(left)
         if type(answer) is not Error:
             return 0.0

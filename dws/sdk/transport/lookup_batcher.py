@@ -57,7 +57,7 @@ class LookupBatcher:
         self._loop = loop
         self._calls = calls
         self._balancer = balancer
-        self._holding = holding
+        self._lease = holding
         self._answered = answered
         self.private: tuple[str, ...] | None = None
         """The prefixes of pages that require a token to read, or None until the balancer reports them."""
@@ -70,7 +70,7 @@ class LookupBatcher:
         self._scheduled = False
         self._status: ClusterStatus | None = None
         self._status_at = -_STATUS_AGE_S
-        self._asked_status: asyncio.Future[Any] | None = None
+        self._status_request: asyncio.Future[Any] | None = None
 
     def locate(self, name: str, asker: Any, beside: tuple[str, ...] = ()) -> None:
         """Queue a lookup of `name` for the HTTP request `asker`, which is passed back with the reply.
@@ -103,7 +103,7 @@ class LookupBatcher:
 
     def is_visible(self, name: str, version: int, *, may_be_stale: bool) -> bool:
         """Return True if the caches show that `version` is the page's current version. Sends no lookup."""
-        if (leased := self._holding.find((name,))) is not None:
+        if (leased := self._lease.find((name,))) is not None:
             found = leased[0]
         else:
             found = self.remembered(name) if may_be_stale else None
@@ -111,7 +111,7 @@ class LookupBatcher:
 
     async def locate_together(self, names: list[str]) -> Located:
         """Look up pages as one consistent snapshot, from an up-to-date cache or else from the balancer."""
-        if names and (pages := self._holding.find(names)) is not None:
+        if names and (pages := self._lease.find(names)) is not None:
             return Located(self.directory.epoch, self.directory.table, None, pages)
         request, asked = self._request(names), self._begin()
         located = await self._calls.ask(self._balancer, request, self._calls.patience_s)
@@ -138,11 +138,11 @@ class LookupBatcher:
         """Return the cluster status, cached for up to a second. Concurrent callers share one request."""
         if self._status is not None and self._loop.time() - self._status_at < _STATUS_AGE_S:
             return self._status
-        if self._asked_status is None:
-            self._asked_status = self._calls.ask(self._balancer, Status(), self._calls.patience_s)
-            self._asked_status.add_done_callback(self._keep_status)
+        if self._status_request is None:
+            self._status_request = self._calls.ask(self._balancer, Status(), self._calls.patience_s)
+            self._status_request.add_done_callback(self._keep_status)
         # Shielded, so that cancelling one caller does not cancel the request for the others.
-        status: ClusterStatus = await asyncio.shield(self._asked_status)
+        status: ClusterStatus = await asyncio.shield(self._status_request)
         return status
 
     @property
@@ -204,7 +204,7 @@ class LookupBatcher:
         if not isinstance(located, Located) or len(located.pages) != len(names):
             raise Unreachable("the balancer sent an unexpected reply to a page lookup")
         self.directory.learn(located)
-        self._holding.learn(names, located)
+        self._lease.learn(names, located)
         locations = self.directory.locations
         if located.servers is not None:
             private = tuple(located.private)
@@ -215,6 +215,6 @@ class LookupBatcher:
             locations.learn(names, located.pages, asked)
 
     def _keep_status(self, asked: "asyncio.Future[Any]") -> None:
-        self._asked_status = None
+        self._status_request = None
         if not asked.cancelled() and asked.exception() is None and isinstance(asked.result(), ClusterStatus):
             self._status, self._status_at = asked.result(), self._loop.time()

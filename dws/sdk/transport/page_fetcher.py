@@ -151,8 +151,8 @@ class PageFetcher:
 class RangeReader:
     """Reads a byte range of a page. `next` returns the bytes in order, and b"" at the end."""
 
-    def __init__(self, fetching: PageFetcher, page: Page, start: int, end: int) -> None:
-        self._fetching = fetching
+    def __init__(self, fetcher: PageFetcher, page: Page, start: int, end: int) -> None:
+        self._fetcher = fetcher
         self._page = page
         self._position = start
         self._end = end
@@ -164,11 +164,11 @@ class RangeReader:
             return b""
         offset = position - position % CHUNK_BYTES
         following = offset + CHUNK_BYTES
-        if not self._fetching.is_kept(self._page, offset):
+        if not self._fetcher.is_kept(self._page, offset):
             # The reader has to wait for this chunk, so increase its read-ahead.
-            self._ahead = min(2 * self._ahead, self._fetching.ahead(self._page))
-        self._fetching.want(self._page, offset, min(end, following + self._ahead * CHUNK_BYTES))
-        chunk = await self._fetching.chunk(self._page, offset)
+            self._ahead = min(2 * self._ahead, self._fetcher.ahead(self._page))
+        self._fetcher.want(self._page, offset, min(end, following + self._ahead * CHUNK_BYTES))
+        chunk = await self._fetcher.chunk(self._page, offset)
         self._position = min(end, following)
         if position == offset and following <= end:
             return chunk

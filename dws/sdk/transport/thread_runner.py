@@ -242,10 +242,10 @@ class Runner(Dispatcher):
                 is_drained &= self._receive(source)
         now = time.monotonic()
         # Expire requests only once all queues are drained, because a queued reply is not a timeout.
-        for _, asked in self._calls.requester.expire(now, self.hoped_until) if is_drained else ():
-            _, _, endpoint = asked
+        for _, pending in self._calls.requester.expire(now, self.hoped_until) if is_drained else ():
+            _, _, endpoint = pending
             self._outstanding[endpoint] -= 1
-            self._unanswered(asked, now)
+            self._unanswered(pending, now)
         self._run_timers(now)
 
     def _receive(self, socket: Any) -> bool:
@@ -277,22 +277,22 @@ class Runner(Dispatcher):
         if self._poller is not None and self._wake_at() < self._sleeps_until:
             self._wake_poller()
 
-    def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
-        _, _, endpoint = asked
+    def _request(self, pending: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
+        _, _, endpoint = pending
         self._outstanding[endpoint] += 1
-        self._calls.call(endpoint, encode(message), asked, time.monotonic() + timeout_s, data)
+        self._calls.call(endpoint, encode(message), pending, time.monotonic() + timeout_s, data)
         # A send can consume the edge-triggered event of a reply that the polling thread is waiting for.
         self._wake_poller()
 
     def _expire_requests(self, endpoint: str) -> None:
-        self._calls.requester.hasten(lambda asked: asked[2] == endpoint)
+        self._calls.requester.hasten(lambda pending: pending[2] == endpoint)
 
     def _drop(self, endpoint: str) -> None:
         self._calls.drop(endpoint)
 
-    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
+    def _check_key_rejection(self, diagnose: Callable[[], NotAllowed | None]) -> None:
         # Blocking under the lock is acceptable here, because no thread has had a reply for seconds.
-        self._refused(look())
+        self._refused(diagnose())
 
 
 def _drain_monitors(calls: Calls[PendingRequest], lock: "threading.RLock", closing: threading.Event) -> None:
