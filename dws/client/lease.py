@@ -112,7 +112,7 @@ class Lease:
     def answered(self, answer: object, now: float) -> None:
         """Process the result of the last lease request: a reply, an error, or None if it timed out."""
         sent_at, self._sent_at = self._sent_at, None
-        assert sent_at is not None, "no Hold request is in flight"
+        assert sent_at is not None, "no lease request is in flight"
         if isinstance(answer, Held):
             self._apply_invalidations(answer)
             self.until = sent_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf

@@ -173,7 +173,7 @@ class Deploy:
             if not answer.lacking:
                 return answer.state
             self._check_unchanged(answer.lacking)
-        raise Conflict("the uploaded files were repeatedly deleted before publishing; no release was made")
+        raise Conflict("uploaded files kept disappearing from the cluster; no release was made, so retry")
 
     def _check_unchanged(self, lacking: Sequence[bytes]) -> None:
         """Raise Conflict if a file is still missing after its upload because it changed on disk."""

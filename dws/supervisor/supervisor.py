@@ -259,7 +259,7 @@ class Supervisor:
         from dws.supervisor import balancer_catalogs
 
         if taken := balancer_catalogs.adopt_newest(self.options.data):
-            self._say(f"{BALANCER} continues with the catalog of {taken}, which is newer than its own")
+            self._say(f"{BALANCER} continues with the page catalog of {taken}, which is newer than its own")
         return NO_PEERS
 
     def _start_fronts(self) -> None:
@@ -349,7 +349,8 @@ class Supervisor:
                     return
                 now = time.monotonic()
                 if now - began > timeout_s:
-                    raise TimedOut(f"not in sync after {timeout_s:g} s: {missing}{self._last_error()}")
+                    text = f"nodes not in sync with the balancer after {timeout_s:g} s: {missing}"
+                    raise TimedOut(text + self._last_error())
                 if now - reported_at > _STILL_WAITING_S:
                     reported_at = now
                     self._say(f"waiting for {missing}{self._last_error()}")

@@ -53,7 +53,7 @@ def complete(call: Coroutine[Any, Any, Result]) -> Result:
         result: Result = end.value
         return result
     call.close()
-    raise RuntimeError("a call of the blocking client tried to await an event loop")
+    raise RuntimeError("the blocking client cannot await asyncio code; use dws.connect_async")
 
 
 class Runner(Dispatcher):
