@@ -1,4 +1,4 @@
-"""The `dws doctor` check for prefixes that are still reserved although no app runs there."""
+"""The `dws doctor` check for URL prefixes that are still reserved for an app that no longer runs."""
 
 import shlex
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def check_reservations(client: "Client", status: ClusterStatus) -> Iterator[Finding]:
-    """Yield a notice for each reserved prefix without an app. A dead app has its own finding."""
+    """Yield a notice for each URL prefix that is reserved for an app that the balancer does not list."""
     known = {app.prefix for app in status.apps}
     for record in client.list(RESERVATIONS_PREFIX):
         if (prefix := reserved_app_prefix(record.name)) not in known:

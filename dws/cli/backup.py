@@ -4,8 +4,8 @@ Each page is saved whole, in the version that it has when it is downloaded. The 
 snapshot if the balancer committed no change during the listing. Listing is cheap, so it is repeated until
 that holds, up to `_ROUNDS_MAX` times.
 
-A deployed site is complete even without such a snapshot: its state is saved together with every blob that the
-state refers to, whether or not the listing showed that blob.
+A deployed site is complete even without such a snapshot. Its list of releases (the "state" page) is saved
+together with every file and manifest ("blob") of those releases, even if the listing missed some.
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -149,7 +149,8 @@ def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, Bac
 
 
 def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[BackupEntry]:
-    """Save the content of every page to the archive, and yield the page's manifest entry."""
+    """Save every page's content to the backup directory, and yield the page's entry for the backup's index.
+    """
     records = (record for record in client.list("/") if not record.name.endswith(LOCKS))
     blobs = SiteBlobs()
     for entry in _save_pages(client, archive, records, bar):
@@ -162,9 +163,10 @@ def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar
 def _rest_of_site(
     client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: output.ProgressBar
 ) -> Iterator[BackupEntry]:
-    """Yield the blobs that a site's state needs and the listing missed, and then the state.
+    """Back up the files of a deployed site that the listing missed. Yield their entries, then `state`.
 
-    If the cluster lacks some of them, a deploy may have removed them, so the newer state is tried.
+    `state` is the page that lists the site's releases. If the cluster lacks some of their files, a deploy may
+    have removed them, so the current version of that page is tried instead.
     """
     for _ in range(_STATE_RETRIES_MAX):
         if (yield from _missed_blobs(client, archive, blobs, state, bar)):
@@ -182,7 +184,7 @@ def _rest_of_site(
 def _missed_blobs(
     client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: output.ProgressBar
 ) -> Generator[BackupEntry, None, bool]:
-    """Save and yield the blobs that `state` needs and `blobs` lacks. Return True if none is left missing."""
+    """Back up and yield the files of a site's releases that are not saved yet. Return True if all exist."""
     # Each pass goes one level down: manifests, their parts, the files.
     while True:
         try:
@@ -204,7 +206,7 @@ def _missed_blobs(
 def _save_pages(
     client: "Client", archive: WritableArchive, listed: Iterable[Record], bar: output.ProgressBar
 ) -> Iterator[BackupEntry]:
-    """Add the bytes of these pages to the archive, and yield the entry of each page that still exists."""
+    """Save these pages to the backup directory, and yield an index entry for each page that still exists."""
     records = iter(listed)
     while batch := list(islice(records, BATCH_MAX_PAGES)):
         lacking = {record.digest: record for record in batch if not archive.has(record.digest.hex())}

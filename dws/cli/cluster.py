@@ -122,7 +122,8 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
 
 
 def _versions_text(status: ClusterStatus) -> Iterator[str]:
-    """Yield a line for each dws version in use, with its nodes. Gateways do not register, so are missing."""
+    """Yield a line for each dws version in use, with the nodes that run it. Gateways are not included."""
+    # Gateways do not register with the balancer, so their versions are unknown.
     balancers = status.balancers or [BalancerStatus("balancer", "", "", dws_version=status.dws_version)]
     nodes: list[BalancerStatus | ServerStatus | AppStatus]
     nodes = [*balancers, *sorted(status.servers, key=_by_name), *status.apps]
@@ -163,7 +164,8 @@ def _pairs_text(status: ClusterStatus) -> Iterator[str]:
 
 
 def _repair_text(status: ClusterStatus) -> str:
-    """Describe the missing replicas and the progress of their repair. Return "" if there is no news."""
+    """Describe the missing replicas and the progress of their repair, or return "" if there are none to show.
+    """
     repair = status.repair
     parts = []
     if repair.missing:
@@ -203,7 +205,7 @@ def _separation_text(status: SeparationStatus) -> str:
 
 
 def _hot_text(status: ClusterStatus) -> Iterator[str]:
-    """Yield a line for each of the most visited hot pages."""
+    """Yield a status line for each of the busiest pages that get extra replicas because of their traffic."""
     for page in sorted(status.hot, key=lambda page: -page.visits)[:_HOT_SHOWN]:
         visits = output.counted(page.visits, "visit")
         yield f"{output.printable(page.name)}: {visits} per period, {page.copies} of {page.wanted} copies"
@@ -415,13 +417,16 @@ Examples:
 def why(session: Session, /, name: str) -> None:
     """Show which server would serve a page, and why.
 
-    A server's download load is rtt + (waiting + assigned) × service time / workers. `waiting` and `assigned`
-    are estimates of how many of those requests are still unfinished. An rtt below 10 ms counts as zero.
+    A server's download load is rtt + (waiting + assigned) × service time / workers, where rtt is its
+    round-trip time. `waiting` estimates the requests queued at the server, and `assigned` the unfinished
+    requests that the balancer has sent there since the server's last report.
 
-    The least-load policy picks the server with the lowest load among the live servers that store the page. If
-    several are idle, it picks the one that has been idle longest. With --place, the nearest server is
-    preferred unless it is much busier (see the near_s setting). The upload load decides where new pages are
-    stored.
+    The least-load policy picks the server with the lowest load among the live servers that store the page.
+    Round-trip times under 10 ms count as equal, so the chosen server may show a slightly higher load than
+    another. If several are idle, the policy picks the one that has been idle longest.
+
+    With --place, the nearest server is preferred unless it is much busier (see the near_s setting). The
+    upload load decides where new pages are stored.
     """
     check_name(name)
     others = candidates(name) + candidates(f"{name}/")

@@ -77,14 +77,17 @@ def doctor(session: Session, /) -> int:
 
 
 def _hidden_pages(client: "Client", status: ClusterStatus) -> dict[str, str]:
-    """Map each app prefix to one page that the app hides. An app at `/` hides none: pages take precedence."""
+    """Return, for each app's URL prefix, one stored page that visitors cannot reach because of the app.
+
+    An app at `/` hides no pages, because stored pages take precedence there.
+    """
     prefixes = {app.prefix for app in status.apps if app.state != DEAD} - {"/"}
     pages = {prefix: next(client.list(prefix), None) for prefix in sorted(prefixes)[:_PREFIXES_MAX]}
     return {prefix: page.name for prefix, page in pages.items() if page is not None}
 
 
 def _site_findings(session: Session, status: ClusterStatus) -> list[Finding]:
-    """Check sites, app reservations and releases. A failure becomes a notice, so other findings survive."""
+    """Check the sites' rule files and releases, and app prefixes. A check that fails becomes a notice."""
     if status.log or not status.pages:
         return []
     sites = session.settings.get("sites")

@@ -58,7 +58,7 @@ def review(
 
 
 def warn_of_kept(names: Iterable[str], to: str) -> None:
-    """Warn about hidden pages that --delete keeps, since users may expect --no-hidden to remove them."""
+    """Warn that `put --delete` keeps stored dotfiles, since users may expect --no-hidden to remove them."""
     if hidden := _hidden(names, to):
         output.warn(f"previously stored hidden pages are kept: {_listed(hidden)}; remove them with dws rm -r")
 

@@ -38,7 +38,7 @@ class Difference(NamedTuple):
     prefix: str
     plan: Sequence[PlannedFile]
     kept: dict[str, Record]
-    """The stored pages that are kept, by name: those in `plan`, and those matched by an exclude pattern."""
+    """The stored pages that --delete keeps, by name: those with a local file, and those that are excluded."""
     surplus: list[Record]
 
     def confirm(self) -> bool:

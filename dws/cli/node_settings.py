@@ -20,7 +20,10 @@ Values = dict[str, Any]
 
 
 def node_options(role: str) -> Callable[[_Command], _Command]:
-    """Return a decorator that adds the flags of a role. The command receives only `--set`, as `pairs`."""
+    """Return a decorator that adds the setting flags of one kind of node, such as a gateway, to a command.
+
+    The flags' values are stored in the Session. Only `--set` is passed to the command, as `pairs`.
+    """
     settings = [*declared_for(role), *map(config_setting, CONFIG_FLAGS)]
     if role == CLUSTER:
         settings = [s if s.cluster_usage is None else s._replace(usage=s.cluster_usage) for s in settings]
@@ -33,7 +36,7 @@ def node_options(role: str) -> Callable[[_Command], _Command]:
 
 
 def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
-    """Return the values of a role's settings, and the complete Config under the name `config`."""
+    """Return the settings of one kind of node by name. The cluster-wide Config is under the key `config`."""
     values: Values = {}
     for setting in declared_for(role):
         # A cluster takes the settings that its nodes share from the gateway's table in dws.toml.
@@ -49,7 +52,8 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
 
 
 def check_http_files(values: Values) -> None:
-    """Test the certificate and the access log now. A child process could report a problem only in its log."""
+    """Check the TLS certificate and the access log file before starting, so that errors reach the terminal.
+    """
     if values["tls_cert"] or values["tls_key"]:
         from dws.httpd.certificates import certificate_of
 

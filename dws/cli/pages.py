@@ -32,7 +32,7 @@ def record_json(record: "Record") -> dict[str, Any]:
 
 
 def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> "Iterator[Record]":
-    """Yield the page named `prefix`, if any, and all pages under it. Release data is skipped by default."""
+    """Yield the page named `prefix`, if any, and all pages under it, by default except deployed releases."""
     # Imported late, so that `--help` does not load msgspec.
     from dws.cli import released
 

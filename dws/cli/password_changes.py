@@ -24,10 +24,10 @@ _PUT_TIMEOUT_S: Final = 60.0
 
 
 def losing_protection(session: Session, plan: Sequence[PlannedFile], removed: Collection[str]) -> set[str]:
-    """Return the names of the pages to store or remove before the `_headers` files of `plan`.
+    """Return the pages to replace or remove first, so that a new `_headers` file exposes no old content.
 
-    These are the files of `plan` that become public, and the pages of `removed` that anyone new could read.
-    A file whose password is only changed is not among them: its new content must not get the old password.
+    These are the uploaded files that lose their password, and the removed pages that a new user could read. A
+    file whose password is only changed is not among them: its new content must not get the old password.
     """
     planned = {file.name: _read_file(file) for file in plan if is_headers_file(file.name)}
     if not planned:
@@ -56,9 +56,9 @@ def _read_file(file: PlannedFile) -> Passwords:
 
 
 def _read_stored(client: "Client", names: Collection[str]) -> AuthFiles:
-    """Return the passwords of those `_headers` pages that exist.
+    """Read the Basic-Auth passwords from the named `_headers` files in the cluster, skipping missing files.
 
-    As at a gateway, a page that is too large or unreadable blocks access to its folder. It does not fail the
+    As at a gateway, a file that is too large or unreadable blocks access to its folder. It does not fail the
     put, which may be the one that repairs it.
     """
     pages = [page for page in client.stat(sorted(names)) if page]

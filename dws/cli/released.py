@@ -1,4 +1,4 @@
-"""Helpers that make the commands for ordinary pages aware of deployed sites.
+"""Helpers for commands such as `dws put`, `get` and `rm` when they touch a site made by `dws deploy`.
 
 These commands never modify the pages that store releases unless explicitly requested, and they warn when an
 active release hides a change from visitors.
@@ -48,7 +48,7 @@ def site_text(name: str) -> str:
 
 
 def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
-    """Yield the records that are not release data, and print a note for each site that is skipped."""
+    """Filter out the pages that store deployed releases, and print a note for each site that is skipped."""
     for record in records:
         if not is_in_releases(record.name):
             yield record
@@ -90,7 +90,7 @@ def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new:
 
 
 def note_active_release(client: "Client", names: Iterable[str]) -> None:
-    """Print a note if visitors get a release instead of these pages. An unreadable state only warns."""
+    """Print a note if HTTP visitors get a deployed release instead of these pages. Errors become warnings."""
     states = _states_above(client, names)
     try:
         for site, state in _deployed(client, states):
@@ -135,7 +135,7 @@ def _stored_as(client: "Client", site: str, state: SiteState, release: Release, 
 
 
 def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
-    """Return the names of the release state pages in the parent folders of `names`, deepest first."""
+    """Return the names of the pages that list the releases of the sites containing `names`, deepest first."""
     folders = set()
     for name in filterfalse(is_in_releases, names):
         while name and (name := name.rpartition("/")[0]) not in folders:
@@ -145,7 +145,8 @@ def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
 
 
 def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, SiteState]]:
-    """Yield the prefix and state of each site in `states` that currently serves a deployed release."""
+    """Read these release lists, and yield (site prefix, list) for each site that serves a deployed release.
+    """
     for name in states:
         if (state := read_state(client.get(name))).hides_pages:
             yield site_of(name), state

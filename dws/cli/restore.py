@@ -45,7 +45,7 @@ class PlannedRestore(Struct):
 
     Attributes:
         version: The version that the page must have in the cluster to be replaced.
-        state: For a site's release state, the merged state to store instead of the backup's.
+        state: If the page lists a site's releases: the backup's list merged with the cluster's, to be stored.
         has_other_settings: The cluster has the same content with another expiry, copy count or content type.
     """
 
@@ -134,7 +134,7 @@ def _is_within(prefixes: Sequence[str], name: str) -> bool:
 
 
 def _warn_of_loss(archive: Archive, backup: str) -> None:
-    """Print a warning that names the last accepted backup if `backup` has lost most of its pages."""
+    """Warn if the backup to restore has lost most pages, and name the last backup that passed this check."""
     baseline = archive.baseline()
     try:
         if baseline != backup and baseline in archive.backups():
@@ -183,7 +183,7 @@ class _Restorer:
     def run(
         self, entries: Iterator[BackupEntry], pages: int, bar: output.ProgressBar
     ) -> Iterator[PlannedRestore]:
-        """Restore the entries and yield the outcome for each. `pages` is the total for the progress bar."""
+        """Restore these pages of the backup, and yield each outcome. `pages` is the progress bar's total."""
         # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
         # a separate, later put.
         for (copies, is_state), alike in groupby(entries, lambda it: (it.copies, released.is_state(it.name))):
@@ -216,7 +216,8 @@ class _Restorer:
         return plan
 
     def _plan_settings(self, entry: BackupEntry, record: Record) -> PlannedRestore:
-        """Plan a page that has the backup's bytes, but perhaps another expiry, number of copies or type."""
+        """Decide how to restore a page whose content is unchanged but whose expiry, copies or type may
+        differ."""
         settings = (record.expires, record.copies, record.content_type)
         if settings == (entry.expires, entry.copies, entry.content_type):
             return PlannedRestore(entry, SAME)
@@ -229,11 +230,11 @@ class _Restorer:
 
     @cached_property
     def _rebuild_epoch(self) -> int:
-        """The first epoch after the last catalog rebuild. Pages with a lower epoch predate the rebuild."""
+        """The lowest balancer epoch since the last --rebuild. Pages from lower epochs predate the rebuild."""
         return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
     def _plan_state(self, entry: BackupEntry, version: int) -> PlannedRestore:
-        """Plan the restore of a site's release state that has changed since the backup."""
+        """Decide how to restore the page that lists a site's releases, if it has changed since the backup."""
         try:
             saved = read_state(self._archive.read(entry.digest))
             state = read_state(self._client.get(entry.name))
@@ -287,7 +288,7 @@ class _Restorer:
                 output.warn(f"{output.printable(page.entry.name)}: {error}")
 
     def _source(self, page: PlannedRestore) -> bytes | Path | Span:
-        """Return what to put for a page. Raises IntegrityError if the backup cannot supply it."""
+        """Return a page's content from the backup, for uploading. Raise IntegrityError if it is unusable."""
         entry, state = page.entry, page.state
         if state:
             if state.shown in missing_in_cluster(self._client, site_of(entry.name), state):

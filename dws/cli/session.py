@@ -35,7 +35,7 @@ def load_settings() -> "Settings":
 
 
 class Session:
-    """The object that click passes to each command. Tests pass a `connect` that returns a fake client."""
+    """The flags, settings and cluster connection of one `dws` run. click passes it to each command."""
 
     def __init__(self, connect: "Callable[..., Client] | None" = None) -> None:
         self._connect = connect
@@ -56,7 +56,7 @@ class Session:
 
     @property
     def gateway(self) -> str:
-        """The gateway URL for release commands, or "" to use the balancer. `-b` overrides a saved URL."""
+        """The gateway URL for `dws deploy` and related commands, or "" to use the balancer (as with `-b`)."""
         flag = self.flags.get("gateway")
         url: str = "" if flag is None and "balancer" in self.flags else self.settings.get("gateway", flag)
         return url
@@ -79,7 +79,8 @@ class Session:
 
     @cached_property
     def key(self) -> "ClientKey | None":
-        """The client key. Without one, the admin key is derived from the cluster's key file, if it is set."""
+        """The client's authentication key. If none is set, the admin key from the cluster's key file, if any.
+        """
         return self._read_key()
 
     def _read_key(self) -> "ClientKey | None":
@@ -95,7 +96,7 @@ class Session:
         return admin_key(self.keys)
 
     def reload_key(self) -> bool:
-        """Read the key again from where it came, and return True if it has changed."""
+        """Read the client's authentication key again, and return True if it has changed."""
         previous, self.key = self.key, self._read_key()
         return self.key != previous
 
@@ -128,13 +129,14 @@ class Session:
 
 
 def _remember(key: str, ctx: click.Context, _param: click.Parameter, value: object) -> None:
-    """Store a flag in the session. A flag may appear before or after the command; the later one wins."""
+    """Store a flag's value for this run. If it appears before and after the subcommand, the later one wins.
+    """
     if value not in (None, ()):
         ctx.ensure_object(Session).flags[key] = value
 
 
 def setting_options(*settings: Setting) -> Callable[[_Command], _Command]:
-    """Return a decorator that adds the settings' flags to a command. Their values go into the session."""
+    """Return a decorator that adds these settings' flags to a command, and stores their values in Session."""
 
     def decorate(command: _Command) -> _Command:
         for setting in reversed(settings):

@@ -56,7 +56,7 @@ SETTINGS: Final = DECLARED | {
 
 
 class Settings:
-    """The settings in the environment and in dws.toml. The caller passes flags to each lookup."""
+    """The settings from environment variables and dws.toml. Command-line flags are passed to `get`."""
 
     def __init__(self, environ: Mapping[str, str], table: Mapping[str, Any], file: str = FILE_NAME) -> None:
         """Validate `table`, the parsed contents of `file`."""
@@ -85,7 +85,8 @@ class Settings:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from None
 
     def of(self, role: str) -> Self:
-        """Return a view of these settings in which `[serve.ROLE]` overrides `[serve]`."""
+        """Return the settings for one kind of node, for which `[serve.ROLE]` in dws.toml overrides `[serve]`.
+        """
         own = copy.copy(self)
         own._role = role
         return own
@@ -119,11 +120,13 @@ class Settings:
         return bool(self._environ.get(SETTINGS[key].variable)) or key in self._table
 
     def own(self, key: str) -> Any:
-        """Return the value in this role's own table of dws.toml, or None."""
+        """Return a setting's value from the `[serve.ROLE]` table of dws.toml only, or None if it is not
+        there."""
         return self._table.get(_with_role(key, self._role))
 
     def config(self, flags: Mapping[str, Any], pairs: tuple[str, ...] = ()) -> Config:
-        """Build the Config. `pairs` (from `--set`) override `flags`, in which None means not given."""
+        """Build the cluster's Config. Values from `--set` override those from flags; a flag of None is unset.
+        """
         given = {name: value for name, value in flags.items() if value is not None}
         for pair in pairs:
             name, equals, value = pair.partition("=")

@@ -36,7 +36,7 @@ def is_rules_file(name: str) -> bool:
 
 
 def check_files(plan: Iterable[PlannedFile], sites: Mapping[str, str]) -> Iterator[Finding]:
-    """Check the rule files among the local files to upload. `sites` maps host names to site prefixes."""
+    """Check the `_headers` and `_redirects` files to upload. `sites` maps host names to site prefixes."""
     roots = _roots(sites)
     for name, path, size in plan:
         if is_rules_file(name):
@@ -81,7 +81,8 @@ def _roots(sites: Mapping[str, str]) -> list[str]:
 
 
 def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) -> Iterator[Finding]:
-    """Yield the findings for one rule file. `data` is None if the file is too large to read."""
+    """Yield the problems of one `_headers` or `_redirects` file. `data` is None if it is too large to read.
+    """
     folder, _, file = name.rpartition("/")
     proper = file.lower().removesuffix(".txt")
     # Removing NUL bytes makes UTF-16 text match as ASCII.

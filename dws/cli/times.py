@@ -10,7 +10,7 @@ from dws.units import parse_duration
 
 
 def keep_seconds(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
-    """Parse a retention time. Ambiguous input is refused, because a wrong guess would remove pages early."""
+    """Parse how long to keep pages, such as 30d. Reject ambiguous input, which could expire pages early."""
     if text is None:
         return None
     if re.search(r"M(?![A-Za-z])|(?i:mo)", text):
@@ -23,7 +23,7 @@ def keep_seconds(context: click.Context, parameter: click.Parameter, text: str |
 def seconds_up_to(
     most_s: float, most: str, least_s: float = 0.001
 ) -> Callable[[click.Context, click.Parameter, str], float]:
-    """Return a callback that parses a duration of `least_s` to `most_s`. `most` is the maximum in words."""
+    """Return a click callback that parses a duration and checks its range. `most` is the limit as text."""
 
     def parse(_context: click.Context, parameter: click.Parameter, text: str) -> float:
         try:

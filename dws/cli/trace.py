@@ -52,7 +52,7 @@ class TracePrinter:
         self.trace.began = time.monotonic()
 
     def end(self) -> None:
-        """Print the steps that are still buffered."""
+        """Print the trace rows that were held back while shortening the output."""
         for step in self._elision.rest() if self._elision is not None else ():
             self._show(step)
 
@@ -86,7 +86,7 @@ def _step_json(step: TraceStep | Elided) -> dict[str, Any]:
 def _traced(
     session: Session, operation: str, subject: str, show_all: bool, run: "Callable[[Client], str]"
 ) -> None:
-    """Run an operation with tracing. The remaining steps and the summary are printed even if it fails."""
+    """Run a get or put and print its messages. The last rows and the summary are printed even if it fails."""
     printer = TracePrinter(session.balancer, is_json=session.json, show_all=show_all)
     with session.client(observer=printer) as client:
         if not session.json:

@@ -77,7 +77,7 @@ def _frames(step: TraceStep) -> str:
 
 
 def _pattern(step: TraceStep) -> str:
-    """Return the "pattern" column: the message's role in request/reply, or the bytes in flight."""
+    """Return a trace row's "pattern" column: request, reply time, timeout, or the bytes in flight."""
     if step.kind == EXPIRED:
         return "expired"
     if step.kind == LATE:

@@ -34,9 +34,9 @@ def relative(name: str, prefix: str) -> str:
 
 
 def writable_targets(targets: Sequence[Target], directory: Path, *, skip_unfit: bool) -> list[Target]:
-    """Return the targets that can all be written as files under `directory`.
+    """Return the pages that can be saved as files under `directory`, with their paths.
 
-    If there are others, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
+    If some cannot, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
     """
     unfit = _unfit(targets, directory)
     lines = sorted({printable(text) for text in unfit.values()})
@@ -51,7 +51,7 @@ def writable_targets(targets: Sequence[Target], directory: Path, *, skip_unfit: 
 
 
 def _unfit(targets: Sequence[Target], directory: Path) -> dict[Target, str]:
-    """Map each target that cannot be written to the reason. If /a and /a/b conflict, /a is rejected."""
+    """Return the reason for each page that cannot be saved as a file. Of /a and /a/b, /a is rejected."""
     checker = _PathChecker(directory)
     unfit: dict[Target, str] = {}
     first: dict[str, str] = {}

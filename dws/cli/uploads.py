@@ -142,7 +142,7 @@ def _apply(
     condition: int | None,
     options: dict[str, Any],
 ) -> dict[str, Any]:
-    """Store the files and remove the pages that --delete selected, starting with any that lose a password."""
+    """Upload the files and remove the pages that --delete selected. Pages that lose a password go first."""
     surplus = {record.name for record in change.surplus} if change else set()
     # With --if-absent, nothing is replaced or removed.
     first = set() if condition == ABSENT else password_changes.losing_protection(session, plan, surplus)
@@ -259,7 +259,7 @@ def _condition(if_absent: bool, if_version: str | None) -> int | None:
 
 
 def _copies(session: Session, flag: str | None) -> dict[str, int]:
-    """Return the `copies` argument for a put if a flag or setting specifies it, and {} otherwise."""
+    """Return {"copies": N} if a flag or setting gives the number of replicas, and {} otherwise."""
     if flag is None and not session.settings.is_set("config.copies"):
         return {}
     return {"copies": session.settings.config({"copies": flag}).copies}

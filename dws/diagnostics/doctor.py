@@ -207,7 +207,7 @@ def _spread(status: ClusterStatus, live: list[ServerStatus]) -> Iterator[Finding
 
 
 def _is_silent(number: int, seen: Observations) -> bool:
-    """Return True if both status samples show no recent heartbeat from the server's accepted incarnation."""
+    """Return True if both of the doctor's status requests show no recent heartbeat from this web server."""
     servers = [server for status in (seen.status, seen.later) for server in status.servers]
     return all(server.last_beat_age_s > _SILENT_S for server in servers if server.number == number)
 
@@ -230,7 +230,7 @@ def _is_loopback(endpoints: str) -> bool:
 
 
 def _address_remedy(endpoint: str, who: str) -> str:
-    """Return the remedy for a server whose advertised endpoint is unreachable for `who`."""
+    """Return advice for a web server whose advertised address cannot be reached by `who`."""
     host, _ = host_port(endpoint)
     if _is_loopback(endpoint):
         return (

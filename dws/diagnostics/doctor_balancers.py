@@ -74,7 +74,7 @@ def _high_availability(seen: Observations) -> Iterator[Finding]:
 
 
 def relay_text(balancers: Sequence[BalancerStatus], relay: str) -> str:
-    """Describe an unreachable leader and the balancer that relays to it. The leader is `balancers[0]`."""
+    """Return a message that the leading balancer is unreachable, naming the one that forwards requests."""
     names = {each.endpoint: each.name for each in balancers}
     via = names.get(relay, relay)
     return f"the leader {balancers[0].name} is unreachable from this host; requests are relayed through {via}"
@@ -138,7 +138,7 @@ def _refused(code: str, count: int, rising: bool, status: ClusterStatus) -> Find
 
 
 def _counted(code: str, text: str, remedy: str, rising: bool) -> Finding:
-    """Return a problem if the counter is still rising, and a notice if the events are all in the past."""
+    """Return a finding about an error counter: a problem if it is still rising, and otherwise a notice."""
     if rising:
         return problem(code, "balancer", f"{text}, and the count is rising", remedy)
     return notice(code, "balancer", f"{text} since the balancer started", remedy)

@@ -1,4 +1,4 @@
-"""The rules of `dws doctor` about peers that are refused because of their keys."""
+"""The `dws doctor` checks for nodes and clients that are refused because of their authentication keys."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -53,7 +53,7 @@ def key_findings(seen: Observations) -> Iterator[Finding]:
 
 
 def may_be_locked_out(seen: Observations) -> bool:
-    """Return True if the balancer keeps refusing a key that may be a web server's."""
+    """Return True if the balancer keeps refusing an authentication key that may belong to a web server."""
     return any(
         count >= REFUSALS_MIN and reason is not Reason.EXPIRED_CLIENT
         for reason, _, count in refusals_in(seen.later.counters)

@@ -53,7 +53,7 @@ class Observations(Struct):
 
     @property
     def leader(self) -> str:
-        """The name of the balancer that produced the status, which lists itself first."""
+        """The name of the balancer that answered the doctor's status request."""
         return self.later.balancers[0].name if self.later.balancers else "balancer"
 
 

@@ -118,9 +118,10 @@ class _Request(Struct):
 
 
 class Trace:
-    """Converts the events of one client, passed in order, into one TraceStep each, and keeps totals.
+    """Converts each message or timeout of one client into a row of `dws trace`, and keeps totals.
 
-    `began` is the operation's start time. `balancer` is a comma-separated list of balancer endpoints.
+    Events must be passed in order. `began` is the operation's start time. `balancer` is a comma-separated
+    list of balancer endpoints.
     """
 
     def __init__(self, began: float, balancer: str) -> None:
@@ -231,7 +232,7 @@ class Trace:
         return step
 
     def unanswered(self) -> list[TraceStep]:
-        """Return the steps of the requests that are still pending."""
+        """Return the trace rows of the requests that have neither got a reply nor timed out."""
         return [request.step for request in self._pending.values()]
 
     def total(self, field: str) -> int:
@@ -262,7 +263,7 @@ class Trace:
         return TraceStep(kind, now - self.began, number, request_id, peer, endpoint, tag, content, 0, 0)
 
     def _follow_up(self, request: _Request, kind: str, now: float, content: Any) -> TraceStep:
-        """Create a step for the reply to, or the timeout of, an earlier request."""
+        """Create the trace row for the reply to, or the timeout of, an earlier request."""
         step = self._step(kind, now, request.step.id, request.step.endpoint, content)
         step.took_s = now - request.sent_at
         return step
@@ -290,7 +291,8 @@ class Trace:
             step.outstanding_bytes = self._outstanding_bytes
 
     def _learn(self, content: Any) -> None:
-        """Record the server names in a lookup or placement reply, and the leader's endpoint in an error."""
+        """Remember the server names and the leader's address that a reply reveals, to label later trace rows.
+        """
         if type(content) is Error and content.leader:
             self._peers[content.leader] = BALANCER
         servers: Iterable[ServerRef] = ()
@@ -303,7 +305,7 @@ class Trace:
             self._peers[server.endpoint] = server.name
 
     def _failures(self, sent: Any, content: Any, peer: str) -> dict[Hashable, tuple[str, str]]:
-        """Map each requested item that the reply did not deliver to the peer and the reason."""
+        """Return the pages or chunks that a reply failed to deliver, each with the peer and the reason."""
         subjects = _subjects(sent)
         if content is None:
             return dict.fromkeys(subjects, (peer, f"the reply from {_peer_text(peer)} cannot be decoded"))
@@ -340,7 +342,8 @@ class Trace:
         return ""
 
     def _is_repetitive(self, step: TraceStep) -> bool:
-        """Return True for a bulk request, or for a retry with the same reason as the previous request."""
+        """Return True if a short trace may omit this request: a data transfer, or one of several equal
+        retries."""
         before, self._last_note = self._last_note, step.note
         return step.note == before if step.note else type(step.content) in _BULK_TYPES
 
@@ -357,7 +360,7 @@ def _tag(content: Any) -> str:
 
 
 def _remember(table: dict[Any, Any], more: dict[Any, Any]) -> None:
-    """Add entries to `table`, and evict the oldest ones beyond `_REMEMBERED_MAX`."""
+    """Add entries to a dict, and evict its oldest entries if it exceeds the size limit."""
     table |= more
     while len(table) > _REMEMBERED_MAX:
         del table[next(iter(table))]
@@ -372,7 +375,7 @@ def _fetch_failure(peer: str, size: int) -> str:
 
 
 def _subjects(content: Any) -> list[Hashable]:
-    """Return a key for each item in a request. A later request with the same key is a retry."""
+    """Return a key for each page or chunk in a request. A later request with the same key is a retry."""
     match content:
         case Fetch():
             return [("page", name, version) for name, version in content.pages]
@@ -414,10 +417,11 @@ AnyStep = TypeVar("AnyStep", bound=Routine)
 
 
 class Elision(Generic[AnyStep]):
-    """A filter that shortens a trace by replacing the middle of each run of routine steps with one Elided.
+    """A filter that shortens a trace by replacing the middle of each run of similar rows with a placeholder.
 
-    The first `head` and last `tail` steps of each run are kept, and so is every step that is not routine.
-    After `shown_max` steps, only the last `tail` steps of the trace are shown, so the output is limited.
+    The first `head` and last `tail` rows of each run are kept, and so is every row that is not marked as
+    routine. After `shown_max` rows, only the last `tail` rows of the trace are shown, so the output is
+    limited.
     """
 
     def __init__(self, head: int = HEAD, tail: int = TAIL, shown_max: int = SHOWN_MAX) -> None:
@@ -429,7 +433,7 @@ class Elision(Generic[AnyStep]):
         self._elided = Elided()
 
     def take(self, step: AnyStep) -> list["AnyStep | Elided"]:
-        """Add a step, and return the rows to show now, in order."""
+        """Add a trace row, and return the rows that can be printed now, in order."""
         if self._left <= 0 or (step.is_routine and not self._head_left):
             return self._hold(step)
         if step.is_routine:

@@ -1,17 +1,18 @@
-"""The file format of node recordings.
+"""The file format of node recordings, which `dws sim replay` reads.
 
 A recording is a sequence of frames. Each has a u32 length, an 8-byte checksum of this and all earlier frames,
 and a msgpack array. The start frame comes first, then a balancer's catalog records, one frame per event, and
 an end frame.
 
 Every input of the state machine is recorded, so that it can be replayed:
-- Events and their times. A reply's tag belongs to the state machine, so only its sequence number is stored.
-- The results of store reads during each event, in order.
-- Changes made by lookups (server loads) and page reads (load counters) since the previous event. These are
-  direct method calls on the data plane, and recording each one would cost more than the call itself. Only a
-  lookup that reports a failing server is recorded individually.
+- Events and their times. A reply refers to its request by a sequence number.
+- The results of disk reads during each event, in order.
+- Changes made by lookups (server loads) and page reads (load counters) since the previous event. These calls
+  (the "data plane") bypass events, and recording each one would cost more than the call itself. Only a lookup
+  that reports a failing server is recorded individually.
 
-The output is recorded as a digest of the effects, without the socket and data-plane counters in reports.
+The outputs ("effects") are recorded only as a digest, which leaves out the traffic counters in status
+reports.
 """
 
 from collections.abc import Callable, Iterable
@@ -77,13 +78,13 @@ class Records(_Frame, tag="records"):
 
 
 class EventFrame(_Frame, tag="event"):
-    """One recorded event.
+    """One event that a node's state machine handled, as stored in a recording.
 
     Attributes:
         kind: The event's class name, or "" for the creation of the state machine.
-        changed: The changes that the data plane made before this event.
-        reads: The (method name, result) of each store read. A nil result repeats that method's last result.
-        raised: The exception that the state machine raised, if any. In that case there are no effects.
+        changed: The load statistics that lookups or page reads changed since the previous event.
+        reads: The (method name, result) of each disk read. A nil result repeats that method's last result.
+        raised: The exception that the state machine raised, if any. In that case there are no outputs.
     """
 
     kind: str
@@ -133,7 +134,7 @@ class EventSchema(Struct):
 
 
 def _tagged() -> Any:
-    """Return a union type of all tagged wire messages."""
+    """Return the union type of all protocol message classes, for decoding any recorded message."""
     found = [each for each in vars(messages).values() if isinstance(each, type) and issubclass(each, Struct)]
     union: Any = None
     for each in found:
@@ -197,7 +198,7 @@ STABLE_PROPERTIES: Final = ("identity", "number")
 
 
 def digest_of(effects: Effects) -> bytes:
-    """Return a digest of the effects in order, or b"" if there are none."""
+    """Return a digest of a state machine's outputs for one event, or b"" if there are none."""
     if not effects:
         return b""
     plain = [(type(effect).__name__, _without_counts(effect)) for effect in effects]
@@ -222,13 +223,15 @@ def _without_counts(effect: Effect) -> Effect:
 
 
 class DataPlaneChanges(Protocol):
-    """Tracks the state that data-plane calls (lookups and page reads) change between two events."""
+    """Tracks the load statistics that lookups and page reads change between two recorded events."""
 
     def take(self) -> Raw:
-        """Return the encoded changes since the last `settle`, or nil if there are none."""
+        """Return the changes to the load statistics since the last event as msgpack (nil if there are none).
+        """
 
     def settle(self) -> None:
-        """Reset the baseline after an event. The event's own changes are reproduced by replaying it."""
+        """Start tracking from the current statistics. Call after an event, whose changes a replay reproduces.
+        """
 
     def put(self, changed: Raw) -> None:
         """Apply recorded changes to the state machine that is being replayed."""

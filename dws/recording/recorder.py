@@ -1,4 +1,4 @@
-"""A wrapper between a node's I/O layer and its state machine that records every input to a `Sink`."""
+"""Records every input of a node's state machine, by standing between it and the node's I/O layer."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Protocol
@@ -38,10 +38,10 @@ _TEXT_MAX: Final = 2_000
 
 class Sink(Protocol):
     def write(self, frame: bytes) -> bool:
-        """Write a frame. Return False if it was not written; after that, only `finish` can write."""
+        """Append a frame to the recording. Return False if that failed; only `finish` may be called then."""
 
     def finish(self, frame: bytes, reason: str) -> None:
-        """Write the final frame, for which space is always reserved."""
+        """Write the recording's final frame, for which space is always reserved."""
 
     def flush(self) -> None: ...
 
@@ -114,7 +114,7 @@ class Recorder:
         self._sink.flush()
 
     def handle(self, event: Any, now: float) -> Effects:
-        """Pass an event to the state machine, record it, and return the effects."""
+        """Pass an event to the state machine, record the event, and return the state machine's outputs."""
         if not self._recording:
             return self._handle(event, now)
         assert self._changes is not None
@@ -141,7 +141,7 @@ class Recorder:
         return effects
 
     def locate(self, request: Locate, now: float) -> Located:
-        """Pass a lookup to the balancer. It is recorded only if it reports failing servers."""
+        """Pass a page lookup to the balancer. Record it only if the client reports failing servers in it."""
         if request.avoid and self._recording:
             assert self._changes is not None
             changed = self._changes.take()

@@ -28,7 +28,7 @@ _ALL_BUT_BALANCER: Final = ROLES[1:]
 
 class Setting(NamedTuple):
     key: str
-    """The name in dws.toml, with dots between tables."""
+    """The setting's name in dws.toml, prefixed with its table, such as `serve.port`."""
     variable: str
     usage: str
     """The flag and its argument as help shows them, such as `--port PORT`. A flag without an argument is a
@@ -40,7 +40,7 @@ class Setting(NamedTuple):
     alias: str = ""
     """The name of the field that receives the value, if it is not the last part of `key`."""
     cluster_usage: str | None = None
-    """Replaces `usage` for `dws cluster run`, where the usual flag would mean something else."""
+    """The setting's flag for `dws cluster run`, if the usual flag means something else in that command."""
 
     @property
     def field(self) -> str:
@@ -150,7 +150,7 @@ def as_text(value: object) -> str:
 
 
 def flags_for(role: str, values: Mapping[str, object]) -> list[str]:
-    """Return the flags that give `dws serve ROLE` those `values`, keyed by field, that apply to the role."""
+    """Convert settings into command-line flags for `dws serve ROLE`, omitting those of other roles."""
     flags = []
     for setting in declared_for(role):
         value = values.get(setting.field)

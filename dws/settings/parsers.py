@@ -64,7 +64,7 @@ def parse_key(text: str) -> "ClientKey":
 
 
 def parse_peers(text: str) -> str:
-    """Validate an etcd address, or the word `none`, which takes a balancer out of its HA group."""
+    """Validate --peers: an etcd address, or `none` to turn high availability off for this balancer."""
     from dws.stores.etcd import NO_PEERS, parse_etcd_address
 
     if text != NO_PEERS:
@@ -86,7 +86,10 @@ def parse_workers(text: str) -> int:
 
 
 def workers_for(cores: int, memory_bytes: int) -> int:
-    """Return one worker per core, but at most one per GiB: a small host needs its memory for caching."""
+    """Return the default number of HTTP workers: one per core, but at most one per GiB of memory.
+
+    The limit leaves a small host enough memory for caching.
+    """
     return max(1, min(cores, round(memory_bytes / GIB), _AUTO_WORKERS_MAX))
 
 

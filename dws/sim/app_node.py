@@ -53,8 +53,8 @@ class SimAppNode(Node):
 
 
 def is_up_to_date(registry: AppRegistry, apps: list[SimAppNode], now: float) -> bool:
-    """Return True if the registry lists exactly the running app processes, and routes the URL prefix to the
-    oldest app that is not draining."""
+    """Return True if a balancer's app registry lists exactly the running app processes, and routes the URL
+    prefix that they all claim to the oldest app that is not draining."""
     hellos = sorted((app.hello for app in apps if app.up), key=lambda each: (each.since, each.peer))
     owner = next((each.app for each in hellos if not each.draining), None)
     registered = registry.routing_table(Apps(), now).apps or []

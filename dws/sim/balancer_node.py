@@ -1,5 +1,4 @@
-"""A simulated balancer process, which feeds events to the production state machine and performs its effects.
-"""
+"""A simulated balancer process: it runs the production state machine on a simulated network and disk."""
 
 from collections.abc import Callable
 from random import Random
@@ -44,7 +43,7 @@ _BEATS_HWM = 10_000
 
 
 class _Link:
-    """The connection to one web server: a monitored PUSH socket for jobs. `Calls` owns the DEALER socket."""
+    """The balancer's socket for sending jobs to one web server, together with that server's endpoints."""
 
     def __init__(self, push: Socket, pages_endpoint: str, jobs_endpoint: str) -> None:
         self.push = push
@@ -127,7 +126,7 @@ class SimBalancerNode(Node):
         self._beats.bind(self._beats_endpoint)
 
     def join(self, cluster: bytes) -> None:
-        """Use this cluster id as the realm of all frames from now on."""
+        """Set the cluster id that this balancer puts into every message and requires in incoming requests."""
         self._cluster = self.calls.requester.realm = cluster
         for service in self.services:
             service.replier.realm = cluster

@@ -1,4 +1,4 @@
-"""A simulated client process, which drives production client operations with replies, timeouts and ticks."""
+"""A simulated client process, which runs the production put and get code on the simulated network."""
 
 from collections.abc import Callable, Sequence
 from math import inf
@@ -65,8 +65,7 @@ class ClientNode(Node):
         return operation.hoped_until(tag) if operation in self.running else 0.0
 
     def _reset_idle_timer(self) -> None:
-        """Restart the idle timer after which the client searches the other balancers, if any, for the leader.
-        """
+        """Restart the timer that makes the client look for a new leader if its balancer stays silent."""
         self._search_at = self.now + SILENT_S if self._balancers.others else inf
 
     def _look_for_leader(self) -> None:

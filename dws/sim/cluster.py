@@ -1,7 +1,8 @@
 """A simulated cluster: nodes, disks, a network and a clock, all determined by one seed.
 
-The cluster keeps the ground truth independently of the state machines: `truths[n]` is the catalog state (page
-name → version) after n decisions, and `contents` holds the bytes of each version.
+The cluster keeps the ground truth independently of the state machines. A decision is one committed change to
+the balancer's catalog of pages. `truths[n]` is the catalog state (page name → version) after n decisions, and
+`contents` holds the bytes of each version.
 """
 
 from bisect import bisect_right
@@ -51,7 +52,7 @@ ENDED_S: Final = 0.5
 
 
 class Cluster:
-    """A simulated cluster. Nothing runs before `start`, and the observer never changes the run."""
+    """A simulated cluster. Nothing runs before `start`. An observer can watch the run but not affect it."""
 
     def __init__(self, seed: int, options: Options, observer: SimObserver | None = None) -> None:
         self.seed = seed
@@ -74,18 +75,19 @@ class Cluster:
         self.hwm = options.hwm
         self.quota_bytes = BIG_BYTES
         self.catalog: CatalogDisk = CatalogDisk(self.rng_disks, lambda: self.clock.now)
-        """The balancer's catalog. With several balancers, the catalog that their shared log describes."""
+        """The durable list of pages and versions. With several balancers, it is built from their log in etcd.
+        """
         self.truths: list[dict[str, int]] = [{}]
         self.contents: dict[tuple[str, int], bytes] = {}
         self.remembers = True
-        """If True, `truths` keeps every catalog state. With a large catalog, only the latest is kept."""
+        """If True, every past state of the page catalog is kept for checks. Large runs keep only the last."""
         self.known = 0
         """The index in `truths` of the latest catalog state that the balancer knows to be durable."""
         self._known_history: list[tuple[float, int]] = [(0.0, 0)]
-        """The history of `known`, as (time of change, value) pairs."""
+        """Each change of the newest catalog state that the balancer knows to be durable, as (time, index)."""
         self.revealed = 0
-        """The value of `known` when the balancer last sent page versions to a client. A restarted balancer
-        can be ahead of the lease holders, and withholds its newer state for a while."""
+        """The index in `truths` of the newest catalog state that clients may have seen. This can lag behind
+        `known`: a restarted balancer withholds newer state while gateways may still serve cached pages."""
         self._number_of_first = 0
         self.shared: SharedStoreInMemory | None = None
         self.balancers: list[SimBalancerNode] = (
@@ -98,7 +100,7 @@ class Cluster:
         for number in range(1, options.servers + 1):
             self._add_server(number)
         self.program = ProgramNode(self, "client-1", self.topology.first_place(1))
-        """The first client. Faults target it, and `options.callers` additional callers share it."""
+        """The first client: the only one that random crashes and pauses hit. Several callers may share it."""
         self.clients: list[ClientNode] = [self.program]
         self.clients += [
             ClientNode(self, f"client-{number}", place=self.topology.first_place(number))
@@ -117,7 +119,7 @@ class Cluster:
         self._is_small = options.servers <= _CHECKED_SERVERS
 
     def _ha_balancers(self, count: int) -> list[SimBalancerNode]:
-        """Create balancers that share a replicated log, each with its own catalog disk."""
+        """Create several balancers that share a log in a simulated etcd, each with its own simulated disk."""
         disks = [SharedCatalogDisk(self.rng_disks, lambda: self.clock.now) for _ in range(count + 1)]
         self.catalog = disks.pop()
         rng = Random(f"shared {self.seed}")
@@ -203,7 +205,8 @@ class Cluster:
             self.checked(machine.check)
 
     def acted(self) -> None:
-        """Note that a state machine acted in this event, so that invariants are checked after the event."""
+        """Note that a node's state may have changed, so that invariants are checked after the current event.
+        """
         self._is_touched = True
 
     def checked(self, check: Callable[[], None]) -> None:
@@ -240,7 +243,8 @@ class Cluster:
         self.note(self.balancer.name, "", f"decision {decision.number} {what}: {', '.join(names)}")
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Record that these decisions are durable, and append the resulting catalog states to `truths`."""
+        """Record that these catalog changes are on disk, and append the resulting states to the ground truth.
+        """
         for decision in decisions:
             self.note_decision(decision, "is durable")
             self.observer.decided([decision])
@@ -252,7 +256,8 @@ class Cluster:
             self.truths.append(truth)
 
     def _written(self, key: str, value: bytes) -> None:
-        """Handle a write to the simulated etcd. Entries of the shared log update the ground truth."""
+        """Handle a write to the simulated etcd. If it appends to the balancers' log, update the ground truth.
+        """
         catalog = self.catalog
         assert isinstance(catalog, SharedCatalogDisk)
         if key == CLUSTER:
@@ -269,7 +274,7 @@ class Cluster:
         self._number_of_first = self.catalog.decision - self.known
 
     def knows(self, number: int) -> None:
-        """Record that the balancer has made all decisions up to this number visible."""
+        """Record that the balancer knows that all catalog changes up to this sequence number are durable."""
         self._set_known(number - self._number_of_first)
 
     def reveals(self) -> None:
@@ -282,7 +287,8 @@ class Cluster:
             self._known_history.append((self.now, index))
 
     def known_at(self, at_s: float) -> int:
-        """Return the value that `known` had at virtual time `at_s`."""
+        """Return the index of the newest catalog state that the balancer knew to be durable at time `at_s`.
+        """
         if at_s >= self.now:
             return self.known
         return self._known_history[bisect_right(self._known_history, at_s, key=itemgetter(0)) - 1][1]

@@ -1,10 +1,9 @@
-"""The request schedule of a what-if study, generated from a seed or read from a loadgen trace.
+"""The request schedule for `dws sim whatif`, generated from a seed or read from a load test's trace file.
 
-Every policy gets the same schedule, so differences in the results come from the policies alone.
-
-Arrivals are a Poisson process. Pages are chosen independently, either uniformly or by a Zipf distribution
-(zipf:s), in which the n-th most popular page is requested 1/n^s as often as the first. A page's popularity is
-independent of where it is stored.
+Every load-balancing policy gets the same schedule, so differences in the results come from the policies
+alone. Arrivals are a Poisson process. Pages are chosen independently, either uniformly or by a Zipf
+distribution (zipf:s), in which the n-th most popular page is requested 1/n^s as often as the first. A page's
+popularity is independent of where it is stored.
 """
 
 from array import array

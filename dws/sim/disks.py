@@ -1,8 +1,8 @@
-"""In-memory page store and catalog disks that can fill up, slow down, corrupt data and crash mid-write.
+"""Simulated disks for web servers and balancers. They can fill up, slow down, corrupt data and crash.
 
 A commit is `write` followed by `sync`, and none of it is readable until `sync` returns. After a crash in
-between, a page store keeps a random prefix of the operations, each one complete, and a catalog keeps all or
-nothing. Staged bytes are lost when the process ends.
+between, a web server's disk keeps the first few operations, each one complete, and a balancer's disk keeps
+all or nothing. Uploaded bytes that were not committed are lost when the process ends.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -53,7 +53,7 @@ class DiskPage(Struct):
 
 
 class PageDisk:
-    """An in-memory PageStore. Its change log keeps the last `log_max` changes."""
+    """A web server's simulated disk, held in memory. It stores pages and a log of its latest changes."""
 
     def __init__(self, rng: Random, quota_bytes: int = BIG_BYTES, log_max: int = 1000) -> None:
         self.rng = rng
@@ -72,18 +72,19 @@ class PageDisk:
         self._bytes = 0
         self._sums = [0] * MANIFEST_BUCKETS
         self._buckets: dict[int, dict[bytes, tuple[str, int]]] = {}
-        """Bucket → cursor (version and key) → (page name, version)."""
+        """An index for listing the stored pages in order: bucket → sort key → (page name, version)."""
         self._unsynced: list[PageStoreOp] = []
         self.restart()
 
     def restart(self) -> None:
-        """Start a new incarnation of the store. Staged bytes are lost, and committed pages remain."""
+        """Simulate a restart of the web server: uncommitted uploads are lost, and committed pages remain."""
         self.staged.clear()
         incarnation = ((self.identity.incarnation >> 32) + 1) << 32 | self.rng.getrandbits(32)
         self.identity = replace(self.identity, incarnation=incarnation)
 
     def crash(self) -> None:
-        """Simulate a crash during a commit: apply a random prefix of the unsynced operations."""
+        """Simulate a crash during a commit: only the first few of its operations, a random number, are kept.
+        """
         unsynced, self._unsynced = self._unsynced, []
         if unsynced:
             self._apply_all(unsynced[: self.rng.randint(0, len(unsynced))])
@@ -308,11 +309,11 @@ class PageDisk:
 
 
 class CatalogDisk:
-    """An in-memory CatalogStore. Each `open` is one balancer start; `clock` drives the expiry of batch ids.
-    """
+    """A balancer's simulated disk, which holds the catalog of pages. Each `open` is one balancer start."""
 
     def __init__(self, rng: Random, clock: Callable[[], float] = lambda: 0.0) -> None:
         self.rng = rng
+        # Used to expire the stored results of write batches.
         self.clock = clock
         self.cluster = rng.randbytes(16)
         self.epoch = 0
@@ -325,7 +326,7 @@ class CatalogDisk:
         self.servers: list[KnownServer] = []
         self.last_number = 0
         self.decisions: list[Decision] = []
-        """All decisions in this catalog, oldest first."""
+        """All changes that were committed to this catalog, oldest first."""
         self.head: CatalogHead
         self._unsynced: tuple[list[Decision], int] = ([], 0)
 
@@ -350,7 +351,7 @@ class CatalogDisk:
 
     @classmethod
     def rebuilt_from(cls, effect: Rebuilt, rng: Random, clock: Callable[[], float]) -> "CatalogDisk":
-        """Return the catalog disk that --rebuild writes from the records it collected."""
+        """Return a simulated balancer disk with the catalog that --rebuild collected from the web servers."""
         disk = cls(rng, clock)
         disk.cluster = effect.cluster
         disk.epoch = effect.epoch
@@ -381,7 +382,8 @@ class CatalogDisk:
         return None
 
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Begin a commit. Raise Stale or Full without changing anything if the commit is not possible."""
+        """Begin a commit. If the balancer's epoch is outdated or the disk is full, raise and change nothing.
+        """
         if epoch != self.epoch:
             raise Stale(f"cannot write with epoch {epoch}: the catalog is at epoch {self.epoch}")
         if self.full:
@@ -389,13 +391,13 @@ class CatalogDisk:
         self._unsynced = (list(decisions), epoch)
 
     def sync(self) -> None:
-        """Make the pending decisions durable."""
+        """Complete the commit that `write` began, making its catalog changes durable."""
         (decisions, _), self._unsynced = self._unsynced, ([], 0)
         for decision in decisions:
             self.decide(decision)
 
     def decide(self, decision: Decision) -> None:
-        """Apply one durable decision to the catalog."""
+        """Apply one committed change (pages put or removed, or a server added or removed) to the catalog."""
         assert decision.number == self.decision + 1, "decision numbers must be consecutive"
         self.decision = decision.number
         self.decisions.append(decision)
@@ -411,7 +413,7 @@ class CatalogDisk:
         self.last_number = max([self.last_number, *(each.number for each in self.servers)])
 
     def crash(self) -> list[Decision]:
-        """Simulate a crash during a commit. Return the decisions that became durable: either all or none."""
+        """Simulate a crash during a commit. Return the catalog changes that survived: either all or none."""
         unsynced = self._unsynced[0]
         if self.rng.random() < 0.5:
             self.sync()

@@ -41,7 +41,7 @@ _DOWNTIME_S: Final = (0.01, 0.3, 1.5, 4.0)
 _PAUSE_S: Final = (0.1, 1.0, 3.0, 8.0)
 _CUT_S: Final = (0.2, 1.0, 4.0, 10.0)
 _DISK_FAULT_S: Final = (0.5, 2.0, 5.0)
-#: The mean time between extra faults that target lease holders, in addition to the faults for all nodes.
+#: The mean time between extra faults that target caching gateways, in addition to the faults for all nodes.
 _HOLDER_TROUBLE_S: Final = 3.0
 _SLOW_FACTOR: Final = 50.0
 _OLD_CATALOG_S: Final = 4.0
@@ -178,7 +178,8 @@ class Faults:
         self._later(self._rng_holders.expovariate(1 / _HOLDER_TROUBLE_S), self._trouble_holder)
 
     def _trouble_holder(self) -> None:
-        """Partition or pause a lease holder, for a time that may be shorter or longer than its lease."""
+        """Partition or pause a caching gateway, for a time that may be shorter or longer than its cache
+        lease."""
         if not self.active:
             return
         world, rng = self._world, self._rng_holders
@@ -261,7 +262,7 @@ class Faults:
                 node.disk.full = False
 
     def _catalog(self) -> CatalogDisk:
-        """Return the catalog disk of a randomly chosen balancer."""
+        """Return the simulated disk of a randomly chosen balancer."""
         node = self._rng.choice(self._world.balancers) if self._world.shared else self._world.balancer
         return node.disk if isinstance(node, PeerNode) else self._world.catalog
 
@@ -407,6 +408,6 @@ class Faults:
         world.balancer.start()
 
     def _install_catalog(self, catalog: CatalogDisk) -> None:
-        """Replace the balancer's catalog. A full disk stays full, whichever catalog is on it."""
+        """Swap the catalog on the balancer's simulated disk. If the disk was full, it stays full."""
         catalog.full = self._world.catalog.full
         self._world.catalog = catalog

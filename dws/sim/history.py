@@ -111,7 +111,7 @@ def _as_atomicity_violation(broken: Violation) -> Violation:
 def _by_page(
     names: list[str], group: list[HistoryOp], start: dict[str, int], states_max: int
 ) -> tuple[list[Violation], list[list[str]]]:
-    """Check each page separately. Return the violations, and the pages that exceeded the search limit."""
+    """Check each page's linearizability alone. Return the violations, and the pages too costly to check."""
     violations = []
     unsure = []
     touching: dict[str, list[HistoryOp]] = {name: [] for name in names}
@@ -138,9 +138,9 @@ def _restrict_to_page(operation: HistoryOp, name: str) -> HistoryOp:
 def _check_origins(
     operations: list[HistoryOp], start: dict[str, int]
 ) -> tuple[list[Violation], list[HistoryOp]]:
-    """Find duplicate versions, and reads of versions that were never successfully written.
+    """Find page versions that were written twice, or that were read but never successfully written.
 
-    Return these violations, and the operations that had an effect or observed state, without the bad reads.
+    Return these violations, and the operations that remain to be checked, with the invalid reads removed.
     """
     writers: dict[tuple[str, int], HistoryOp] = {}
     violations = []
@@ -206,7 +206,7 @@ def _check_abandoned(operations: list[HistoryOp]) -> list[Violation]:
 
 
 def _groups(operations: list[HistoryOp]) -> Iterator[tuple[list[str], list[HistoryOp]]]:
-    """Yield each group of pages that operations connect, together with the group's operations."""
+    """Split the pages into groups that share no operation. Yield each group with its operations."""
     parent: dict[str, str] = {}
 
     def find(name: str) -> str:

@@ -17,7 +17,7 @@ def to_operation(
     moments: list[dict[str, int]],
     contents: Mapping[tuple[str, int], bytes],
 ) -> HistoryOp | None:
-    """Return a call as a history operation, or None if it neither observed nor changed anything.
+    """Convert a client call for the linearizability checker. Return None if it read and changed nothing.
 
     Args:
         decision: The committed result of a put or removal. It is needed even if the client got no response,

@@ -1,4 +1,4 @@
-"""A simulated lease holder: a gateway without HTTP, which runs the production Lease in a client's loop."""
+"""A simulated gateway without HTTP. It caches page locations while it holds a lease from the balancer."""
 
 from random import Random
 from typing import Any
@@ -24,7 +24,7 @@ class LeaseHolderNode(ClientNode):
 
 
 class _Renewal(SimpleRequest):
-    """A lease renewal request. Any reply, including an error, becomes its result."""
+    """A gateway's request to renew its cache lease. Any reply, including an error, becomes the result."""
 
     def __init__(self, directory: Directory, now: float, hold: Hold) -> None:
         super().__init__(directory, now + HOLD_TIMEOUT_S, hold)
@@ -39,7 +39,7 @@ class _Renewal(SimpleRequest):
 
 
 class Visit(SimpleRequest):
-    """A page lookup that is served from memory if the lease allows. Its result has the form of Located.pages.
+    """A gateway's lookup of page locations: from its cache while its lease is valid, else from the balancer.
     """
 
     def __init__(self, holder: LeaseHolderNode, deadline: float, names: list[str]) -> None:

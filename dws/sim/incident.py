@@ -1,10 +1,11 @@
-"""Replays a node's recording through the production state machine, and compares the effects event by event.
+"""Replays a node's recorded inputs through the production state machine, and checks that the outputs match.
 
     player = Player(read)            read(n) returns up to n bytes, fewer only at the end
     for step in player: ...          an event was handled; player.machine can be inspected
     player.verdict                   the result of the replay
 
-The replay reproduces every effect and the whole state, except counters and replies to lookups and reads.
+The replay reproduces the state machine's outputs ("effects": messages, disk writes, log lines) and its whole
+state, except counters and replies to lookups and reads.
 """
 
 from collections import deque
@@ -52,7 +53,7 @@ class ReplayMismatch(Exception):
 
 
 class ReplayStep(Struct):
-    """One replayed event and its effects. `number` counts from 1, and `kind` is the event's class name."""
+    """One replayed event and the state machine's outputs for it. Events are numbered from 1."""
 
     number: int
     now: float
@@ -81,7 +82,7 @@ class ReplayResult(Struct):
 
 
 class _Reads:
-    """The recorded results of the store reads made during one event, returned in their original order."""
+    """The recorded results of the disk reads that a node made during one event, in their original order."""
 
     def __init__(self) -> None:
         self._due: deque[tuple[str, Raw]] = deque()
@@ -110,7 +111,7 @@ class _Reads:
 
 
 class _ReplayStore:
-    """A page store that returns recorded values."""
+    """A stand-in for a web server's disk during a replay. Each read returns the recorded result."""
 
     def __init__(self, reads: _Reads) -> None:
         self._reads = reads
@@ -128,7 +129,7 @@ class Player:
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self.verdict = ReplayResult()
         self.last: ReplayStep | None = None
-        """The last event that was handled, even if its effects differ from the recording."""
+        """The last event that was replayed, even if its outputs differ from the recording."""
         self._frames = _frames(read)
         self._reads = _Reads()
         self._tags: list[tuple[Any, ...]] = []
@@ -214,7 +215,7 @@ class Player:
         return step
 
     def _handle(self, frame: EventFrame) -> tuple[Any, Effects, str]:
-        """Decode and handle a recorded event. Return the event, its effects, and the exception text or ""."""
+        """Replay one recorded event. Return it, the state machine's outputs, and any exception's text."""
         try:
             event = self._event(frame)
             self._changes.put(frame.changed)
@@ -255,7 +256,7 @@ class Player:
 
 
 def _frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
-    """Yield the frames of a recording, ignoring a truncated last frame. Raise Differs if one is corrupt."""
+    """Yield a recording's frames, except a truncated last one. Raise ReplayMismatch if one is corrupt."""
     chain = ChecksumChain()
     while True:
         prefix = read(PREFIX.size)

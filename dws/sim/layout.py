@@ -147,7 +147,8 @@ class _RepairModel:
         return now
 
     def _start_next_job(self, now: float) -> bool:
-        """Start the first job that keeps both servers within repair_jobs. Return False if there is none."""
+        """Start the first copy job whose source and target are below their job limit. Return True if one did.
+        """
         most = self._config.repair_jobs
         free = [number for number in self._live if self._receiving[number] < most]
         for index, short in enumerate(self._waiting):

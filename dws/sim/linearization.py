@@ -21,7 +21,7 @@ from dws.sim.operations import FAILED, OK, UNKNOWN, HistoryOp
 
 
 class Counterexample(Struct):
-    """A response that no order of operations explains.
+    """Evidence that a history is not linearizable: a response that no order of operations explains.
 
     `possible` lists the versions that the pages in `names` could have had before the response. `near` lists
     the concurrent operations on the same pages.
@@ -43,7 +43,7 @@ class TooManyStatesError(Exception):
 
 
 class _Step(Struct):
-    """An operation whose page names are replaced by indexes (slots) into the state tuple."""
+    """A client operation prepared for the linearizability search, with page indexes ("slots") for names."""
 
     operation: HistoryOp
     reads: tuple[tuple[int, int], ...]
@@ -61,9 +61,9 @@ class _Step(Struct):
 
 
 class WriteIndex:
-    """An index of the time by which each page has certainly been overwritten.
+    """An index of writes, for finding the time by which a page has certainly been overwritten.
 
-    `due_s` holds the latest possible linearization time of each operation.
+    `due_s` holds the latest time at which each of `operations` can have taken effect.
     """
 
     def __init__(self, operations: list[HistoryOp], due_s: list[float]) -> None:
@@ -92,10 +92,10 @@ class WriteIndex:
 
 
 class _OptionalDependencies:
-    """Tracks whether linearizing an optional step (one with an unknown outcome) could explain another step.
+    """Tracks whether a write with an unknown outcome is still needed to explain another operation's result.
 
-    That is only possible for a step that sees a page as absent or gets a conflict on it, before the page has
-    certainly been overwritten.
+    Such a write can only explain an operation that sees a page as absent or gets a conflict on it, before the
+    page has certainly been overwritten.
     """
 
     def __init__(self, steps: list[_Step], names: list[str], writes: WriteIndex) -> None:
@@ -130,7 +130,7 @@ class _OptionalDependencies:
         )
 
     def wanted(self, pending: Mapping[int, _Step], had: frozenset[int]) -> set[int]:
-        """Return the slots in which a pending, not yet linearized step may depend on an optional step."""
+        """Return the indexes of the pages on which a pending operation may depend on an unconfirmed write."""
         return {slot for number in (pending.keys() & self._at.keys()) - had for slot in self._at[number]}
 
     def _first(self, slot: int) -> float:
@@ -240,7 +240,8 @@ class Search:
         return None
 
     def _after(self, number: int, now: float) -> set[_State]:
-        """Return all reachable states in which step `number`, which returns now, has been linearized."""
+        """Return every search state in which operation `number` has taken effect by the time that it returns.
+        """
         just = frozenset((number,))
         found: set[_State] = set()
         for state in self._states:
@@ -266,8 +267,8 @@ class Search:
         return _undominated(found, self._steps)
 
     def _connected(self, number: int) -> list[int]:
-        """Return the pending writes that are directly or indirectly connected to this step by shared pages.
-        """
+        """Return the pending writes that share pages with this operation, directly or through other
+        operations."""
         reached = set(self._steps[number].slots)
         rest = dict(self._pending)
         found: list[int] = []
@@ -302,8 +303,9 @@ class Search:
                 yield self._linearize(number, had, versions)
 
     def _may_overwrite(self, number: int, had: frozenset[int], versions: tuple[int, ...]) -> bool:
-        """Return True if all readers of the versions this step overwrites are linearized; versions never
-        recur."""
+        """Return True if this write can take effect now without replacing a version that is still to be read.
+        """
+        # A version never comes back, so all its readers must be ordered before the write.
         for slot, _ in self._steps[number].writes:
             if versions[slot]:
                 readers = self._readers.get((slot, versions[slot]))
@@ -324,7 +326,8 @@ class Search:
         return self._linearize_reads(had | moved, tuple(after))
 
     def _linearize_reads(self, had: frozenset[int], versions: tuple[int, ...]) -> _State:
-        """Return the state after linearizing every pending read-only step that matches `versions`."""
+        """Return the search state after all pending reads that saw exactly these page versions take effect.
+        """
         more = [
             number
             for number, step in self._pending.items()
@@ -374,7 +377,7 @@ def _by_slot(pages: dict[str, int], slots: dict[str, int]) -> tuple[tuple[int, i
 
 
 def _undominated(states: set[_State], steps: list[_Step]) -> set[_State]:
-    """Among states that differ only in their optional steps, keep those that used a minimal set of them."""
+    """Prune the search: drop a state if an equal one assumes only a subset of its unconfirmed writes."""
     if len(states) < 2 or not any(steps[number].optional for had, _ in states for number in had):
         return states
     best: dict[_State, list[frozenset[int]]] = defaultdict(list)

@@ -24,10 +24,15 @@ class MetadataChecks:
     def __init__(self, world: World) -> None:
         self._world = world
         self._changes: dict[int, dict[str, int]] = {}
-        """Index of a catalog state that the balancer has not seen yet → its new page versions (0: removed).
+        """The pages that each commit changed, until the balancer learns that the commit is durable.
+
+        Maps the index of the resulting catalog state to {page name: new version, or 0 if removed}.
         """
         self._last_seen: dict[int, tuple[tuple[int, int], int]] = {}
-        """Server number → ((balancer epoch, server incarnation known to the balancer), last applied change).
+        """What the balancer knew about each web server at the last check, to detect that it goes backwards.
+
+        Maps a server number to ((balancer epoch, server incarnation), number of the last applied disk
+        change).
         """
         self._visible_versions: Counter[int] = Counter()
         """The page versions that a lookup may return."""
@@ -43,7 +48,7 @@ class MetadataChecks:
         return node.machine
 
     def decided(self, decision: Decision) -> None:
-        """Record the changes of a durable decision, which produces the next catalog state."""
+        """Remember which pages a durable commit put or removed, for checking the balancer's catalog later."""
         changes = {record.name: record.version for record in decision.puts}
         self._changes[len(self._world.truths)] = changes | dict.fromkeys(decision.removes, 0)
 
@@ -82,7 +87,7 @@ class MetadataChecks:
                 require(self._visible_versions[page[0]], "located", text)
 
     def check_shown(self) -> None:
-        """Check that the balancer's in-memory catalog reflects the decisions that it knows to be durable."""
+        """Check that the balancer's in-memory catalog includes every commit that it knows to be durable."""
         if self._world.remembers and self._world.known != self._visible_at:
             changed, machine = self._catch_up(), self.balancer
             if machine is not None:
@@ -90,8 +95,7 @@ class MetadataChecks:
                     self._check_entry(machine, name)
 
     def _catch_up(self) -> set[str]:
-        """Advance the visible versions to the last state the balancer knows is durable. Return changed names.
-        """
+        """Update the expected page versions to the balancer's last known commit. Return the changed names."""
         world = self._world
         begin, self._visible_at = self._visible_at, world.known
         changes = [self._changes.pop(number, None) for number in range(begin + 1, world.known + 1)]

@@ -117,11 +117,12 @@ class Node:
         raise NotImplementedError
 
     def woken(self) -> None:
-        """Handle the timer that was set for the time returned by `wake_at`."""
+        """Do the node's timed work, such as timeouts and heartbeats. Called when its timer fires."""
         raise NotImplementedError
 
     def arm(self) -> None:
-        """Set the node's timer. Call this whenever the result of `wake_at` may have changed."""
+        """Schedule the node's timer for its next deadline. Call this whenever that deadline may have changed.
+        """
         wake_at = self.wake_at()
         if wake_at < self._armed_at:
             self._armed_at = wake_at
@@ -136,8 +137,7 @@ class Node:
 
 
 class Calls:
-    """A node's RPC client, with one DEALER socket per endpoint. It calls `answered` with each expected reply.
-    """
+    """A simulated node's RPC client. It sends requests, and passes each reply to the `answered` callback."""
 
     def __init__(
         self,
@@ -267,7 +267,7 @@ class DiskWriter(Generic[Job, Result]):
         return len(self._queue) + self._busy
 
     def submit(self, name: str, job: Job, cost: int) -> bool:
-        """Queue a job for the next commit. Return False if the queue of its class is full."""
+        """Queue a disk write for the next commit. Return False if the queue called `name` is full."""
         accepted = self._queue.offer(name, job, cost)
         if accepted and not self._busy:
             self._busy = True

@@ -34,8 +34,8 @@ FAILED, UNKNOWN, CRASHED = "failed", "unknown", "crashed"
 class ClientCall(Struct, eq=False):
     """The record of one call by a simulated client, from its start to its outcome.
 
-    `began` and `ended` are in virtual seconds. `since` is the last decision that the balancer knew to be
-    durable when the call began.
+    `began` and `ended` are in virtual seconds. `since` is the index of the oldest catalog state that the call
+    may see: the last one that the balancer knew to be durable when the call began.
     """
 
     client: str
@@ -48,7 +48,7 @@ class ClientCall(Struct, eq=False):
     conditions: dict[str, int] = {}
     """The conditions of a put or removal, as page name → expected version (0: the page must be absent)."""
     batches: list[bytes] = []
-    """Every batch id that a put or removal used, including retries."""
+    """The ids of all write batches that this put or removal sent. A retry may use a new id."""
     ended: float = -1.0
     outcome: str = ""
     error: str = ""
@@ -59,7 +59,7 @@ class ClientCall(Struct, eq=False):
     copies: int = 0
     """The number of replicas that a put requested."""
     max_stale_s: float = 0.0
-    """The maximum staleness that the client allows. `since` is moved back by this many seconds."""
+    """How many seconds out of date the client allows a read to be."""
 
 
 def _takes_body_and_asker(request: Callable[..., None]) -> bool:
@@ -71,7 +71,7 @@ def _takes_body_and_asker(request: Callable[..., None]) -> bool:
 
 
 def _without_body_and_asker(request: Callable[..., None]) -> Callable[..., None]:
-    """Wrap an override of `Observer.request` that takes only `node`, `endpoint` and `request_id`."""
+    """Adapt an observer's `request` hook with the older three-argument signature to the current one."""
 
     def wrapper(
         self: object, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
@@ -84,7 +84,7 @@ def _without_body_and_asker(request: Callable[..., None]) -> Callable[..., None]
 class SimObserver:
     """A base class of simulation hooks that do nothing by default.
 
-    The world and its nodes import this module, so only subclasses can use their types in annotations.
+    Nodes are typed as Any here to avoid a circular import. Subclasses can use the precise types.
     """
 
     def __init_subclass__(cls, **options: object) -> None:
@@ -109,19 +109,20 @@ class SimObserver:
         """Called when the balancer sends a reply."""
 
     def ordered(self, balancer: Any, server: Any, job: Drop | Copy) -> None:
-        """Called when the balancer pushes a copy or drop job to a web server."""
+        """Called when the balancer sends a web server a job to copy or delete pages."""
 
     def handed(self, decision: Decision) -> None:
-        """Called when the balancer submits a decision to its disk writer."""
+        """Called when the balancer queues a catalog change for writing to disk, before it is durable."""
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Called when decisions have become durable, in this order, before `world.truths` includes them."""
+        """Called when catalog changes have become durable, before the simulator's ground truth includes them.
+        """
 
     def server_committed(self, server: Any, ops: list[PageStoreOp], results: list[OpResult]) -> None:
         """Called when operations on a server's disk are durable or were refused (see each result's code)."""
 
     def let_through(self, server: Any, frame: bytes) -> None:
-        """Called when a web server accepts a job frame as new and addressed to it."""
+        """Called when a web server accepts a copy or delete job, having checked that it is not stale."""
 
     def request(
         self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None

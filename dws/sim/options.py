@@ -88,7 +88,7 @@ class Options(Struct, frozen=True, kw_only=True):
     far_s: float = 0.0
     """The maximum one-way latency that a remote host adds to each message."""
     line_bytes_s: float = inf
-    """The bandwidth of the slowest possible network link. inf means unlimited bandwidth."""
+    """The bandwidth of the slowest simulated network link, in bytes per second. inf means unlimited."""
     hwm: int = 1000
     """The high-water mark (queue limit) of all sockets except heartbeat sockets."""
     log_max: int = 1000
@@ -104,19 +104,19 @@ class Options(Struct, frozen=True, kw_only=True):
     max_stale_s: float = 0.0
     """The maximum staleness that the last client accepts in reads, if there are several clients."""
     places: str = NONE
-    """The topology of failure domains: one of PLACES."""
+    """How simulated servers are grouped into failure domains, such as hosts or regions. One of PLACES."""
     regions: int = 2
     """The number of regions, if the topology has regions."""
     places_change: bool = False
     """If True, some nodes start without a region, and a server may restart in a different region."""
     hot: bool = False
-    """If True, a few reads are enough to mark a page as hot for a few seconds."""
+    """If True, a few reads are enough to make a page "hot" (given extra replicas) for a few seconds."""
     apps: int = 0
     """The number of app processes. They are drained, killed and partitioned like web servers."""
     holders: int = 0
-    """The number of processes that hold a lease and serve reads from memory. 0 disables leases."""
+    """The number of simulated gateways that cache page locations under a lease. 0 disables leases."""
     callers: int = 0
-    """The number of additional callers that share the first client, which batches their requests."""
+    """The number of extra concurrent callers that share the first client, which batches their requests."""
     spans: bool = False
     """If True, some puts build their pages from byte ranges of existing pages."""
 

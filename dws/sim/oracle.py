@@ -75,25 +75,26 @@ class Oracle(SimObserver):
         self._durable: set[int] = set()
         self._submitted = 0
         self._last_on: dict[str, int] = {}
-        """Page name → the sequence number, in submission order, of the last decision about that page."""
+        """For each page, the sequence number of the last write to it that the balancer queued for its disk.
+        """
         self._died: dict[ClientCall, int] = {}
-        """Call whose client died → the sequence number of the last decision submitted before the death."""
+        """For each call whose client died, how many catalog changes the balancer had queued by then."""
         self._dropped: set[tuple[str, int]] = set()
         self._until: dict[ClientCall, int] = {}
-        """Finished call → the length of `world.truths` when the call ended."""
+        """For each finished client call, the number of catalog states that existed when the call ended."""
         self._newest: dict[tuple[str, str], int] = {}
-        """(Client that allows stale reads, page) → the index in `world.truths` at which the newest version
-        that this client has read or written first appeared."""
+        """The newest version that each client with stale reads has seen of each page. Maps (client, page) to
+        the index of the catalog state in which that version first appeared."""
         self._index_of: dict[ClientCall, int] = {}
-        """Put or removal → the index of the catalog state that it produced in `world.truths`."""
+        """For each committed put or removal, the index of the catalog state that it produced."""
         self._open: dict[ClientCall, None] = {}
         self._requests: set[int] = set()
         self._replied: set[tuple[str, str, int, int]] = set()
         self._passed: dict[ServerNode, tuple[tuple[int, int], int]] = {}
-        """Server → ((balancer epoch, server incarnation), number of the last job accepted for that pair)."""
+        """Each web server's last accepted job, as ((balancer epoch, server incarnation), job number)."""
         self._transfers: dict[str, None] = {}
         self._hello: Hello
-        """The last Hello message that the balancer received."""
+        """The last registration request that the balancer received from a web server."""
 
     def attach(self, world: World) -> None:
         self._world = world
@@ -121,7 +122,7 @@ class Oracle(SimObserver):
         self._newest = {key: index for key, index in self._newest.items() if key[0] != node.name}
 
     def handed(self, decision: Decision) -> None:
-        """Check that a batch is stored on enough disks before its decision is submitted to the writer."""
+        """Check that a put's pages are on enough disks before the balancer commits it to the catalog."""
         self._submitted += 1
         parts = self._world.workload.parts(decision)
         if not parts:
@@ -222,9 +223,10 @@ class Oracle(SimObserver):
                 self._belief.check_following()
 
     def _check_welcome(self, hello: Hello) -> None:
-        """Check that a balancer with an outdated catalog rejects a Hello that proves the catalog outdated.
+        """Check that a balancer on an outdated catalog refuses a web server that reports a newer catalog.
 
-        A long-delayed Hello may be accepted, because it can predate its sender's newer knowledge.
+        A long-delayed registration may be accepted, because it may have been sent before the server knew
+        more.
         """
         catalog = self._world.catalog
         knows = catalog.knows_start(hello.start_epoch, hello.start_nonce) or not hello.cluster
@@ -413,7 +415,7 @@ class Oracle(SimObserver):
         return name not in call.got or self._world.contents.get((name, version)) == call.got[name]
 
     def check(self) -> None:
-        """Check the pages that the last event made visible, and the transfers of nodes that sent requests."""
+        """Check the pages that the last event committed, and that client transfers respect flow control."""
         self._belief.check_shown()
         self._belief.check_alone()
         if self._transfers:
@@ -483,7 +485,7 @@ class DuplicateReadChecker:
     def __init__(self, world: World) -> None:
         self._world = world
         self._requests: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
-        """(Node, operation, endpoint, request body) → the id and time of the last such request."""
+        """The id and time of the last read request for each (node, operation, endpoint, request body)."""
         self._replies: dict[int, tuple[Way, int]] = {}
         """Request id → the connection that carries the reply, and the reply's sequence number on it."""
 

@@ -155,13 +155,13 @@ class PeerNode(SimBalancerNode):
 
     @property
     def has_all(self) -> bool:
-        """True if this balancer's disk has applied every entry of the shared log."""
+        """True if this balancer's disk includes every entry of the balancers' log in etcd."""
         log = self.world.catalog
         return isinstance(log, SharedCatalogDisk) and self.disk.position == log.position
 
     @property
     def is_settled(self) -> bool:
-        """True if this balancer has applied the whole log, also in memory, and knows whether it is the
-        leader."""
+        """True if this balancer has applied the whole log in etcd, and does not wrongly think that it leads.
+        """
         is_taken_in = self.has_all and not len(self.entries)
         return self.up and is_taken_in and (self.leads or self.election.state != LEADING)

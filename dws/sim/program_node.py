@@ -1,4 +1,4 @@
-"""A simulated program whose many callers share one client, using the production request coalescer."""
+"""A simulated program whose concurrent callers share one client, which batches their requests."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -18,7 +18,7 @@ class ProgramNode(ClientNode):
     def __init__(self, world: NodeEnvironment, name: str, place: str = "") -> None:
         super().__init__(world, name, place=place)
         self.batches: dict[bytes, Sequence[Caller]] = {}
-        """Batch id → the callers whose pages are in that batch. Kept across restarts."""
+        """For each write batch id, the callers whose pages the batch contains. Kept across restarts."""
         self._new_id = partial(Random(f"batches of {name}").randbytes, 16)
 
     def begin(self) -> None:

@@ -41,7 +41,9 @@ class _Server:
 
 
 class ServerQueues:
-    """A set of modelled web servers that report to `loads`. `phases` holds their timer offsets, from 0 to 1.
+    """Web servers modelled as queues, which report their load to the balancer's load tracker.
+
+    `phases` holds each server's timer offset, as a fraction of the timer's period.
     """
 
     def __init__(self, workers: int, loads: LoadTracker, config: Config, phases: list[float]) -> None:

@@ -151,7 +151,7 @@ def _in_sync(world: World) -> bool:
 def _is_spread(world: World) -> bool:
     """Return True if the replicas on disk are spread over as many failure domains as possible.
 
-    Surplus replicas are ignored: nearly each is its own placement group here, and takes seconds to delete.
+    Surplus replicas are ignored, because deleting them all would take too long in a cluster of this size.
     """
     resume_drained(world)
     return not find_misplaced(world)

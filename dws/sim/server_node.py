@@ -1,4 +1,4 @@
-"""A simulated web server, which feeds events to the production state machine and performs its effects."""
+"""A simulated web server: it runs the production state machine on a simulated network and disk."""
 
 from collections.abc import Callable
 from functools import partial
@@ -47,7 +47,7 @@ _FIGURES = ProcessMetrics()
 
 
 def _transfer_key(tag: object) -> object:
-    """Return a key for the transfer that sent a request. Several transfers may request the same bytes."""
+    """Return a key that identifies the download behind a request, as several may request the same bytes."""
     if isinstance(tag, SpanQuestion):
         return tag.key, tag.attempt
     return tag.key if isinstance(tag, Question) else None

@@ -1,4 +1,4 @@
-"""An in-memory SharedCatalogStore: the catalog disk of a high-availability balancer."""
+"""The simulated disk of a high-availability balancer, which holds its copy of the page catalog."""
 
 from collections.abc import Callable, Sequence
 from copy import copy
@@ -34,7 +34,7 @@ class SharedCatalogDisk(CatalogDisk):
                 self._coming[each.batch] = RememberedBatch(each.version, self.clock() + each.keep_s)
 
     def write_steps(self, steps: Sequence[LogStep]) -> None:
-        """Begin applying log entries. Raise Full, without changing anything, if the disk is full."""
+        """Begin writing log entries from etcd to this disk. If the disk is full, raise and change nothing."""
         if self.full:
             raise Full("cannot write to the catalog: the disk is full")
         self._steps = list(steps)

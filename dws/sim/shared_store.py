@@ -46,7 +46,7 @@ OnReply = Callable[[Transacted | None, bool], None]
 
 
 class Items:
-    """A key-value store that keeps every revision. It calls `written` for every Put that takes effect."""
+    """The data of the simulated etcd: a key-value store that keeps every revision and reports each write."""
 
     def __init__(self, written: Callable[[str, bytes], None] = lambda key, value: None) -> None:
         self.is_full = False
@@ -120,7 +120,7 @@ class _Connections:
 
 
 class SharedStoreInMemory:
-    """A simulated etcd cluster. It calls `written` for every Put that takes effect."""
+    """A simulated etcd cluster. It calls the `written` callback for every key that a transaction writes."""
 
     def __init__(
         self,
@@ -146,7 +146,8 @@ class SharedStoreInMemory:
         self._connections: dict[tuple[str, int], _Connections] = {}
 
     def ask(self, node: Host, request: Transact, on_reply: OnReply) -> None:
-        """Send a transaction. Unless the node crashes first, call `on_reply` once, on reply or on timeout."""
+        """Send a transaction to etcd. Call `on_reply` once, on reply or timeout, unless the sender crashes.
+        """
         key = node.name, request.lane
         connections = self._connections.get(key)
         if connections is None or connections.life != node.life:

@@ -39,11 +39,11 @@ class Topology:
         return offset
 
     def first_place(self, number: int) -> str:
-        """Return the initial place of a server or client. Regions are assigned round-robin."""
+        """Return the initial failure domain of a server or client. Regions are assigned round-robin."""
         return "" if self._moves() else self._place_in((number - 1) % self._options.regions)
 
     def next_place(self, place: str) -> str:
-        """Return the place of a server after a restart, which may differ from its previous place."""
+        """Return a server's failure domain after a restart, which may differ from its previous one."""
         return self._place_in(self._rng.randrange(self._options.regions)) if self._moves() else place
 
     def _moves(self) -> bool:

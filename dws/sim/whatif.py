@@ -43,7 +43,7 @@ SERVICES: Final = ("exponential", "constant")
 
 
 class Study(Struct, frozen=True, kw_only=True):
-    """The parameters of a what-if study. Raises ConfigError, naming the option, if one is invalid."""
+    """The parameters of a `dws sim whatif` run. An invalid one raises a ConfigError that names the option."""
 
     servers: int = 5
     pages: int = 10_000
@@ -53,7 +53,7 @@ class Study(Struct, frozen=True, kw_only=True):
     """The number of single-page requests per second. None means 70 % of the servers' capacity."""
     skew: str = "uniform"
     requests: int | None = None
-    """The number of requests. None means one million, or two minutes of requests if that is fewer."""
+    """The number of requests to simulate. None means two minutes' worth, but at most one million."""
     workers: int = 1
     """The number of requests that one server handles concurrently."""
     service_s: float = 1e-3
@@ -270,7 +270,7 @@ def _read(
     name: str,
     progress: Progress,
 ) -> "tuple[array[float], list[float]]":
-    """Route every request as Balancer.locate would. Return the measured waits and each server's busy time."""
+    """Send each request to the server that the policy picks. Return the waits and each server's busy time."""
     batch = study.batch
     download, assign = loads.download, loads.assign
     clock, serve = farm.clock, farm.serve

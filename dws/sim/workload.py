@@ -86,7 +86,7 @@ class Workload:
         self._call_of: dict[Caller, ClientCall] = {}
         self.names = [f"/page-{number}" for number in range(world.options.pages)]
         self.calls: dict[bytes, ClientCall] = {}
-        """Batch id → the put or removal that used the id."""
+        """For each write batch id, the client's put or removal that sent the batch."""
         self.open: dict[ClientCall, ClientNode] = {}
         self.ended = 0
         self.large_sizes: tuple[int, ...] = _LARGE_SIZES
@@ -108,7 +108,7 @@ class Workload:
                 self._think(client)
 
     def parts(self, decision: Decision) -> list[tuple[Decision, ClientCall]]:
-        """Return the calls that a decision covers, each paired with its own part of the decision."""
+        """Split a commit by the client calls batched into it. Return (that call's changes, call) pairs."""
         if decision.batch in self.calls:
             return [(decision, self.calls[decision.batch])]
         calls = [self._call_of[caller] for caller in self._world.program.batches.get(decision.batch, ())]
@@ -143,9 +143,9 @@ class Workload:
             self._run(client, call, operation, self.schedule_next)
 
     def _visit(self, holder: LeaseHolderNode) -> None:
-        """Start a read at a lease holder. Reads overlap, and a partitioned holder keeps serving from memory.
-        """
+        """Start a read at a caching gateway, and schedule the next one without waiting for the result."""
         rng, world = self._rng_visits, self._world
+        # Reads overlap, so a partitioned gateway keeps serving from its cache while other reads wait.
         names = rng.sample(self.names, rng.randint(1, 2))
         call = ClientCall(holder.name, GET, names, world.now, world.revealed)
         self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names), _do_nothing)
@@ -223,7 +223,7 @@ class Workload:
     def put(
         self, client: ClientNode, call: ClientCall, known: bool = True, rereadable: bool = True
     ) -> Operation:
-        """Return the put operation for a call whose `pages` are already set."""
+        """Build the client operation that uploads the content in `call.pages`."""
         rng = self._rng
         items = []
         for name, data in call.pages.items():
@@ -244,8 +244,7 @@ class Workload:
         )
 
     def _make_of_spans(self, item: PutItem, call: ClientCall) -> None:
-        """Make a put item consist of byte ranges of visible pages, which may be gone when the put reads them.
-        """
+        """Make a put reuse byte ranges of stored pages, which may be replaced before the put reads them."""
         rng, contents = self._rng_spans, self._world.contents
         visible = [key for key in self._world.truth.items() if key in contents]
         if not visible:
@@ -291,7 +290,7 @@ class Workload:
         self._run(client, call, Request(client.directory, deadline, Resume(server, number)), _do_nothing)
 
     def _think(self, client: ClientNode) -> None:
-        """Schedule a caller's next call. Most start on a common tick and get batched; others start at random.
+        """Schedule the next call on the shared client. Most calls start simultaneously, so they get batched.
         """
         rng, beat_s = self._rng_callers, 2 * self._world.options.think_s
         wait_s = rng.random() * beat_s if rng.random() < 0.4 else beat_s - self._world.now % beat_s
@@ -322,7 +321,7 @@ class Workload:
         program.arm()
 
     def _leave(self, caller: Caller, call: ClientCall) -> None:
-        """Cancel a caller's call. The oracle treats it like a call whose client died."""
+        """Cancel one call on the shared client. The invariant checks treat it as if its client had died."""
         if call in self.open:
             self._world.program.leave(caller)
             self._end(call, CRASHED, "the caller cancelled the call")

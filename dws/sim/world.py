@@ -18,7 +18,7 @@ class World(Cluster):
         self.observer.attach(self)
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Record durable decisions, and remember the content of each new version from the call that put it.
+        """Record durable catalog changes, and remember the bytes of each new page version for later checks.
         """
         for decision in decisions:
             super().decided([decision])
