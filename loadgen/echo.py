@@ -136,7 +136,7 @@ def cli(rounds: int, seconds: float, window: int, size_bytes: int) -> int:
     loop, generator = (median(column) for column in zip(*rates, strict=True))
     click.echo(f"median: {_line(loop, generator)}")
     reached = generator >= GOAL * loop
-    click.echo(f"{'reached' if reached else 'not reached'}: {GOAL:.0%} or more of the bare loop's rate")
+    click.echo(f"{'reached' if reached else 'not reached'}: {GOAL:.0%} or more of a bare ZeroMQ loop's rate")
     return 0 if reached else 1
 
 

@@ -97,7 +97,7 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
     if not end.one_moment:
         output.warn("pages kept changing during the backup, so it may contain only part of a multi-page put")
     if lost:
-        output.warn(f"cannot replace {len(lost):,} damaged files from the cluster: older backups lack them")
+        output.warn(f"{len(lost):,} damaged backup files are not in the cluster, so older backups lack them")
     for site, reason in incomplete:
         output.warn(f"site {released.site_text(site)} is incomplete in backup {name}: {reason}")
     if keep and loss:
@@ -149,8 +149,7 @@ def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, Bac
 
 
 def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[BackupEntry]:
-    """Save every page's content to the backup directory, and yield the page's entry for the backup's index.
-    """
+    """Save every page's content to the backup directory, and yield the page's index entry."""
     records = (record for record in client.list("/") if not record.name.endswith(LOCKS))
     blobs = SiteBlobs()
     for entry in _save_pages(client, archive, records, bar):
@@ -193,8 +192,8 @@ def _missed_blobs(
             return False  # check_backup reports the error
         if not missing:
             return True
-        wanted, count = sorted(missing), len(blobs.digests)
-        pages = zip(wanted, client.stat(blob_name(blobs.site, digest) for digest in wanted), strict=True)
+        needed, count = sorted(missing), len(blobs.digests)
+        pages = zip(needed, client.stat(blob_name(blobs.site, digest) for digest in needed), strict=True)
         records = (page.record for digest, page in pages if page and page.record.digest == digest)
         for entry in _save_pages(client, archive, records, bar):
             blobs.add(entry)

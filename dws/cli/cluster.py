@@ -39,9 +39,9 @@ _POLL_INTERVAL_S: Final = 1.0
 # Short timeout for `--watch`, because the display is not updated while a request is waiting.
 _WATCH_TIMEOUT_S: Final = 2.0
 #: Maximum number of partitioned server pairs to list. The rest are only counted.
-_PAIRS_SHOWN: Final = 10
+_PAIRS_LISTED: Final = 10
 #: Maximum number of hot pages to list. The rest are only counted.
-_HOT_SHOWN: Final = 5
+_HOT_LISTED: Final = 5
 #: A follower balancer reports every second. After this much silence, the status shows when it was last seen.
 _SILENT_S: Final = 3.0
 
@@ -100,7 +100,7 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
             f"pages     {output.pages_text(status.pages)}, {output.bytes_text(status.bytes_visible)}"
             + (f": {copies}" if copies else ""),
             f"work      policy {status.policy}, {status.lookups:,} lookups,"
-            f" {status.open_batches:,} uploads open, {status.garbage:,} records to drop",
+            f" {status.open_batches:,} uploads open, {status.garbage:,} obsolete copies to delete",
             f"servers   {summary}",
             *(f"version   {line}" for line in _versions_text(status)),
             *([f"balancers {balancers}"] if (balancers := _balancers_text(status)) else []),
@@ -144,28 +144,27 @@ def _balancers_text(status: ClusterStatus) -> str:
     return ", ".join(_balancer_text(each, each.name in here) for each in status.balancers)
 
 
-def _balancer_text(balancer: BalancerStatus, is_here: bool) -> str:
-    """Describe one balancer. `is_here` is True if a balancer of that name is online, at any address."""
+def _balancer_text(balancer: BalancerStatus, is_name_online: bool) -> str:
+    """Describe one balancer. `is_name_online` says whether its name is in use at any address."""
     heard = output.duration_text(balancer.heard_age_s)
     if balancer.state == AWAY:
-        return f"{balancer.name} away{f' from {balancer.endpoint}' if is_here else ''} for {heard}"
+        return f"{balancer.name} away{f' from {balancer.endpoint}' if is_name_online else ''} for {heard}"
     behind = f" {balancer.behind:,} entries behind" if balancer.behind else ""
     silent = f", last seen {heard} ago" if balancer.heard_age_s > _SILENT_S else ""
     return f"{balancer.name} {balancer.state}{behind}{silent}"
 
 
 def _pairs_text(status: ClusterStatus) -> Iterator[str]:
-    """Yield a line for each pair of servers that cannot reach each other, up to `_PAIRS_SHOWN`."""
-    for pair in status.pairs[:_PAIRS_SHOWN]:
+    """Yield a line for each pair of servers that cannot reach each other, up to `_PAIRS_LISTED`."""
+    for pair in status.pairs[:_PAIRS_LISTED]:
         for_text = output.duration_text(pair.age_s)
         yield output.printable(f"{pair.server} cannot reach {pair.other} for {for_text}; check firewalls")
-    if len(status.pairs) > _PAIRS_SHOWN:
-        yield f"and {output.counted(len(status.pairs) - _PAIRS_SHOWN, 'more pair')}"
+    if len(status.pairs) > _PAIRS_LISTED:
+        yield f"and {output.counted(len(status.pairs) - _PAIRS_LISTED, 'more pair')}"
 
 
 def _repair_text(status: ClusterStatus) -> str:
-    """Describe the missing replicas and the progress of their repair, or return "" if there are none to show.
-    """
+    """Describe the missing replicas and the progress of their repair, or return "" if there are none."""
     repair = status.repair
     parts = []
     if repair.missing:
@@ -194,7 +193,7 @@ def _separation_text(status: SeparationStatus) -> str:
         moved = f"copies are spread out, {output.pages_text(status.copied)} moved since the balancer started"
         return moved if status.copied else ""
     parts = [
-        f"{output.pages_text(status.too_near)} with copies too close together",
+        f"{output.pages_text(status.too_near)} with copies in too few failure domains",
         f"{output.bytes_text(status.too_near_bytes)} to move",
     ]
     if status.text:
@@ -206,11 +205,11 @@ def _separation_text(status: SeparationStatus) -> str:
 
 def _hot_text(status: ClusterStatus) -> Iterator[str]:
     """Yield a status line for each of the busiest pages that get extra replicas because of their traffic."""
-    for page in sorted(status.hot, key=lambda page: -page.visits)[:_HOT_SHOWN]:
+    for page in sorted(status.hot, key=lambda page: -page.visits)[:_HOT_LISTED]:
         visits = output.counted(page.visits, "visit")
         yield f"{output.printable(page.name)}: {visits} per period, {page.copies} of {page.wanted} copies"
-    if len(status.hot) > _HOT_SHOWN:
-        yield f"and {output.counted(len(status.hot) - _HOT_SHOWN, 'more page')}"
+    if len(status.hot) > _HOT_LISTED:
+        yield f"and {output.counted(len(status.hot) - _HOT_LISTED, 'more page')}"
 
 
 def rebalance_text(status: RebalanceStatus) -> str:

@@ -30,7 +30,10 @@ _KEY: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY|PuTTY-User-Key
 #: How much of a file is searched for a private key. A certificate chain may precede the key.
 _KEY_WITHIN_BYTES: Final = 64 * KIB
 _NAMED_MAX: Final = 10
-_UNDO_HINTS: Final = {"put": "dws rm to remove a stored one", "deploy": "--grace 0 to stop serving it"}
+_UNDO_HINTS: Final = {
+    "put": "dws rm to remove a stored one",
+    "deploy": "--grace 0 to stop serving one from an earlier release",
+}
 
 
 def review(

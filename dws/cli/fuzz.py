@@ -57,7 +57,7 @@ def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, 
 #: Flags that override the values derived from a seed. Their names match dws.sim.options.Options.
 _FLAGS: Final = (
     click.option("--servers", type=int, metavar="N", help="Number of web servers."),
-    click.option("--balancers", type=int, metavar="N", help="Number of balancers; several share a log."),
+    click.option("--balancers", type=int, metavar="N", help="Number of balancers; several use etcd."),
     click.option("--clients", type=int, metavar="N", help="Number of simulated clients."),
     click.option("--callers", type=int, metavar="N", help="Extra callers that share the first client."),
     click.option("--copies", type=int, metavar="N", help="Number of replicas of each page."),
@@ -84,10 +84,10 @@ _FLAGS: Final = (
     click.option(
         "--max-stale", "max_stale_s", type=float, metavar="S", help="Maximum staleness of one client's reads."
     ),
-    click.option("--places", metavar="|".join(PLACES), help="Server topology; hosts means two per host."),
+    click.option("--places", metavar="|".join(PLACES), help="Server layout; hosts: two servers per host."),
     click.option("--regions", type=int, metavar="N", help="Number of regions."),
     click.option("--places-change", type=bool, metavar="yes|no", help="Let servers restart in a new region."),
-    click.option("--hot", type=bool, metavar="yes|no", help="Mark a page as hot after only a few reads."),
+    click.option("--hot", type=bool, metavar="yes|no", help="Add replicas of a page after a few reads."),
     click.option("--spans", type=bool, metavar="yes|no", help="Let puts reuse byte ranges of stored pages."),
 )
 

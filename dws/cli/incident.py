@@ -56,12 +56,12 @@ def events_of(text: str) -> tuple[int, int]:
 
 
 def _with_progress(player: "Player") -> "Iterator[ReplayStep]":
-    is_shown = sys.stderr.isatty()
+    has_terminal = sys.stderr.isatty()
     for step in player:
-        if is_shown and step.number % _EVERY == 0:
+        if has_terminal and step.number % _EVERY == 0:
             click.echo(f"\r{step.number:,} events\x1b[K", nl=False, err=True)
         yield step
-    if is_shown:
+    if has_terminal:
         click.echo("\r\x1b[K", nl=False, err=True)
 
 

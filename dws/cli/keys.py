@@ -1,4 +1,4 @@
-"""The `dws keys` commands, which create and rotate the cluster's keys file and print client keys."""
+"""The `dws keys` commands, which create and rotate the cluster's key file and print client keys."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -18,7 +18,7 @@ _OVERLAP_MAX_S: Final = 366 * 86_400
 @click.group(
     epilog="""\b
 Examples:
-  dws keys init /etc/dws/keys    create the keys file, to be copied to every host
+  dws keys init /etc/dws/keys    create the key file, to be copied to every host
   dws keys show read             print the key for a read-only client
   dws keys rotate                add new keys; the old ones stay valid for a day
 """
@@ -34,7 +34,7 @@ def keys() -> None:
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @pass_session
 def init(session: Session, /, file: Path | None) -> None:
-    """Create the keys file for a new cluster.
+    """Create the key file for a new cluster.
 
     FILE defaults to DWS_KEYS or `keys` in dws.toml. Every node needs this file. Keep it secret: it grants
     full access to the cluster.
@@ -88,7 +88,7 @@ Examples:
 @keys_option
 @pass_session
 def rotate(session: Session, /, for_s: float) -> None:
-    """Add new keys to the keys file, and set the old keys to expire.
+    """Add new keys to the key file, and set the old keys to expire.
 
     Copy the file to all hosts within the first half of the --for period; nodes reload it automatically. Then
     give the clients their new keys.
@@ -106,4 +106,4 @@ def rotate(session: Session, /, for_s: float) -> None:
 def _file(session: Session) -> Path:
     if path := session.keys:
         return path
-    raise click.UsageError("no keys file given; name one, or set --keys FILE, DWS_KEYS or `keys` in dws.toml")
+    raise click.UsageError("no key file given; name one, or set --keys FILE, DWS_KEYS or `keys` in dws.toml")

@@ -60,7 +60,7 @@ class Difference(NamedTuple):
             return 0
         try:
             with session.client() as client:
-                return client.remove(list(versions), conditions=versions, **session.patience()).removed
+                return client.remove(list(versions), conditions=versions, **session.timeout_options()).removed
         except DwsError:
             output.warn(
                 f"{warning_start} not all of {output.pages_text(len(versions))} were removed; "

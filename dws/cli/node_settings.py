@@ -52,8 +52,7 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
 
 
 def check_http_files(values: Values) -> None:
-    """Check the TLS certificate and the access log file before starting, so that errors reach the terminal.
-    """
+    """Check the TLS certificate and the access log file early, so that errors reach the terminal."""
     if values["tls_cert"] or values["tls_key"]:
         from dws.httpd.certificates import certificate_of
 

@@ -11,6 +11,7 @@ from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import NotFound
 from dws.limits import LOCATE_MAX_NAMES
 from dws.names import format_version, is_in_releases
+from dws.places import is_configured
 
 if TYPE_CHECKING:
     from dws.messages import Holder, PageStat, Record
@@ -146,7 +147,9 @@ def _stat_json(page: "PageStat") -> dict[str, Any]:
 
 
 def _holder_text(holder: "Holder") -> str:
-    return f"{holder.name} ({holder.state})" + (f" in {holder.place}" if holder.place else "")
+    label = "place" if is_configured(holder.place) else "host"
+    where = f", {label} {holder.place}" if holder.place else ""
+    return f"{holder.name} ({holder.state}{where})"
 
 
 def _stat_text(page: "PageStat") -> str:
@@ -208,7 +211,7 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
                 return exits.FAILED
         else:
             found = [name for name, page in _stats(client, dict.fromkeys(names)) if page is not None]
-        removed = client.remove(found, **session.patience()).removed if found else 0
+        removed = client.remove(found, **session.timeout_options()).removed if found else 0
         if found:
             released.warn_if_hidden(client, found)
         else:

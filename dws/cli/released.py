@@ -67,7 +67,7 @@ def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
             )
             for release in state.kept:
                 if not release.manifest:
-                    output.warn(f"release {release.number} consists of the put pages, so it has changed too")
+                    output.warn(f"release {release.number} consists of `dws put` pages, so it changed too")
     except DwsError as error:
         output.warn(f"could not check whether a release hides this change from visitors: {error}")
 
@@ -145,8 +145,7 @@ def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
 
 
 def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, SiteState]]:
-    """Read these release lists, and yield (site prefix, list) for each site that serves a deployed release.
-    """
+    """Yield the prefix and release list of each of these sites that serves a deployed release."""
     for name in states:
         if (state := read_state(client.get(name))).hides_pages:
             yield site_of(name), state

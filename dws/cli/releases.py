@@ -89,7 +89,7 @@ def deploy(
         before, state = run.run(publish)
     _report(session, site, state, state.with_secret(publish.secret), run)
     if gone := sorted({each.number for each in before.kept} - {each.number for each in state.kept}):
-        output.say(f"no longer kept: release {', '.join(map(str, gone))}")
+        output.say(f"removed old releases: {', '.join(map(str, gone))}")
     if (before.keep, before.grace_s) != (state.keep, state.grace_s):
         output.say(f"from now on {_policy_text(state)}")
     if not session.gateway:
@@ -108,7 +108,7 @@ def _report(session: Session, site: str, state: SiteState, new: Release | None, 
         return output.emit_json(fields | _change_json(site, state.shown, made.previous) | sent)
     title = output.printable(f"release {made.number} of {site}/")
     if new is None:
-        return output.data(f"{title} is shown, and has these files already")
+        return output.data(f"{title} is active, and has these files already")
     size = f"{output.counted(new.files, 'file')}, {output.bytes_text(new.size_bytes)}"
     size += f"; sent {output.counted(run.sent_files, 'file')}, {output.bytes_text(run.sent_bytes)}"
     size += " including the manifest"
@@ -117,10 +117,10 @@ def _report(session: Session, site: str, state: SiteState, new: Release | None, 
         if not _site_url(session):
             output.say("open this path on any host of the site; set DWS_PUBLIC_URL to print a full URL")
         return output.say(output.printable(f"run `dws release {site}/ {new.number}` to activate it"))
-    output.data(f"{title} is shown{_in_place_of(new.previous)}: {size}")
+    output.data(f"{title} is active{_in_place_of(new.previous)}: {size}")
     if (old := state.release(new.previous)) and not old.manifest:
         pages = output.pages_text(old.files)
-        output.say(f"the {pages} put there earlier became release {old.number}: still stored, but not served")
+        output.say(f"the {pages} stored there by `dws put` became release {old.number}: kept, but not served")
 
 
 @click.command(epilog="\b\nExamples:\n  dws releases /blog\n")
@@ -204,7 +204,7 @@ def _activate(
     if session.json:
         return output.emit_json(_change_json(site, number, before.shown))
     change = " already" if number == before.shown else _in_place_of(before.shown)
-    output.data(output.printable(f"release {number} of {site}/ is shown{change}"))
+    output.data(output.printable(f"release {number} of {site}/ is active{change}"))
 
 
 @contextmanager
@@ -246,7 +246,7 @@ def _policy_text(state: SiteState) -> str:
 
 
 def _in_place_of(number: int) -> str:
-    return f" in place of {number}" if number else ""
+    return f" in place of release {number}" if number else ""
 
 
 def _site_url(session: Session) -> str:

@@ -169,7 +169,7 @@ class _Restorer:
     def __init__(
         self, session: Session, client: "Client", archive: Archive, overwrite: bool, dry_run: bool
     ) -> None:
-        self._timeout_options = session.patience()
+        self._timeout_options = session.timeout_options()
         self._client = client
         self._archive = archive
         self._overwrite = overwrite
@@ -273,7 +273,7 @@ class _Restorer:
                     raise
         for page in pages:
             if page.state:
-                output.say(f"release {page.state.shown} of {released.site_text(page.entry.name)} is shown")
+                output.say(f"release {page.state.shown} of {released.site_text(page.entry.name)} is active")
         return plan
 
     def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, Any]]:

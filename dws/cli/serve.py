@@ -312,8 +312,8 @@ def _check_storage_node(values: Values) -> None:
     if values["data"] is None:
         raise click.UsageError("this node needs a data directory: use --data DIR or DWS_DATA")
     for host in (values["bind"], values["advertise"]):
-        if fault := host_error(host):
-            raise ConfigError(fault)
+        if reason := host_error(host):
+            raise ConfigError(reason)
 
 
 def _tie_to_parent(lifeline: int | None) -> None:

@@ -79,8 +79,7 @@ class Session:
 
     @cached_property
     def key(self) -> "ClientKey | None":
-        """The client's authentication key. If none is set, the admin key from the cluster's key file, if any.
-        """
+        """The client's authentication key. It defaults to the admin key from the cluster's key file."""
         return self._read_key()
 
     def _read_key(self) -> "ClientKey | None":
@@ -100,13 +99,13 @@ class Session:
         previous, self.key = self.key, self._read_key()
         return self.key != previous
 
-    def patience(self) -> dict[str, Any]:
+    def timeout_options(self) -> dict[str, Any]:
         """Return the user's timeout, if there is one, as keyword arguments for a client call."""
         return {} if self.timeout_s is None else {"timeout_s": self.timeout_s}
 
     def client(self, **options: Any) -> "Client":
         """Connect to the cluster. Use the result as a context manager."""
-        options = self.patience() | ({"key": self.key} if self.key else {}) | options
+        options = self.timeout_options() | ({"key": self.key} if self.key else {}) | options
         if self.place:
             options.setdefault("place", self.place)
         if self._connect is not None:
@@ -129,8 +128,7 @@ class Session:
 
 
 def _remember(key: str, ctx: click.Context, _param: click.Parameter, value: object) -> None:
-    """Store a flag's value for this run. If it appears before and after the subcommand, the later one wins.
-    """
+    """Store a flag's value for this run. If it appears before and after the command, the last wins."""
     if value not in (None, ()):
         ctx.ensure_object(Session).flags[key] = value
 

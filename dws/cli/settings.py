@@ -85,8 +85,7 @@ class Settings:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from None
 
     def of(self, role: str) -> Self:
-        """Return the settings for one kind of node, for which `[serve.ROLE]` in dws.toml overrides `[serve]`.
-        """
+        """Return the settings for one kind of node: `[serve.ROLE]` in dws.toml overrides `[serve]`."""
         own = copy.copy(self)
         own._role = role
         return own
@@ -125,8 +124,7 @@ class Settings:
         return self._table.get(_with_role(key, self._role))
 
     def config(self, flags: Mapping[str, Any], pairs: tuple[str, ...] = ()) -> Config:
-        """Build the cluster's Config. Values from `--set` override those from flags; a flag of None is unset.
-        """
+        """Build the cluster's Config. Values from `--set` override flags; a flag of None is unset."""
         given = {name: value for name, value in flags.items() if value is not None}
         for pair in pairs:
             name, equals, value = pair.partition("=")

@@ -81,8 +81,7 @@ def _roots(sites: Mapping[str, str]) -> list[str]:
 
 
 def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) -> Iterator[Finding]:
-    """Yield the problems of one `_headers` or `_redirects` file. `data` is None if it is too large to read.
-    """
+    """Yield the problems of one `_headers` or `_redirects` file. `data` is None if it is too large."""
     folder, _, file = name.rpartition("/")
     proper = file.lower().removesuffix(".txt")
     # Removing NUL bytes makes UTF-16 text match as ASCII.
@@ -100,8 +99,8 @@ def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) ->
         text = f"{effect} in {folder}, unless a gateway has a site there"
         advice = f"move its rules to the {file} at the site's root, or add {folder} to [sites] in dws.toml"
         yield Finding("notice", "rules-misplaced", where, text, advice)
-    for fault in _parse_errors(file, data) if file == proper else ():
-        yield Finding("notice", "rules-unusable", where, fault, "fix the file and upload it again")
+    for error in _parse_errors(file, data) if file == proper else ():
+        yield Finding("notice", "rules-unusable", where, error, "fix the file and upload it again")
 
 
 def _parse_errors(file: str, data: bytes | None) -> list[str]:
@@ -110,4 +109,4 @@ def _parse_errors(file: str, data: bytes | None) -> list[str]:
         effect = "all pages under its folder are blocked" if file == "_headers" else "it is ignored"
         return [f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes, so {effect}"]
     rules = Rules.parse(headers=data) if file == "_headers" else Rules.parse(redirects=data)
-    return [fault.removeprefix(file).lstrip(",: ") for fault in rules.errors]
+    return [error.removeprefix(file).lstrip(",: ") for error in rules.errors]

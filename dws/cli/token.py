@@ -72,7 +72,7 @@ def token(
 ) -> None:  # fmt: skip
     """Create an HTTP access token or an S3 access key.
 
-    Run this on a host that has the cluster's keys file. A token cannot be revoked individually: it is valid
+    Run this on a host that has the cluster's key file. A token cannot be revoked individually: it is valid
     until it expires, or until the keys that signed it expire (`dws keys rotate`). In a browser, enter the
     token as the password, with any user name.
     """
@@ -117,7 +117,7 @@ def token(
             output.say(f"may {verb} below {', '.join(map(output.printable, prefixes))}")
     output.say(f"until {until:%Y-%m-%d %H:%M:%S} UTC")
     if secret.used_from > now:
-        output.say("the keys were just rotated: hosts reject this token until they get the new keys file")
+        output.say("the keys were just rotated: hosts reject this token until they get the new key file")
     if s3:
         output.say("S3 objects are public pages on HTTP gateways, unless the bucket is listed in `private`")
 

@@ -218,7 +218,7 @@ def put(session: Session, /, file: str, to: str, show_all: bool) -> None:
         # Pass a progress callback as `dws put` does, so that the client requests an update for each copy.
         info = client.put(
             {page.name: page.path}, modified={page.name: page.path.stat().st_mtime},
-            on_progress=lambda _: None, **session.patience(),
+            on_progress=lambda _: None, **session.timeout_options(),
         )  # fmt: skip
         skipped = " (already stored)" if info.skipped else ""
         return f"{page.name}{skipped}, copies {info.copies}/{info.copies}"

@@ -39,7 +39,7 @@ _LEGEND: Final = (
     ),
 )
 
-HEADINGS: Final = f"{'ms':>9}  {'sockets':<25} {'request':<16} {'frames':<18} {'pattern':<20} what it says"
+HEADINGS: Final = f"{'ms':>9}  {'sockets':<25} {'request':<16} {'frames':<18} {'pattern':<20} details"
 
 
 def row(step: TraceStep, names: Mapping[int, str]) -> str:
@@ -127,9 +127,9 @@ def describe(message: Any, names: Mapping[int, str]) -> str:
             return f"{message.chunks:,} digests"
         case messages.Doubt():
             pages = [f"{_cut(name)} {format_version(version)}" for name, version in message.pages]
-            return f"digest mismatch in {_some(pages)}: verify your copy"
+            return f"digest mismatch in {_some(pages)}: the server should verify its copy"
         case messages.Ping():
-            return "which epoch is it?"
+            return "get the balancer's current epoch"
         case messages.Relay():
             request = messages.decode_client_request(message.request)
             return f"forward to the leader: {describe(request, names)}"
@@ -165,14 +165,15 @@ def _describe_put(message: Any, names: Mapping[int, str]) -> str:
             bytes_too = ", data included" if message.with_bytes else ""
             return f"make {output.pages_text(len(message.pages))} durable{bytes_too}"
         case messages.Committed():
-            return f"fsynced as change {message.number:,} of this server"
+            return f"fsynced as change {message.number:,} on this server's disk"
         case messages.Await():
             if message.seen > _COPIES_MAX:
                 return f"wait up to {message.patience_s:g} s for the outcome"
-            return f"wait up to {message.patience_s:g} s for copy {message.seen + 1} or the outcome"
+            stored = output.counted(message.seen, "copy")
+            return f"wait up to {message.patience_s:g} s for progress or the outcome ({stored} stored so far)"
         case messages.Outcome():
             text = f": {_cut(message.text)}" if message.text else ""
-            lost = ", the primary is lost" if message.lost else ""
+            lost = ", the primary server failed" if message.lost else ""
             copies = f", {message.stored} of {message.copies} copies" if message.copies else ""
             return f"{message.state}{copies}{lost}{text}"
     return ""
@@ -237,11 +238,11 @@ def summary(trace: Trace) -> Iterator[str]:
     yield f"messages   {request_text}, {sent}; {reply_text}, {received}"
     parallel = requests - trace.deepest
     yield (
-        f"in a row   {output.counted(trace.deepest, 'sequential round trip')}"
+        f"sequence   {output.counted(trace.deepest, 'sequential round trip')}"
         + (f"; {parallel:,} more in parallel" if parallel else "")
         + (f"; up to {output.bytes_text(trace.peak_bytes)} in flight" if trace.peak_bytes else "")
     )
-    yield f"trouble    {_trouble(trace)}"
+    yield f"problems   {_problems_text(trace)}"
     yield ""
     yield output.table(
         (
@@ -260,7 +261,7 @@ def summary(trace: Trace) -> Iterator[str]:
     )  # fmt: skip
 
 
-def _trouble(trace: Trace) -> str:
+def _problems_text(trace: Trace) -> str:
     texts = {
         EXPIRED: "timed out",
         "moved": "retried on another server",

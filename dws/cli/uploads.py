@@ -103,7 +103,7 @@ def put(
     if delete:
         mirror.check_usage(paths, to, condition, asks=not (yes or dry_run))
     to = "/" if to is None else to
-    options: dict[str, Any] = session.patience() | _copies(session, copies)
+    options: dict[str, Any] = session.timeout_options() | _copies(session, copies)
     if keep_s is not None:
         options["keep_s"] = keep_s
     if "-" in paths:

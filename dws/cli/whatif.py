@@ -123,16 +123,16 @@ def _recorded(trace: Path) -> "RequestSchedule":
 def _progress() -> "Iterator[Progress]":
     """Yield a callback that updates a progress line on stderr, or does nothing if stderr is not a terminal.
     """
-    is_shown = sys.stderr.isatty()
+    has_terminal = sys.stderr.isatty()
 
     def progress(what: str, share: float) -> None:
-        if is_shown:
+        if has_terminal:
             click.echo(f"\r{what}: {share:.0%}\x1b[K", nl=False, err=True)
 
     try:
         yield progress
     finally:
-        if is_shown:
+        if has_terminal:
             click.echo("\r\x1b[K", nl=False, err=True)
 
 

@@ -92,7 +92,7 @@ def _servers(seen: Observations) -> Iterator[Finding]:
         is_name_reused = names.count(server.name) > 1
         probe = seen.probes.get(server.number)
         if probe and probe.rejects_key:
-            text = "runs, but rejects a key that the balancer accepts: its keys file is missing or different"
+            text = "runs, but rejects a key that the balancer accepts: its key file is missing or different"
             yield problem("keys-differ", server.name, text, COPY_KEYS)
         # The keys explain why such a server is absent; its state would suggest another cause.
         if not (probe and probe.rejects_key and server.state in (DEAD, JOINING)):
@@ -376,7 +376,7 @@ def _places(status: ClusterStatus) -> Iterator[Finding]:
     if apart.too_near:
         left = f", about {apart.left_s:,.0f} s left" if apart.left_s >= 0 else ""
         yield notice(
-            "too-near", "cluster", f"{apart.too_near:,} pages have copies that could be placed farther apart",
+            "too-near", "cluster", f"{apart.too_near:,} pages could be spread over more failure domains",
             f"moving them is blocked: {apart.text}" if apart.text else f"wait: they are being moved{left}",
         )  # fmt: skip
     staying = [server for server in status.servers if server.state != DEAD and not server.draining]

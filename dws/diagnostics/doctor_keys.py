@@ -11,7 +11,7 @@ from dws.key_refusals import Reason, refusals_in
 REFUSALS_MIN: Final = 3
 
 COPY_KEYS: Final = (
-    "copy the current keys file to every host and check the hosts' clocks; restart a node that is still"
+    "copy the current key file to every host and check the hosts' clocks; restart a node that is still"
     " refused"
 )
 
@@ -26,12 +26,12 @@ _EXPLANATIONS: Final = {
         "give the client the key that `dws keys show ROLE` prints",
     ),
     Reason.UNKNOWN: (
-        "a node or client with an unknown key, which comes from an older or newer keys file",
+        "a node or client with an unknown key, which comes from an older or newer key file",
         f"{COPY_KEYS}; give a client the key that `dws keys show ROLE` prints",
     ),
     Reason.FOREIGN: (
         "a node or client with the key of another cluster, as after a second `dws keys init`",
-        "find the node that logs `is of another cluster`, give it this cluster's keys file, and restart it",
+        "find the node that logs `is of another cluster`, give it this cluster's key file, and restart it",
     ),
 }
 

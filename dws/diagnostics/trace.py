@@ -52,7 +52,7 @@ _DATA_TYPES: Final = (Locate, Reserve, Fetch, Read, Digests)
 #: Retry reasons for the request types that can be repeated even though the reply was correct.
 _RETRY_REASONS: Final[dict[Any, str]] = {
     Locate: "no replica could serve the page, so all names are looked up again",
-    Reserve: "the batch needs a new placement",
+    Reserve: "the upload needs other servers",
 }
 
 _decode_request = msgspec.msgpack.Decoder(ClientRequest | PageRequest).decode
@@ -291,8 +291,7 @@ class Trace:
             step.outstanding_bytes = self._outstanding_bytes
 
     def _learn(self, content: Any) -> None:
-        """Remember the server names and the leader's address that a reply reveals, to label later trace rows.
-        """
+        """Remember the server names and the leader's address in a reply, to label later trace rows."""
         if type(content) is Error and content.leader:
             self._peers[content.leader] = BALANCER
         servers: Iterable[ServerRef] = ()
@@ -316,7 +315,7 @@ class Trace:
             pairs = zip(subjects, content.sizes, strict=False)
             return {subject: (peer, _fetch_failure(peer, size)) for subject, size in pairs if size < 0}
         if type(content) is Located and content.later:
-            return dict.fromkeys(subjects, (peer, "no replica was ready"))
+            return dict.fromkeys(subjects, (peer, "no server with a replica was ready"))
         if type(content) is Staged and type(sent) is Stage and sent.parts:
             last = sent.parts[-1]
             if content.have < last.offset + last.length:

@@ -226,12 +226,10 @@ class DataPlaneChanges(Protocol):
     """Tracks the load statistics that lookups and page reads change between two recorded events."""
 
     def take(self) -> Raw:
-        """Return the changes to the load statistics since the last event as msgpack (nil if there are none).
-        """
+        """Return the changes to the load statistics since the last event, as msgpack (nil if none)."""
 
     def settle(self) -> None:
-        """Start tracking from the current statistics. Call after an event, whose changes a replay reproduces.
-        """
+        """Take the current load statistics as the baseline. Call this after each recorded event."""
 
     def put(self, changed: Raw) -> None:
         """Apply recorded changes to the state machine that is being replayed."""

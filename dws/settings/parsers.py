@@ -26,8 +26,8 @@ _AUTO_WORKERS_MAX: Final = 8
 
 
 def parse_endpoints(text: str) -> str:
-    if fault := endpoints_error(text):
-        raise ValueError(fault)
+    if reason := endpoints_error(text):
+        raise ValueError(reason)
     return ",".join(split_list(text))
 
 
@@ -185,6 +185,6 @@ def _prefix(text: str) -> str:
 
     segments = text.strip().removeprefix("./").strip("/")
     prefix = f"/{segments}" if segments else ""
-    if fault := site_name_error(f"{prefix}/index.html"):
-        raise ValueError(f"invalid site prefix {text.strip()!r}: it {fault}")
+    if reason := site_name_error(f"{prefix}/index.html"):
+        raise ValueError(f"invalid site prefix {text.strip()!r}: it {reason}")
     return prefix

@@ -66,7 +66,7 @@ class SimBalancerNode(Node):
             ClientAsked: self.handle,
             ServerAsked: self._heard,
             SendReply: self._do_reply,
-            Forward: self._do_pass_on,
+            Forward: self._do_forward,
             Answer: lambda effect: self._do_reply(self.front.resolve(effect)),
             Push: self._do_push,
             Ask: self._do_ask,
@@ -113,8 +113,8 @@ class SimBalancerNode(Node):
         self._cluster = cluster
         self._links: dict[int, _Link] = {}
         self.services = (
-            SimService(self, self.clients_endpoint, self._client_asked, cluster),
-            SimService(self, self.servers_endpoint, self._server_asked, cluster),
+            SimService(self, self.clients_endpoint, self._on_client_request, cluster),
+            SimService(self, self.servers_endpoint, self._on_server_request, cluster),
         )
         table = Random(f"{self.name} {self.host.life}").getrandbits(62) + 1
         self.front = RequestRouter(
@@ -122,7 +122,7 @@ class SimBalancerNode(Node):
         )
         self.calls = Calls(self, self._answered, cluster)
         self._beats = Socket(self.host, SUB, _BEATS_HWM)
-        self._beats.on_message = self._beaten
+        self._beats.on_message = self._on_heartbeat
         self._beats.bind(self._beats_endpoint)
 
     def join(self, cluster: bytes) -> None:
@@ -169,11 +169,11 @@ class SimBalancerNode(Node):
             self.machine.check()
             self.machine.catalog.check()
 
-    def _client_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
+    def _on_client_request(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
         if step := self.front.client_asked(peer, frame, body, "", self.now):
             self._perform_by[type(step)](step)
 
-    def _server_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
+    def _on_server_request(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
         if step := self.front.server_asked(peer, frame, body, self.now):
             self._perform_by[type(step)](step)
 
@@ -181,7 +181,7 @@ class SimBalancerNode(Node):
         self.world.observer.heard(event.message)
         self.handle(event)
 
-    def _beaten(self, peer: int, frames: Frames) -> None:
+    def _on_heartbeat(self, peer: int, frames: Frames) -> None:
         if event := self.front.beaten(frames[0], self.now):
             self.handle(event)
             self.arm()
@@ -206,7 +206,7 @@ class SimBalancerNode(Node):
         self.world.observer.told(f"peer {effect.peer}", effect.message)
         self.services[effect.port].send(effect.peer, effect.frame, effect.data)
 
-    def _do_pass_on(self, effect: Forward) -> None:
+    def _do_forward(self, effect: Forward) -> None:
         leader = effect.passed.leader.replace(f":{CLIENTS_PORT}", f":{SERVERS_PORT}")
         self.calls.call(leader, effect.body, (self.front, effect), self.now + effect.passed.within_s)
 

@@ -75,8 +75,7 @@ class Cluster:
         self.hwm = options.hwm
         self.quota_bytes = BIG_BYTES
         self.catalog: CatalogDisk = CatalogDisk(self.rng_disks, lambda: self.clock.now)
-        """The durable list of pages and versions. With several balancers, it is built from their log in etcd.
-        """
+        """The durable list of pages and versions. With several balancers, it follows their log in etcd."""
         self.truths: list[dict[str, int]] = [{}]
         self.contents: dict[tuple[str, int], bytes] = {}
         self.remembers = True
@@ -205,8 +204,7 @@ class Cluster:
             self.checked(machine.check)
 
     def acted(self) -> None:
-        """Note that a node's state may have changed, so that invariants are checked after the current event.
-        """
+        """Note that a node's state may have changed, so that invariants are checked after this event."""
         self._is_touched = True
 
     def checked(self, check: Callable[[], None]) -> None:
@@ -243,8 +241,7 @@ class Cluster:
         self.note(self.balancer.name, "", f"decision {decision.number} {what}: {', '.join(names)}")
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Record that these catalog changes are on disk, and append the resulting states to the ground truth.
-        """
+        """Record that these catalog changes are on disk, and add the resulting states to the ground truth."""
         for decision in decisions:
             self.note_decision(decision, "is durable")
             self.observer.decided([decision])
@@ -256,8 +253,7 @@ class Cluster:
             self.truths.append(truth)
 
     def _written(self, key: str, value: bytes) -> None:
-        """Handle a write to the simulated etcd. If it appends to the balancers' log, update the ground truth.
-        """
+        """Update the ground truth if this write to the simulated etcd extends the balancers' log."""
         catalog = self.catalog
         assert isinstance(catalog, SharedCatalogDisk)
         if key == CLUSTER:
@@ -287,8 +283,7 @@ class Cluster:
             self._known_history.append((self.now, index))
 
     def known_at(self, at_s: float) -> int:
-        """Return the index of the newest catalog state that the balancer knew to be durable at time `at_s`.
-        """
+        """Return the index of the newest catalog state that the balancer knew to be durable at `at_s`."""
         if at_s >= self.now:
             return self.known
         return self._known_history[bisect_right(self._known_history, at_s, key=itemgetter(0)) - 1][1]

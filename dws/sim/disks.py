@@ -83,8 +83,7 @@ class PageDisk:
         self.identity = replace(self.identity, incarnation=incarnation)
 
     def crash(self) -> None:
-        """Simulate a crash during a commit: only the first few of its operations, a random number, are kept.
-        """
+        """Simulate a crash during a commit: its operations are kept only up to a random point."""
         unsynced, self._unsynced = self._unsynced, []
         if unsynced:
             self._apply_all(unsynced[: self.rng.randint(0, len(unsynced))])
@@ -150,8 +149,8 @@ class PageDisk:
         chunks = len(held.digests) // 32 or 1
         for chunk in range(part.chunk, min(chunks, part.chunk + part.chunks)):
             data = held.data[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES]
-            wanted = held.digests[32 * chunk : 32 * chunk + 32] or held.record.digest
-            if blake3(data).digest() != wanted:
+            expected = held.digests[32 * chunk : 32 * chunk + 32] or held.record.digest
+            if blake3(data).digest() != expected:
                 return WRONG
         return GOOD
 
@@ -197,7 +196,7 @@ class PageDisk:
             case SetAside():
                 return self._set_aside(op)
         if (op.incarnation, op.epoch) != (self.identity.incarnation, self.identity.start_epoch):
-            return OpResult(code="stale", text="of an incarnation or epoch that has passed")
+            return OpResult(code="stale", text="the server incarnation or balancer epoch is outdated")
         result = self._store(op) if isinstance(op, StoreBatch) else self._drop(op)
         if not result.code:
             self.identity = replace(self.identity, decision=max(op.decision, self.identity.decision))
@@ -206,9 +205,9 @@ class PageDisk:
     def _stage(self, op: WriteStaged) -> OpResult:
         staged = self.staged.setdefault(op.handle, bytearray())
         if isinstance(staged, bytes):
-            return OpResult(code="bad-request", text="a link takes no writes")
+            return OpResult(code="bad-request", text="cannot write to an upload that links to a stored page")
         if op.offset > len(staged):
-            return OpResult(code="bad-request", text="a gap in a staged file")
+            return OpResult(code="bad-request", text="the write would leave a gap in a staged file")
         if len(op.data) > self.usage().bytes_free:
             return OpResult(code="full", text="over the quota")
         if op.offset == len(staged):
@@ -221,7 +220,7 @@ class PageDisk:
         key = op.part.name, op.part.version
         # Also refuse a page that was corrupted after its check: a simulated fault must damage only one page.
         if self._check(op.part) != GOOD or (op.is_last and key in self.rotten):
-            return OpResult(code="not-held", text="there is no good copy to link")
+            return OpResult(code="not-held", text="the page to link to is missing or corrupt on this server")
         if self.held[key].record.size > self.usage().bytes_free:
             return OpResult(code="full", text="over the quota")
         if op.is_last:
@@ -382,8 +381,7 @@ class CatalogDisk:
         return None
 
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Begin a commit. If the balancer's epoch is outdated or the disk is full, raise and change nothing.
-        """
+        """Begin a commit. If the balancer's epoch is outdated or the disk is full, raise an error."""
         if epoch != self.epoch:
             raise Stale(f"cannot write with epoch {epoch}: the catalog is at epoch {self.epoch}")
         if self.full:

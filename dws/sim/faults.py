@@ -42,7 +42,7 @@ _PAUSE_S: Final = (0.1, 1.0, 3.0, 8.0)
 _CUT_S: Final = (0.2, 1.0, 4.0, 10.0)
 _DISK_FAULT_S: Final = (0.5, 2.0, 5.0)
 #: The mean time between extra faults that target caching gateways, in addition to the faults for all nodes.
-_HOLDER_TROUBLE_S: Final = 3.0
+_GATEWAY_FAULT_S: Final = 3.0
 _SLOW_FACTOR: Final = 50.0
 _OLD_CATALOG_S: Final = 4.0
 #: The interval between catalog backups. The old-catalog fault restores one of them.
@@ -175,7 +175,7 @@ class Faults:
             self._world.kill(client, self._rng.choice(_DOWNTIME_S))
 
     def _next_trouble(self) -> None:
-        self._later(self._rng_holders.expovariate(1 / _HOLDER_TROUBLE_S), self._trouble_holder)
+        self._later(self._rng_holders.expovariate(1 / _GATEWAY_FAULT_S), self._trouble_holder)
 
     def _trouble_holder(self) -> None:
         """Partition or pause a caching gateway, for a time that may be shorter or longer than its cache

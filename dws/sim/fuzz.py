@@ -134,14 +134,14 @@ def unrest(world: World) -> str:
     """Return the reason why the cluster has not converged yet, or "" if it has converged."""
     if world.workload.open:
         longest = min(world.workload.open, key=lambda call: call.began)
-        what = f"{longest.kind} {longest.names} of {longest.client} for {world.now - longest.began:.1f} s"
+        what = f"{longest.kind} {longest.names} by {longest.client} ({world.now - longest.began:.1f} s old)"
         return f"{len(world.workload.open)} client calls are still running; the oldest is {what}"
     # A request can still take effect after the call that sent it has ended.
     for node in world.balancers:
         if node.host.unread:
             return f"{node.name} has not read all messages that arrived while it was paused"
         if isinstance(node, PeerNode) and not node.is_settled:
-            return f"{node.name} has not applied the whole shared log"
+            return f"{node.name} has not applied all entries of the balancers' log in etcd"
         if not is_up_to_date(node.front.apps, world.apps, world.now):
             return f"{node.name} has an outdated list of app processes"
         for client in world.clients:
@@ -161,12 +161,13 @@ def unrest(world: World) -> str:
         if known is None or not known.live:
             return f"{server.name} is not live"
         if not known.counts:
-            return f"the replicas on {server.name} are not counted: {known.unhealthy or 'it is drained'}"
-        picture = balancer.catalog.inventories[known.number]
-        if picture.sums != server.disk.summary()[1]:
-            return f"the balancer's replica map of {server.name} differs from that server's disk"
-        if picture.strays or server.disk.staged or len(server.writer):
-            return f"{server.name} still has garbage, staged uploads or pending writes"
+            reason = known.unhealthy or "it is drained"
+            return f"the balancer does not count the replicas on {server.name}: {reason}"
+        inventory = balancer.catalog.inventories[known.number]
+        if inventory.sums != server.disk.summary()[1]:
+            return f"the balancer's list of the pages on {server.name} differs from that server's disk"
+        if inventory.strays or server.disk.staged or len(server.writer):
+            return f"{server.name} still has obsolete pages, unfinished uploads or pending writes"
     copies = count_good_copies(world)
     few = [name for name, count in copies.items() if count < world.options.copies]
     if few:
@@ -225,20 +226,20 @@ def check_final_state(world: World) -> None:
             name, version = key
             if world.truth.get(name) != version:
                 raise BrokenInvariant(
-                    "garbage", f"{server.name} still stores {name} {version}, which is not visible"
+                    "garbage", f"{server.name} still stores {name} {version}, which is not a current version"
                 )
             if key not in server.disk.rotten and held.data != world.contents[key]:
                 raise BrokenInvariant("bytes", f"{server.name} stores wrong content for {name} {version}")
     pages = {name: entry.version for name, entry in world.balancer.balancer.catalog.pages.items()}
     on_disk = {name: record.version for name, record in world.catalog.pages.items()}
     if not pages == on_disk == world.truth:
-        raise BrokenInvariant("catalog", "the balancer's memory, disk and decisions list different pages")
+        raise BrokenInvariant("catalog", "the catalog in memory or on disk differs from the commits")
     for node in world.balancers:
         if isinstance(node, PeerNode) and not isinstance(node.machine, Rebuild):
             own = {name: record.version for name, record in node.disk.pages.items()}
             known = {name: entry.version for name, entry in node.machine.catalog.pages.items()}
             if not own == known == world.truth:
-                raise BrokenInvariant("catalog", f"the catalog of {node.name} differs from the shared log")
+                raise BrokenInvariant("catalog", f"the catalog of {node.name} differs from the log in etcd")
 
 
 def _read_all(world: World) -> None:

@@ -161,7 +161,7 @@ class Player:
                 if verdict.crash:
                     verdict.end = "the state machine raised an exception"
                     return
-            verdict.end = "cut off: the node was killed, or is still running"
+            verdict.end = "cut off without an end marker: the node was killed, or is still running"
         except ReplayMismatch as error:
             verdict.fault = str(error)
             verdict.number = verdict.events + 1
@@ -251,7 +251,7 @@ class Player:
         self._reads.check()
         if (len(effects), digest_of(effects)) != (frame.effects, frame.digest):
             did = ", ".join(type(effect).__name__ for effect in effects) or "none"
-            text = f"a {frame.kind} event had {frame.effects} recorded effects"
+            text = f"a {frame.kind} event had {frame.effects} recorded effects (state machine outputs)"
             raise ReplayMismatch(f"{text}, but the replay produced different effects: {did}")
 
 

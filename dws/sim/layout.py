@@ -124,10 +124,10 @@ class _RepairModel:
     def add(self, placed: PlacedBatch, page_bytes: int) -> None:
         """Queue the copy jobs that restore the missing replicas of a batch."""
         holders = [number for number in placed.holders if number not in self._lost]
-        wanted = min(self._config.copies, len(self._live)) - len(holders)
+        missing_copies = min(self._config.copies, len(self._live)) - len(holders)
         pages_per_job = max(1, min(_JOB_PAGES, self._config.repair_job_bytes // page_bytes))
         whole, rest = divmod(placed.pages, pages_per_job)
-        jobs = ([pages_per_job * page_bytes] * whole + [rest * page_bytes] * (rest > 0)) * wanted
+        jobs = ([pages_per_job * page_bytes] * whole + [rest * page_bytes] * (rest > 0)) * missing_copies
         if jobs:
             self._waiting.append(_UnderReplicated(holders, jobs))
 
@@ -147,7 +147,7 @@ class _RepairModel:
         return now
 
     def _start_next_job(self, now: float) -> bool:
-        """Start the first copy job whose source and target are below their job limit. Return True if one did.
+        """Start the first copy job whose source and target are below their job limit. Return False if none.
         """
         most = self._config.repair_jobs
         free = [number for number in self._live if self._receiving[number] < most]

@@ -240,8 +240,7 @@ class Search:
         return None
 
     def _after(self, number: int, now: float) -> set[_State]:
-        """Return every search state in which operation `number` has taken effect by the time that it returns.
-        """
+        """Return every search state in which operation `number` has taken effect when it returns."""
         just = frozenset((number,))
         found: set[_State] = set()
         for state in self._states:
@@ -303,8 +302,7 @@ class Search:
                 yield self._linearize(number, had, versions)
 
     def _may_overwrite(self, number: int, had: frozenset[int], versions: tuple[int, ...]) -> bool:
-        """Return True if this write can take effect now without replacing a version that is still to be read.
-        """
+        """Return True if this write can take effect without replacing a version that is still to be read."""
         # A version never comes back, so all its readers must be ordered before the write.
         for slot, _ in self._steps[number].writes:
             if versions[slot]:
@@ -326,8 +324,7 @@ class Search:
         return self._linearize_reads(had | moved, tuple(after))
 
     def _linearize_reads(self, had: frozenset[int], versions: tuple[int, ...]) -> _State:
-        """Return the search state after all pending reads that saw exactly these page versions take effect.
-        """
+        """Return the search state after all pending reads that saw these page versions take effect."""
         more = [
             number
             for number, step in self._pending.items()

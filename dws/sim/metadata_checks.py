@@ -52,7 +52,7 @@ class MetadataChecks:
         changes = {record.name: record.version for record in decision.puts}
         self._changes[len(self._world.truths)] = changes | dict.fromkeys(decision.removes, 0)
 
-    def check_following(self) -> None:
+    def check_server_views(self) -> None:
         """Check the balancer's view of every web server. Called after the balancer handles a server's report.
         """
         machine = self.balancer
@@ -64,14 +64,14 @@ class MetadataChecks:
                 continue
             previous, applied = self._last_seen.get(known.number, ((0, 0), 0))
             now = (self._world.catalog.epoch, known.incarnation)
-            text = f"the balancer went back from incarnation {previous[1]} to {now[1]} of {known.name}"
+            text = f"the balancer went back from run {previous[1]} of {known.name} to the older run {now[1]}"
             require(now[0] != previous[0] or now[1] >= previous[1], "incarnation", text)
             change = machine.sync.applied(known.number)
-            text = f"the balancer applied change {change} of {known.name} after change {applied}"
+            text = f"the balancer applied disk change {change} of {known.name} out of order, after {applied}"
             require(now != previous or change >= applied or change < 0, "picture", text)
             if change == server.disk.number:
                 sums = machine.catalog.inventories[known.number].sums
-                text = f"the balancer's replica map of {known.name} differs from its disk at change {change}"
+                text = f"the balancer's page list for {known.name} differs from the disk at change {change}"
                 require(sums == server.disk.summary()[1], "picture", text)
             self._last_seen[known.number] = (now, change)
         if len(machine.catalog.pages) <= _COMPARED_PAGES:
@@ -83,10 +83,10 @@ class MetadataChecks:
         self._catch_up()
         for page in located.pages:
             if page is not None:
-                text = f"a lookup returned version {page[0]}, which is not visible"
+                text = f"a lookup returned version {page[0]}, which is not the current version of any page"
                 require(self._visible_versions[page[0]], "located", text)
 
-    def check_shown(self) -> None:
+    def check_committed_pages(self) -> None:
         """Check that the balancer's in-memory catalog includes every commit that it knows to be durable."""
         if self._world.remembers and self._world.known != self._visible_at:
             changed, machine = self._catch_up(), self.balancer
@@ -119,10 +119,10 @@ class MetadataChecks:
         require(entry is None or version is not None, "revived", text)
         text = f"{name} is at version {version}, but the balancer has version {entry and entry.version}"
         require(entry is None or entry.version == version, "located", text)
-        text = f"{name} is visible, but the balancer has no entry for it"
+        text = f"{name} is in the durable catalog, but the balancer has no entry for it in memory"
         require(entry is not None or version is None, "located", text)
 
-    def check_alone(self) -> None:
+    def check_outdated_catalog(self) -> None:
         """Check that no web server registers with a balancer that runs on an outdated catalog backup."""
         if not self._world.faults.is_catalog_old:
             return

@@ -121,8 +121,7 @@ class Node:
         raise NotImplementedError
 
     def arm(self) -> None:
-        """Schedule the node's timer for its next deadline. Call this whenever that deadline may have changed.
-        """
+        """Schedule the node's timer for its next deadline. Call this whenever the deadline changes."""
         wake_at = self.wake_at()
         if wake_at < self._armed_at:
             self._armed_at = wake_at

@@ -115,8 +115,7 @@ class SimObserver:
         """Called when the balancer queues a catalog change for writing to disk, before it is durable."""
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Called when catalog changes have become durable, before the simulator's ground truth includes them.
-        """
+        """Called when catalog changes become durable, before the simulator's ground truth includes them."""
 
     def server_committed(self, server: Any, ops: list[PageStoreOp], results: list[OpResult]) -> None:
         """Called when operations on a server's disk are durable or were refused (see each result's code)."""

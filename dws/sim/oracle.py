@@ -55,7 +55,7 @@ from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, S
 from patterns.jobs import HEADER, HEADER_BYTES
 from patterns.sim.network import Way
 
-_SHOWN: Final = 5
+_VIOLATIONS_LISTED: Final = 5
 #: The longest time that a client call may take. Its deadline is at most 10 s, querying its outcome may take
 #: as long again, and the client may be paused in between.
 _CALL_MAX_S: Final = 60.0
@@ -75,8 +75,7 @@ class Oracle(SimObserver):
         self._durable: set[int] = set()
         self._submitted = 0
         self._last_on: dict[str, int] = {}
-        """For each page, the sequence number of the last write to it that the balancer queued for its disk.
-        """
+        """For each page, the sequence number of the last write to it that the balancer queued."""
         self._died: dict[ClientCall, int] = {}
         """For each call whose client died, how many catalog changes the balancer had queued by then."""
         self._dropped: set[tuple[str, int]] = set()
@@ -98,7 +97,7 @@ class Oracle(SimObserver):
 
     def attach(self, world: World) -> None:
         self._world = world
-        self._belief = MetadataChecks(world)
+        self._metadata = MetadataChecks(world)
         self._duplicates = DuplicateReadChecker(world) if world.options.line_bytes_s < inf else None
 
     @property
@@ -157,12 +156,12 @@ class Oracle(SimObserver):
     def decided(self, decisions: list[Decision]) -> None:
         for decision in decisions:
             if self._is_catalog_old:
-                text = f"a balancer with an outdated catalog committed decision {decision.number}"
+                text = f"a balancer with an outdated catalog committed a write (change {decision.number})"
                 require(not decision.puts and not decision.removes, "wrong-catalog", text)
                 continue
             for part, call in self._world.workload.parts(decision):
                 self._check_decision(part, call)
-            self._belief.decided(decision)
+            self._metadata.decided(decision)
 
     def _check_decision(self, decision: Decision, call: ClientCall) -> None:
         world, truth = self._world, self._world.truth
@@ -173,20 +172,22 @@ class Oracle(SimObserver):
         require(not changes or call.outcome not in (CONFLICT, FAILED, MISSING), "told-failed", text)
         self._claim_version(decision.version, decision.batch)
         epoch = epoch_of(decision.version)
-        text = f"a batch from epoch {epoch} was committed in epoch {world.catalog.epoch}"
+        text = f"a write begun in balancer epoch {epoch} was committed in another, {world.catalog.epoch}"
         require(epoch == world.catalog.epoch, "earlier-epoch", text)
-        for name, wanted in call.conditions.items():
-            text = f"{name} was at version {truth.get(name, 0)} at commit, but the write required {wanted}"
-            require(truth.get(name, 0) == wanted, "condition", text)
+        for name, expected in call.conditions.items():
+            text = f"{name} was at version {truth.get(name, 0)} at commit, but the write required {expected}"
+            require(truth.get(name, 0) == expected, "condition", text)
         for record in decision.puts:
             key = record.name, decision.version
             same = blake3(call.pages[record.name]).digest() == record.digest
             require(same, "bytes", f"{record.name} was committed with content that differs from the put")
             require(key not in world.contents, "version-reused", f"{key} was committed twice")
-            require(key not in self._dropped, "drop-open", f"{key} was committed after a job to delete it")
+            text = f"{key} was committed after the balancer had told a web server to delete it"
+            require(key not in self._dropped, "drop-open", text)
         for name in call.pages.keys() - {record.name for record in decision.puts}:
             same = world.contents.get((name, truth.get(name, 0))) == call.pages[name]
-            require(same, "skipped", f"{name} was skipped as unchanged, but its content is now different")
+            text = f"a put skipped {name} as unchanged, but the stored content differed at commit"
+            require(same, "skipped", text)
         if call.kind != PUT:
             text = f"{decision.removes} was removed, but the client requested removal of {call.names}"
             require(sorted(decision.removes) == sorted(call.names), "acknowledged", text)
@@ -211,16 +212,16 @@ class Oracle(SimObserver):
             return
         match message:
             case Located():
-                self._belief.check_located(message)
+                self._metadata.check_located(message)
             case Outcome(state="visible"):
-                text = f"version {message.version} was reported as visible before it was durable"
+                text = f"a put of version {message.version} was acknowledged before it was durable"
                 require(message.version in self._durable, "acknowledged", text)
             case Reserved(primary=primary) if primary is not None:
                 epoch = epoch_of(message.version)
-                text = f"version {message.version} is not from the current epoch {self._world.catalog.epoch}"
+                text = f"new version {message.version} is not from balancer epoch {self._world.catalog.epoch}"
                 require(epoch == self._world.catalog.epoch, "version-reused", text)
             case Applied() | Welcome():
-                self._belief.check_following()
+                self._metadata.check_server_views()
 
     def _check_welcome(self, hello: Hello) -> None:
         """Check that a balancer on an outdated catalog refuses a web server that reports a newer catalog.
@@ -251,7 +252,7 @@ class Oracle(SimObserver):
         world = self._world
         machine = world.balancer.machine if world.balancer.up else None
         if isinstance(machine, Balancer):
-            text = f"{name} {version} is deleted from {server.server_name} while its batch is still open"
+            text = f"{name} {version} is deleted from {server.server_name} while its put can still commit"
             # A deposed leader may not know yet that its open batches will never commit.
             may_be_decided = epoch_of(version) == world.catalog.epoch
             require(not (may_be_decided and machine.batches.is_open(version)), "drop-open", text)
@@ -262,7 +263,7 @@ class Oracle(SimObserver):
                 if each is not server
             )
             where = f"deleted from {server.server_name}"
-            text = f"visible page {name} {version} is {where}, leaving only {copies} other replicas"
+            text = f"current version {version} of {name} is {where}, leaving only {copies} other replicas"
             require(copies >= self._required_copies(), "last-copy", text)
 
     def _required_copies(self) -> int:
@@ -293,7 +294,7 @@ class Oracle(SimObserver):
     def let_through(self, server: ServerNode, frame: bytes) -> None:
         _, _, _, realm, epoch, incarnation, number = HEADER.unpack_from(frame)
         identity = server.disk.identity
-        text = f"{server.server_name} accepted job {number}, which is for another incarnation or epoch"
+        text = f"{server.server_name} accepted job {number}, sent for another run of it or of the balancer"
         # A new epoch reaches the disk just before the server learns of it. Until then the job's nonce
         # decides.
         epochs = identity.start_epoch, server.machine.epoch
@@ -350,11 +351,11 @@ class Oracle(SimObserver):
             require(not changes, "told-failed", text)
         if call.outcome == CONFLICT:
             failed = any(
-                state.get(name, 0) != wanted
+                state.get(name, 0) != expected
                 for state in self._states_during(call)
-                for name, wanted in call.conditions.items()
+                for name, expected in call.conditions.items()
             )
-            text = f"{call.client} got a conflict, although its conditions {call.conditions} always held"
+            text = f"{call.client} got a conflict, although its expected versions {call.conditions} matched"
             require(failed, "conflict", text)
 
     def _states_during(self, call: ClientCall) -> list[dict[str, int]]:
@@ -416,8 +417,8 @@ class Oracle(SimObserver):
 
     def check(self) -> None:
         """Check the pages that the last event committed, and that client transfers respect flow control."""
-        self._belief.check_shown()
-        self._belief.check_alone()
+        self._metadata.check_committed_pages()
+        self._metadata.check_outdated_catalog()
         if self._transfers:
             for client in self._world.clients:
                 if client.name in self._transfers and client.up:
@@ -451,16 +452,17 @@ class Oracle(SimObserver):
             copies = sum(key in each.disk.held and key not in each.disk.rotten for each in world.servers)
             text = f"visible page {key} has {copies} uncorrupted replicas, expected at least {required}"
             require(copies >= required, "lost", text)
-        self._belief.check_catalog()
+        self._metadata.check_catalog()
 
     def check_end(self) -> None:
         self._check_all_pages()
         if self._world.remembers and len(self._until) <= _HISTORY_CALLS:
             verdict = check_history(self._history())
             violations = verdict.violations
-            require(not violations, "history", "\n".join(map(str, violations[:_SHOWN])))
+            require(not violations, "history", "\n".join(map(str, violations[:_VIOLATIONS_LISTED])))
             if verdict.undecided:
-                self._world.note("run", "", f"history: {len(verdict.undecided)} page groups are undecided")
+                text = f"linearizability check hit its search limit for {len(verdict.undecided)} page groups"
+                self._world.note("run", "", text)
 
     def _history(self) -> list[HistoryOp]:
         operations = []
@@ -494,11 +496,11 @@ class DuplicateReadChecker:
         if not isinstance(_decoded(body), Read | Fetch):
             return
         key = node, asker, endpoint, body
-        before, asked_at = self._requests.get(key, (0, 0.0))
+        before, sent_at = self._requests.get(key, (0, 0.0))
         if before in self._replies:
             way, number = self._replies[before]
-            is_late = way.delivered < number and way.is_steady(asked_at)
-            later_s = self._world.now - asked_at
+            is_late = way.delivered < number and way.is_steady(sent_at)
+            later_s = self._world.now - sent_at
             text = f"{node} repeated a request to {endpoint} after {later_s:.3f} s, with the reply in flight"
             require(not is_late, "asked-again", text)
         self._requests[key] = request_id, self._world.now

@@ -31,7 +31,7 @@ class PeerNode(SimBalancerNode):
         self._perform_log: dict[type[Any], Callable[[Any], None]] = {
             Transact: self._do_transact,
             Compact: lambda effect: None,
-            ApplyEntries: self._do_take_in,
+            ApplyEntries: self._do_apply_entries,
             Lead: lambda effect: self._lead(),
             EndRun: self._do_leave,
             Log: lambda effect: world.note(self.name, effect.level, effect.text),
@@ -56,7 +56,7 @@ class PeerNode(SimBalancerNode):
         self.front.log_refusal = lambda: self.election.refusal(self.now)
         self.front.grant = lambda lease_s: self.election.grant(lease_s, self.now)
         self.entries: DiskWriter[list[LogStep], None] = DiskWriter(
-            self, {"steps": (1, 100_000)}, 1, self._write_steps, self._sync_steps, self._taken_in
+            self, {"steps": (1, 100_000)}, 1, self._write_steps, self._sync_steps, self._on_entries_applied
         )
 
     def ended(self) -> None:
@@ -94,7 +94,7 @@ class PeerNode(SimBalancerNode):
     def persist(self, decision: Decision) -> None:
         self.perform_log(self.election.append(decision, self.now))
 
-    def _do_take_in(self, effect: ApplyEntries) -> None:
+    def _do_apply_entries(self, effect: ApplyEntries) -> None:
         assert self.entries.submit("steps", effect.steps, 1), "the log entry queue must never be full"
         if self.election.state == LEADING:
             self.disk.coming(effect.steps)
@@ -112,7 +112,7 @@ class PeerNode(SimBalancerNode):
         self.disk.sync()
         return [None] * len(jobs)
 
-    def _taken_in(self, steps: list[LogStep], result: None) -> None:
+    def _on_entries_applied(self, steps: list[LogStep], result: None) -> None:
         if self._cluster != self.disk.head.cluster:
             self.join(self.disk.head.cluster)
         if self.election.state == FOLLOWING:
@@ -161,7 +161,6 @@ class PeerNode(SimBalancerNode):
 
     @property
     def is_settled(self) -> bool:
-        """True if this balancer has applied the whole log in etcd, and does not wrongly think that it leads.
-        """
-        is_taken_in = self.has_all and not len(self.entries)
-        return self.up and is_taken_in and (self.leads or self.election.state != LEADING)
+        """True if this balancer has applied the whole log in etcd, and knows whether it is the leader."""
+        is_applied = self.has_all and not len(self.entries)
+        return self.up and is_applied and (self.leads or self.election.state != LEADING)

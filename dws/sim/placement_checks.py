@@ -22,9 +22,9 @@ def holders_of(world: World) -> dict[str, list[ServerNode]]:
 
 def check_placement(world: World) -> None:
     """Raise BrokenInvariant if a page has too many replicas or is in too few failure domains."""
-    wanted = world.options.copies
+    expected = world.options.copies
     for name, holders in holders_of(world).items():
-        require(len(holders) <= wanted, "surplus", f"{name} has {len(holders)} copies, expected {wanted}")
+        require(len(holders) <= expected, "surplus", f"{name} has {len(holders)} copies, expected {expected}")
     text = find_misplaced(world)
     require(not text, "apart", text)
 

@@ -96,7 +96,7 @@ class ServerNode(Node):
         )
         identity = self.disk.identity
         realm = identity.cluster or NO_REALM
-        self.service = SimService(self, pages, self._page_asked, realm)
+        self.service = SimService(self, pages, self._on_page_request, realm)
         self._jobs = Socket(self.host, PULL, world.hwm)
         self._jobs.on_message = self._job_came
         self._jobs.bind(jobs)
@@ -141,7 +141,7 @@ class ServerNode(Node):
             perform[type(effect)](effect)
         self.world.touched(self.machine)
 
-    def _page_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
+    def _on_page_request(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
         message = messages.decode_page_request(body)
         if isinstance(message, Fetch):
             fetched, payload = self.machine.fetch(message)
@@ -190,7 +190,7 @@ class ServerNode(Node):
 
     def _do_write(self, effect: Write) -> None:
         if not self.writer.submit(effect.kind, effect, max(1, effect.cost_bytes)):
-            self.handle(Written(effect.tag, OpResult(None, TryAgain.code, "the disk is behind")))
+            self.handle(Written(effect.tag, OpResult(None, TryAgain.code, "the disk write queue is full")))
 
     def _do_inspect(self, effect: Inspect) -> None:
         # Production inspects pages in a separate thread, so only the disk delays it.

@@ -146,8 +146,7 @@ class SharedStoreInMemory:
         self._connections: dict[tuple[str, int], _Connections] = {}
 
     def ask(self, node: Host, request: Transact, on_reply: OnReply) -> None:
-        """Send a transaction to etcd. Call `on_reply` once, on reply or timeout, unless the sender crashes.
-        """
+        """Send a transaction to etcd. Call `on_reply` once, on reply or timeout, unless `node` crashes."""
         key = node.name, request.lane
         connections = self._connections.get(key)
         if connections is None or connections.life != node.life:

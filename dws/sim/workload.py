@@ -237,7 +237,7 @@ class Workload:
         call.conditions = {item.name: item.condition for item in items if item.condition != ANY}
         call.copies = self._world.options.copies
         deadline = self._world.clock.now + self._deadline_s()
-        watch = rng.choice([None, lambda stored, wanted: None])
+        watch = rng.choice([None, lambda stored, expected: None])
         new_id = partial(self.new_id, call)
         return PutBatch(
             client.directory, deadline, new_id, items, call.copies, on_stored=watch, direct=rng.random() < 0.5
@@ -261,7 +261,7 @@ class Workload:
     def _remove(self, client: ClientNode, call: ClientCall) -> Operation:
         call.names = self._rng.sample(self.names, self._rng.randint(1, 2))
         conditions = {name: self._condition(name) for name in call.names}
-        call.conditions = {name: wanted for name, wanted in conditions.items() if wanted != ANY}
+        call.conditions = {name: expected for name, expected in conditions.items() if expected != ANY}
         deadline = self._world.clock.now + self._deadline_s()
         return RemovePages(client.directory, deadline, partial(self.new_id, call), conditions)
 

@@ -36,7 +36,7 @@ _WITHIN_S: Final = 120.0
 
 
 def measure_releases(run: Run, place: Path) -> None:
-    run.say("dws with a released and an ordinary site: one gateway in each mode")
+    run.say("dws with a released (dws deploy) and an ordinary (dws put) site")
     run.result.versions["dws"] = dws.__version__
     wrk, site = Wrk(place), place / "site"
     site.mkdir()

@@ -117,7 +117,7 @@ def in_a_place(run: Run) -> Iterator[Path]:
 
 def measure_limits(run: Run, place: Path) -> None:
     warm_s, seconds, sizes = run.warm_s, run.seconds, run.sizes
-    run.say("baselines: bare sockets and disk")
+    run.say("baselines: ZeroMQ and the disk, without dws")
     if run.wants("echo", "echo-idle"):
         with serving("echo") as echo:
             run.drive("echo", [Echoes(echo, _LOOKUPS_WINDOW, _ECHO_BYTES, seconds, warm_s)])
@@ -400,7 +400,7 @@ def _asked_large(run: Run, key: str, wrk: Wrk, url: str, paths: Path) -> None:
 
 
 def measure_http(run: Run, place: Path) -> None:
-    run.say(f"dws over HTTP: a gateway, {_HTTP_WEBSERVERS} web servers with endpoints")
+    run.say(f"dws over HTTP: a gateway, {_HTTP_WEBSERVERS} web servers that serve HTTP")
     wrk = Wrk(place)
     options = ClusterOptions(
         data=place / "dws", webservers=_HTTP_WEBSERVERS, port=0, http_port=0, restart=False

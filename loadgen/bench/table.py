@@ -10,9 +10,9 @@ from loadgen.bench.jobs import Way
 
 #: key → (title, unit), in the order in which a round measures.
 BARE: Final = {
-    "echo": ("bare ROUTER echo, 32 outstanding", "requests/s"),
-    "echo-idle": ("bare ROUTER echo, one at a time: p50", "µs"),
-    "chunks": ("bare stream of 1 MiB chunks, zero-copy", "bytes/s"),
+    "echo": ("plain ZeroMQ echo server, 32 outstanding", "requests/s"),
+    "echo-idle": ("plain ZeroMQ echo server, one at a time: p50", "µs"),
+    "chunks": ("plain ZeroMQ stream of 1 MiB chunks, zero-copy", "bytes/s"),
     "lmdb": ("LMDB: 4 KiB puts, 100 per commit, fsynced", "pages/s"),
     "append": ("append + fdatasync: 4 KiB, 100 per sync", "pages/s"),
     "append-large": ("append + fdatasync of 2 × 1 GiB", "bytes/s"),
@@ -22,7 +22,7 @@ CLUSTER: Final = {
     "lookup-1": ("lookups, one name per request, 32 outstanding", "names/s"),
     "lookup-10": ("lookups, ten names per request, 32 outstanding", "names/s"),
     "read-1": ("4 KiB reads, one page per request, 16 outstanding", "pages/s"),
-    "read-1-stale": ("4 KiB reads of 100 pages up to 1 s old, 16 outstanding", "pages/s"),
+    "read-1-stale": ("4 KiB reads, 100 pages, max-stale 1 s, 16 outstanding", "pages/s"),
     "read-1-many": ("4 KiB reads, one page per request, 128 outstanding", "pages/s"),
     "read-10": ("4 KiB reads, ten pages per request, 16 outstanding", "pages/s"),
     "read-10-many": ("4 KiB reads, ten pages per request, 128 outstanding", "pages/s"),
@@ -44,7 +44,7 @@ CROWDS: Final[dict[str, tuple[Way, int, str]]] = {
     "threads": ("threads", 16, "16 threads with one client"),
     "apart": ("apart", 16, "16 threads with a client each"),
 }
-_WHO: Final = {"alone": "the bare operation, without a client"} | {
+_WHO: Final = {"alone": "protocol only, without the Client class"} | {
     key: who for key, (_, _, who) in CROWDS.items()
 }
 CALLERS: Final = {
@@ -68,14 +68,14 @@ WEED: Final = {
     "weed-write-many": ("weed benchmark -c 128 -replication 001: writes", "pages/s"),
 }
 HTTP_DWS: Final = {
-    "put-unleased": ("4 KiB single writes, 16 clients, no gateway lease", "pages/s"),
-    "put-leased": ("4 KiB single writes, 16 clients, with a gateway lease", "pages/s"),
+    "put-unleased": ("4 KiB single writes, 16 clients, no caching gateway", "pages/s"),
+    "put-leased": ("4 KiB single writes, 16 clients, with a caching gateway", "pages/s"),
     "http-gateway": ("dws gateway: redirect with lookup, wrk -t1 -c32", "requests/s"),
-    "http-endpoint": ("dws endpoint: 4 KiB page, by version", "requests/s"),
-    "http-site": ("dws endpoint: 4 KiB page, by name", "requests/s"),
-    "http-site-256": ("dws endpoint: 4 KiB page, -c256", "requests/s"),
-    "http-site-idle": ("dws endpoint: 4 KiB page, -c1: p50", "µs"),
-    "http-endpoint-large": ("dws endpoint: 256 MiB page, by version, -c4", "bytes/s"),
+    "http-endpoint": ("dws web server: 4 KiB page, by version", "requests/s"),
+    "http-site": ("dws web server: 4 KiB page, by name", "requests/s"),
+    "http-site-256": ("dws web server: 4 KiB page, -c256", "requests/s"),
+    "http-site-idle": ("dws web server: 4 KiB page, -c1: p50", "µs"),
+    "http-endpoint-large": ("dws web server: 256 MiB page, by version, -c4", "bytes/s"),
     "http-proxy": ("dws proxy gateway: 4 KiB page, by name", "requests/s"),
     "http-proxy-new": ("dws proxy gateway: 4 KiB page, new cookie per request", "requests/s"),
     "http-proxy-256": ("dws proxy gateway: 4 KiB page, -c256", "requests/s"),
@@ -85,8 +85,8 @@ HTTP_DWS: Final = {
     "http-workers-1": ("dws proxy gateway, one worker: 4 KiB page, -c64", "requests/s"),
     "http-workers-2": ("dws proxy gateway, two workers: 4 KiB page, -c64", "requests/s"),
     "https-proxy": ("dws proxy gateway: 4 KiB page over HTTPS", "requests/s"),
-    "http-disk-first": ("dws endpoint: first reads of 20,000 pages of 4 KiB", "requests/s"),
-    "http-disk": ("dws endpoint: 20,000 pages of 4 KiB in rotation, uncached", "requests/s"),
+    "http-disk-first": ("dws web server: first reads of 20,000 pages of 4 KiB", "requests/s"),
+    "http-disk": ("dws web server: 20,000 pages of 4 KiB in rotation, uncached", "requests/s"),
 }
 HTTP_WEED: Final = {"http-weed": ("SeaweedFS volume server: 4 KiB file", "requests/s")}
 HTTP_NGINX: Final = {
@@ -170,7 +170,7 @@ _VISITS: Final = (
     Goal("http-endpoint-large", "http-nginx-large", 0.8, "256 MiB over HTTP vs nginx, bytes per second"),
     Goal("http-gateway", "weed-lookup", 1.5, "HTTP redirects vs SeaweedFS lookups"),
     Goal("http-workers-2", "http-workers-1", 1.5, "two gateway workers vs one"),
-    Goal("put-leased", "put-unleased", 0.9, "puts with vs without a gateway lease"),
+    Goal("put-leased", "put-unleased", 0.9, "puts with vs without a caching gateway"),
     Goal("https-proxy", "https-nginx", 0.7, "4 KiB over HTTPS vs nginx"),
 )
 _CALLS: Final = (
@@ -182,10 +182,10 @@ _CALLS: Final = (
     Goal("threads-put", "apart-put", 1.5, "writes by 16 threads: shared client vs one client each"),
     Goal("http-put", "weed-write", 1.5, "4 KiB HTTP uploads (fsynced) vs weed (not fsynced)"),
     # Aims: a client that costs nothing has a ratio of 1, and misses it every other time.
-    Goal("thread-read", "alone-read", 1, "reads by one thread vs the bare operation", aim=True),
-    Goal("thread-put", "alone-put", 1, "writes by one thread vs the bare operation", aim=True),
-    Goal("task-read", "alone-read", 1, "reads by one task vs the bare operation", aim=True),
-    Goal("task-put", "alone-put", 1, "writes by one task vs the bare operation", aim=True),
+    Goal("thread-read", "alone-read", 1, "reads by one thread vs the protocol without Client", aim=True),
+    Goal("thread-put", "alone-put", 1, "writes by one thread vs the protocol without Client", aim=True),
+    Goal("task-read", "alone-read", 1, "reads by one task vs the protocol without Client", aim=True),
+    Goal("task-put", "alone-put", 1, "writes by one task vs the protocol without Client", aim=True),
 )
 GOALS: Final = (
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
@@ -199,12 +199,12 @@ GOALS: Final = (
     Goal("put-100", "weed-write", 6, "4 KiB writes in batches of 100 (fsynced) vs weed (not fsynced)"),
     Goal("put-1", "weed-write", 1, "4 KiB single writes (fsynced) vs weed (not fsynced)"),
     *_CALLS,
-    Goal("down", "chunks", 0.6, "1 GiB download vs the bare chunk stream"),
+    Goal("down", "chunks", 0.6, "1 GiB download vs a plain ZeroMQ stream"),
     Goal("up", "append-large", 0.6, "1 GiB upload vs append + fdatasync of 2 GiB"),
-    Goal("lookup-idle", "echo-idle", 1.5, "p50 of a single lookup vs the bare echo", at_most=True),
+    Goal("lookup-idle", "echo-idle", 1.5, "p50 of a single lookup vs a ZeroMQ echo", at_most=True),
     Goal("open-p99", "open-p50", 10, "p99 vs p50, open-loop load at half capacity", at_most=True, aim=True),
-    Goal("lookup-1", "echo", None, "lookups, one name per request, vs the bare echo"),
-    Goal("read-1", "echo", None, "4 KiB reads, one page per request, vs the bare echo"),
+    Goal("lookup-1", "echo", None, "lookups, one name per request, vs a ZeroMQ echo"),
+    Goal("read-1", "echo", None, "4 KiB reads, one page per request, vs a ZeroMQ echo"),
     Goal("put-100", "lmdb", None, "4 KiB writes in batches of 100 vs LMDB commits of one copy"),
     *_VISITS,
     Goal("http-endpoint", "http-weed", 1.8, "4 KiB over HTTP vs SeaweedFS"),
@@ -213,11 +213,11 @@ GOALS: Final = (
     Goal("http-proxy-large", "http-nginx-large", 0.5, "256 MiB from a proxy gateway vs nginx"),
     Goal("app", "app-peer", 0.5, "a hello-world app vs Granian behind nginx"),
     Goal("app-p99", "app-peer-p99", 2, "app p99 vs Granian, each at half capacity", at_most=True),
-    Goal("keys-lookup-1", "lookup-1", 0.6, "lookups with vs without keys"),
-    Goal("keys-read-10", "read-10", 0.6, "4 KiB reads, ten pages per request, with vs without keys"),
-    Goal("keys-down", "down", 0.4, "1 GiB download with vs without keys", aim=True),
-    Goal("keys-chunks", "chunks", None, "bare chunk stream, encrypted vs unencrypted"),
-    Goal("keys-down", "keys-chunks", None, "1 GiB download with keys vs the bare encrypted stream"),
+    Goal("keys-lookup-1", "lookup-1", 0.6, "lookups with vs without encryption"),
+    Goal("keys-read-10", "read-10", 0.6, "4 KiB reads, ten pages per request, with vs without encryption"),
+    Goal("keys-down", "down", 0.4, "1 GiB download with vs without encryption", aim=True),
+    Goal("keys-chunks", "chunks", None, "plain ZeroMQ stream, encrypted vs unencrypted"),
+    Goal("keys-down", "keys-chunks", None, "1 GiB download with keys vs an encrypted ZeroMQ stream"),
     *(
         Goal(f"released-{key}", f"ordinary-{key}", 0.95, f"{title}: released vs ordinary site")
         for key, title in _OF_A_SITE.items()

@@ -92,7 +92,7 @@ class Partition(Fault):
             before = stage.cluster.links.passed_bytes(name)
             stage.await_requests("during the partition")
             if stage.cluster.links.passed_bytes(name) != before:
-                raise NotObserved(f"bytes passed to or from {name}, which was cut off")
+                raise NotObserved(f"the partition failed: {name} still sent or received network traffic")
         if away:
             stage.await_dead(name)
         else:

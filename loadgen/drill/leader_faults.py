@@ -105,7 +105,7 @@ class LeaderSplit(_OfSeveral):
         before = links.passed_bytes(way)
         stage.await_requests("during the partition")
         if links.passed_bytes(way) != before:
-            raise NotObserved(f"bytes passed between {name} and etcd, from which it was cut off")
+            raise NotObserved(f"the partition failed: {name} still exchanged network traffic with etcd")
         began = stage.workload.now()
         links.heal(way)
         stage.await_alive(began)
@@ -121,7 +121,7 @@ class LeaderSplit(_OfSeveral):
         stage.await_other_leader(name)
         self.await_service(stage)
         if links.passed_bytes(name) != before:
-            raise NotObserved(f"bytes passed to or from {name}, which was cut off")
+            raise NotObserved(f"the partition failed: {name} still sent or received network traffic")
         began = stage.workload.now()
         links.heal(name)
         stage.await_alive(began)

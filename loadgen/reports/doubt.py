@@ -90,7 +90,7 @@ def _late_sends(report: RunRecord) -> list[tuple[By, str]]:
         why = f"either the rate exceeds the {report.target}'s capacity, or {more}"
         return [("threads", f"{said}, because nearly all {waiters} were waiting for responses: {why}.")]
     if max(map(cpu_share, report.clients)) < IDLE_SHARE:
-        why = f"at times all its {waiters} (--{waiters}) were waiting for responses, or it got no CPU time"
+        why = f"either all its {waiters} were briefly busy (raise --{waiters}), or it had to wait for the CPU"
         return [("threads", f"{said}, although the generator was mostly idle: {why}.")]
     return [("generator", f"{said}: the generator could not keep up with the rate.")]
 

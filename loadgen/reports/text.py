@@ -23,7 +23,8 @@ SIGNS: Final = {"ok": "✓", "bad": "✗", "warn": "!", "note": "·"}
 _LIMIT_KINDS: Final = {"rate": "note", "nothing": "bad"}
 _LIMIT_HEADS: Final = {
     "generator": "The generator was the bottleneck, so this run does not show the {target}'s capacity.",
-    "threads": "All {waiters} were in use, so this run does not show the {target}'s capacity.",
+    "threads": "The generator sent some requests late, and the response times include that delay. This run "
+    "does not measure the {target}'s maximum throughput.",
     "machine": "This machine's CPU was the bottleneck, so this run does not show the {target}'s capacity on "
     "dedicated machines.",
     "rate": "This run does not show capacity: the {target} may handle more load.",
@@ -126,7 +127,7 @@ def _redirects(report: Report) -> list[Mark]:
 
 def _hidden(found: Hidden, summary: Summary) -> Mark:
     """What closed load does not show."""
-    rate = f"`--rate {found.rate:.6g}`"
+    rate = f"--rate {found.rate:.6g}"
     if not found.p99_s:
         counts = (
             f"a stall delays only the {found.at_once:,} requests in flight, because no new ones are sent "

@@ -46,7 +46,7 @@ def test_status_tells_of_places_and_hot_pages() -> None:
     told.separation = SeparationStatus(5, 4096, 1, 10, 2048.0, 2.0)
     told.hot = [HotPage(f"/{number}", 1_000 * number, 10, 3, 4) for number in range(7)]
     for part in (
-        "north/a", "5 pages with copies too close together, 4.0 KiB to move, 2.0 KiB/s, 2 s left",
+        "north/a", "5 pages with copies in too few failure domains, 4.0 KiB to move, 2.0 KiB/s, 2 s left",
         "/6: 6,000 visits per period, 3 of 4 copies", "and 2 more pages",
     ):  # fmt: skip
         assert part in status_text(told)

@@ -171,7 +171,7 @@ def test_every_message_has_a_row_with_time_sockets_pattern_and_figures() -> None
     ]
     assert "new DEALER socket for the balancer's ROUTER for clients" in lines[3]
     assert "new DEALER socket for web-2's ROUTER, tcp://web-2:1" in lines[6]
-    for told in ("2 requests", "2 sequential round trips", "trouble    none", "patterns/request_reply.py"):
+    for told in ("2 requests", "2 sequential round trips", "problems   none", "patterns/request_reply.py"):
         assert told in result.stdout
     assert "4.9 KiB, digests verified" in result.stdout
 
@@ -300,9 +300,9 @@ SAYS = [
     (ReadData(7, 5), "5 B from 7 B"),
     (Digests("/a", VERSION), "digests of the chunks of /a 3.7"),
     (DigestList(1200), "1,200 digests"),
-    (Doubt([("/a", VERSION)]), "digest mismatch in /a 3.7: verify your copy"),
-    (Ping(), "which epoch is it?"),
-    (Relay(encode(Ping()), 1.0), "forward to the leader: which epoch is it?"),
+    (Doubt([("/a", VERSION)]), "digest mismatch in /a 3.7: the server should verify its copy"),
+    (Ping(), "get the balancer's current epoch"),
+    (Relay(encode(Ping()), 1.0), "forward to the leader: get the balancer's current epoch"),
     (Pong("balancer", 0, 4), "epoch 4"),
     (Reserve(bytes(16), 3, [PutPage("/a", 5000, b"")], 2, 9.0, [1]),
      "reserve space for /a, 4.9 KiB, 2 copies, not on web-1"),
@@ -316,10 +316,10 @@ SAYS = [
     (Commit(bytes(16), VERSION, 1, [CommitPage(0, "/a", 5, bytes(32), "", 0.0)]), "make 1 page durable"),
     (Commit(bytes(16), VERSION, 1, [CommitPage(0, "/a", 5, bytes(32), "", 0.0)], True),
      "make 1 page durable, data included"),
-    (Committed(8), "fsynced as change 8 of this server"),
-    (Await(bytes(16), 1, 1.0), "wait up to 1 s for copy 2 or the outcome"),
+    (Committed(8), "fsynced as change 8 on this server's disk"),
+    (Await(bytes(16), 1, 1.0), "wait up to 1 s for progress or the outcome (1 copy stored so far)"),
     (Await(bytes(16), 1 << 16, 1.0), "wait up to 1 s for the outcome"),
-    (Outcome("open", VERSION, 1, 2, True), "open, 1 of 2 copies, the primary is lost"),
+    (Outcome("open", VERSION, 1, 2, True), "open, 1 of 2 copies, the primary server failed"),
     (Outcome("visible", VERSION, 0, 0), "visible"),
     (Outcome("conflict", VERSION, 2, 2, text="too late"), "conflict, 2 of 2 copies: too late"),
     (Error("try-again", "x" * 150, 0.2), f"try-again: {'x' * 99}…; retry in 0.2 s"),

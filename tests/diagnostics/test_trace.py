@@ -226,7 +226,7 @@ def test_waiting_for_a_holder_is_told_once_and_then_routine() -> None:
     library.pages["/a"], library.later = (1, b"x", [1]), []
     hand.run()
     locates = [step for step in hand.steps if step.message in ("locate", "located")]
-    assert [step.note for step in locates[2:6:2]] == ["retry: no replica was ready"] * 2
+    assert [step.note for step in locates[2:6:2]] == ["retry: no server with a replica was ready"] * 2
     assert [step.is_routine for step in locates[:5]] == [False] * 4 + [True]
     assert all(step.is_routine for step in locates[4:-1]) and not locates[-1].is_routine
 

@@ -31,7 +31,7 @@ def test_slow_requests_that_others_did_not_wait_for_are_no_stall() -> None:
     found = hidden(report([0.001] * 50_000 + [1.0] * 7))
     assert found is not None
     assert found.p99_s == 0
-    assert "Use `--rate 2000` to measure their full effect." in to_text(report([0.001] * 50_000))
+    assert "Use --rate 2000 to measure their full effect." in to_text(report([0.001] * 50_000))
 
 
 def test_open_load_hides_none() -> None:
