@@ -95,11 +95,11 @@ def prepared(directory: Path, site: str, data: bytes) -> tuple[Contents, Publish
 def test_releases_outlast_puts_and_removals_and_come_back_from_a_backup(dws: Dws, client: Client) -> None:
     one, two = write(Path("one"), a=b"1", b=LARGE, c=b""), write(Path("two"), a=b"2", moved=LARGE)
     client.put({"/blog/old": b"old"})
-    assert "release 2 of /blog/ is shown in place of 1" in dws("deploy one --to blog/").stdout
+    assert "release 2 of /blog/ is active in place of release 1" in dws("deploy one --to blog/").stdout
     assert client.get("/blog/old") == b"old"
     assert json.loads(dws("deploy two --to /blog --preview --json").stdout)["sent_files"] == 1
     assert "visitors do not see" in dws("put two --to /blog --delete -y").stderr
-    assert "release 1 consists of the put pages" in dws("rm -r -y /blog").stderr
+    assert "release 1 consists of `dws put` pages" in dws("rm -r -y /blog").stderr
     assert "that are deleted" in dws("rollback /blog", 1).stderr
     dws("rm /blog/_dws-releases/state", 2)
     dws("put one --to /blog/_dws-releases", 2)
@@ -169,7 +169,7 @@ def test_a_restore_shows_the_saved_release_and_keeps_later_ones(dws: Dws, client
     dws("deploy two --to /saved")
     assert "of /saved/ is 1 in the backup, and 2 now" in dws("restore saved /saved", 5).stderr
     assert shown(client, "/saved") == two
-    assert "release 3 of /saved/ is shown" in dws("restore saved /saved --overwrite").stderr
+    assert "release 3 of /saved/ is active" in dws("restore saved /saved --overwrite").stderr
     assert shown(client, "/saved") == one
     assert "restored 0 pages" in dws("restore saved /saved").stdout
     dws("rollback /saved")
@@ -317,7 +317,7 @@ def test_a_deploy_tells_what_it_drops_and_covers(dws: Dws) -> None:
     assert not dws("deploy site --to /outer/css").stderr
     write(Path("site"), a=b"2")
     told = dws("deploy site --to /outer --keep 1").stderr
-    assert "/outer/css/ hides" in told and "no longer kept: release 1" in told and "keeps 1 release," in told
+    assert "/outer/css/ hides" in told and "removed old releases: 1" in told and "keeps 1 release," in told
 
 
 def test_a_rollback_withdraws_a_file_if_it_is_told_to(dws: Dws) -> None:

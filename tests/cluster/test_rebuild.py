@@ -53,7 +53,7 @@ def test_a_server_killed_while_it_is_read_is_left_out_and_keeps_what_only_it_has
         assert wire.ask(servers, hello).code == "try-again"
     for text in (
         f"waiting for {victim}",
-        f"{victim} has sent no manifest data",
+        f"{victim} has sent none of its page list",
         f"servers not read: {victim}",
     ):
         running.wait_logged("balancer", text)
@@ -86,7 +86,7 @@ def test_a_rebuild_that_is_ended_changes_nothing(cluster: Make) -> None:
     running.start("balancer")
     with Wire() as wire:
         wire.ask(f"tcp://127.0.0.1:{running.port + 1}", hello)
-    running.wait_logged("balancer", "waits for web-2")
+    running.wait_logged("balancer", "waiting for web-2")
     running.stop("balancer")
     assert "was interrupted; the catalog was not changed" in running.log("balancer")
     node.arguments.remove("--rebuild")

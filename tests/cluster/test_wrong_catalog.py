@@ -76,12 +76,12 @@ def test_an_older_copy_of_the_catalog_is_behind(cluster: Make) -> None:
         )
     running.kill("balancer")
     running.add("balancer-older", data="older")
-    refused(running, "balancer-older", "old copy", f"has seen decision {decision}", "--rebuild")
+    refused(running, "balancer-older", "old copy", f"has seen catalog change {decision}", "--rebuild")
     right_one_again(running)
     # Now it lacks a start as well.
     running.stop("balancer")
     running.add("balancer-oldest", data="oldest")
-    refused(running, "balancer-oldest", "old copy", "does not know start 2", "--rebuild")
+    refused(running, "balancer-oldest", "old copy", "no record of balancer run 2", "--rebuild")
     right_one_again(running)
 
 
