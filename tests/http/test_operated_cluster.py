@@ -44,7 +44,7 @@ def test_gateway_and_web_server_log_requests_and_tell_of_their_certificate(tmp_p
 
         for url in (cluster.gateway, cluster.http_endpoints()["web-1"]):
             assert get(url, "/assets/", ("X-Forwarded-For", "192.0.2.7"))[0] == 200
-            assert get(url, "/", ("Host", "a.test")) == (400, "the request has more than one Host\n")
+            assert get(url, "/", ("Host", "a.test")) == (400, "the request has more than one Host header\n")
         eventually(lambda: are_good() == {"gateway": False, "web-1": False}, "both have expired")
         offsets_s = eventually(lambda: by_node(cluster.gateway, "dws_clock_offset_seconds"), "clocks")
         assert all(-WITHIN_S < offset_s <= 0 for offset_s in offsets_s.values())
