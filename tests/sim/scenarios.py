@@ -58,7 +58,7 @@ def late(world: World) -> None:
     world.observer.let_through = lambda server, frame, then=world.observer.let_through: (  # type: ignore[method-assign, misc]
         jobs.append((server, frame)), then(server, frame)
     )  # fmt: skip
-    asked = world.balancer._server_asked
+    asked = world.balancer._on_server_request
 
     def server_asked(peer: int, frame: bytes, body: memoryview, data: Any) -> None:
         message = messages.decode_server_request(body)
@@ -68,7 +68,7 @@ def late(world: World) -> None:
             body = memoryview(encode(replace(message, changes=message.changes[1:])))
         asked(peer, frame, body, data)
 
-    world.balancer._server_asked = server_asked  # type: ignore[method-assign]
+    world.balancer._on_server_request = server_asked  # type: ignore[method-assign]
 
     def repeat() -> None:
         if jobs:
@@ -356,7 +356,7 @@ def abandon(world: World) -> None:
 def straggling(world: World) -> None:
     """Removals and questions for an outcome are held up on their way, and arrive when their client may be
     gone."""
-    rng, asked = Random(f"straggling {world.seed}"), world.balancer._client_asked
+    rng, asked = Random(f"straggling {world.seed}"), world.balancer._on_client_request
 
     def arrive(machine: object, *request: Any) -> None:
         if world.balancer.up and world.balancer.machine is machine:
@@ -369,7 +369,7 @@ def straggling(world: World) -> None:
         else:
             asked(peer, frame, body, data)
 
-    world.balancer._client_asked = client_asked  # type: ignore[method-assign]
+    world.balancer._on_client_request = client_asked  # type: ignore[method-assign]
 
 
 # -- two servers that cannot talk ---------------------------------------------------------------------
