@@ -26,7 +26,10 @@ LINES_MAX = 30
 VARYING = ("send.py", "ticker.py")
 RUN_WITHIN_S = 120.0
 #: What is logged when a server is slow to start.
-WAITING = re.compile(r"nothing is listening at \S+; waiting\n")
+WAITING = re.compile(
+    r"(nothing is listening at \S+|expected a \w+ at \S+; connected, but the peer has not replied yet)"
+    r"; waiting\n"
+)
 #: Lines for a function: it notes its process in the file "begun", and stays until there is the file "go".
 HELD = """import os, time
     open("begun", "a").write(f"{os.getpid()}\\n")
