@@ -28,10 +28,15 @@ def _number(text: str) -> float:
     return float(text.replace(",", ""))
 
 
+def is_plain_number(text: str) -> bool:
+    """Return True if `text` is a number without a unit."""
+    return re.fullmatch(rf"(?:{_NUMBER})(?:e[-+]?\d+)?|inf", text.strip().lower()) is not None
+
+
 def parse_duration(text: str) -> float:
     """Return the seconds in a duration such as `50ms`, `1h30m` or `2 weeks`. A plain number means seconds."""
     cleaned = text.strip().lower()
-    if re.fullmatch(rf"(?:{_NUMBER})(?:e[-+]?\d+)?|inf", cleaned):
+    if is_plain_number(cleaned):
         return _number(cleaned)
     if re.fullmatch(f"(?:{_DURATION_PART})+", cleaned):
         parts = re.findall(_DURATION_PART, cleaned)

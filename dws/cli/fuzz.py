@@ -10,11 +10,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.cli import exits, output
+from dws.cli import exits, output, times
 from dws.errors import ConfigError
 from dws.sim.options import FAULTS, PLACES, drawn
 
@@ -54,6 +55,7 @@ def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, 
     return names
 
 
+_time_option: Final = partial(click.option, metavar="TIME", callback=times.seconds)
 #: Flags that override the values derived from a seed. Their names match dws.sim.options.Options.
 _FLAGS: Final = (
     click.option("--servers", type=int, metavar="N", help="Number of web servers."),
@@ -63,27 +65,23 @@ _FLAGS: Final = (
     click.option("--copies", type=int, metavar="N", help="Number of replicas of each page."),
     click.option("--pages", type=int, metavar="N", help="Number of distinct page names that clients use."),
     click.option("--policy", metavar="NAME", help="Load-balancing policy for choosing a replica."),
-    click.option("--seconds", type=float, metavar="S", help="Virtual seconds of client work and faults."),
-    click.option(
-        "--calm", "calm_s", type=float, metavar="S", help="Time allowed to converge after the faults end."
-    ),
-    click.option("--think", "think_s", type=float, metavar="S", help="Mean pause between a client's calls."),
+    _time_option("--seconds", help="Virtual seconds of client work and faults."),
+    _time_option("--calm", "calm_s", help="Time allowed to converge after the faults end."),
+    _time_option("--think", "think_s", help="Mean pause between a client's calls."),
     click.option("--faults", metavar="NAME,…", callback=_faults, help="Faults to inject, or none, or all."),
-    click.option("--fault-every", "fault_s", type=float, metavar="S", help="Mean time between faults."),
-    click.option("--delay", "delay_s", type=float, metavar="S", help="Maximum network delay of a message."),
-    click.option("--late", "late_s", type=float, metavar="S", help="Maximum added delay of 10% of messages."),
-    click.option("--far", "far_s", type=float, metavar="S", help="Maximum extra latency of remote hosts."),
+    _time_option("--fault-every", "fault_s", help="Mean time between faults."),
+    _time_option("--delay", "delay_s", help="Maximum network delay of a message."),
+    _time_option("--late", "late_s", help="Maximum added delay of 10% of messages."),
+    _time_option("--far", "far_s", help="Maximum extra latency of remote hosts."),
     click.option(
         "--line", "line_bytes_s", type=float, metavar="BYTES", help="Slowest network link, in bytes/s."
     ),
-    click.option("--fsync", "fsync_s", type=float, metavar="S", help="Maximum duration of an fsync."),
+    _time_option("--fsync", "fsync_s", help="Maximum duration of an fsync."),
     click.option("--hwm", type=int, metavar="N", help="High-water mark (queue limit) of sockets."),
     click.option("--log", "log_max", type=int, metavar="N", help="Entries in each web server's change log."),
     click.option("--large", type=float, metavar="SHARE", help="Fraction of puts of 1 MiB or more."),
     click.option("--rebalance", type=bool, metavar="yes|no", help="Let clients request a rebalance."),
-    click.option(
-        "--max-stale", "max_stale_s", type=float, metavar="S", help="Maximum staleness of one client's reads."
-    ),
+    _time_option("--max-stale", "max_stale_s", help="Maximum staleness of one client's reads."),
     click.option("--places", metavar="|".join(PLACES), help="Server layout; hosts: two servers per host."),
     click.option("--regions", type=int, metavar="N", help="Number of regions."),
     click.option("--places-change", type=bool, metavar="yes|no", help="Let servers restart in a new region."),

@@ -10,7 +10,7 @@ from dws.cli.session import Session, setting_options
 from dws.config import PROXY
 from dws.errors import ConfigError
 from dws.runtime.processes import AccessLogSettings
-from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, config_setting, declared_for
+from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, Setting, config_setting, declared_for
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
 _Struct = TypeVar("_Struct", bound=Struct)
@@ -39,8 +39,7 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
     """Return the settings of one kind of node by name. The cluster-wide Config is under the key `config`."""
     values: Values = {}
     for setting in declared_for(role):
-        # A cluster takes the settings that its nodes share from the gateway's table in dws.toml.
-        table = role if role != CLUSTER else "gateway" if "gateway" in setting.roles else setting.roles[0]
+        table = _cluster_table(setting) if role == CLUSTER else role
         values[setting.field] = session.settings.of(table).get(setting.key, session.flags.get(setting.key))
     flags = {field: session.flags.get(f"config.{field}") for field in CONFIG_FLAGS}
     values["config"] = session.settings.config(flags, pairs)
@@ -49,6 +48,11 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
     if values.get("max_stale_s") and values["mode"] != PROXY:
         raise ConfigError("--max-stale requires proxy mode, because a redirect must point to a live server")
     return values
+
+
+def _cluster_table(setting: Setting) -> str:
+    """Return the dws.toml table from which a cluster reads a setting. Shared ones come from the gateway's."""
+    return "gateway" if "gateway" in setting.roles else setting.roles[0]
 
 
 def check_http_files(values: Values) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.cli import exits, output
+from dws.cli import exits, output, times
 from dws.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -32,7 +32,10 @@ success, 10 if an invariant was violated, and 11 if the cluster did not converge
 @click.option("--pages", type=int, default=100_000, show_default=True, help="Total number of pages.")
 @click.option("--copies", type=int, default=2, show_default=True, help="Number of replicas of each page.")
 @click.option("--clients", type=int, default=10, show_default=True, help="Number of simulated clients.")
-@click.option("--seconds", type=float, default=3.0, show_default=True, help="Virtual seconds of client work.")
+@click.option(
+    "--seconds", default="3s", metavar="TIME", callback=times.seconds, show_default=True,
+    help="Virtual duration of client work.",
+)  # fmt: skip
 @click.option("--regions", type=int, default=1, show_default=True, help="Regions to spread the servers over.")
 @click.option("--kill", type=int, help="Number of servers to kill.  [default: 1, or a whole region]")
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Random seed.")

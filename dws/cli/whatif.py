@@ -1,6 +1,5 @@
 """The `dws sim whatif` command, which compares load-balancing policies on a modelled cluster."""
 
-import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,23 +11,15 @@ import msgspec
 
 from dws.cli import exits, output
 from dws.cli.session import Session, json_option, pass_session
+from dws.cli.times import seconds
 from dws.units import parse_size
 
 if TYPE_CHECKING:
     from dws.sim.demand import Progress, RequestSchedule
     from dws.sim.whatif import PolicyResult, StudyResult
 
-_TIME: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(s|ms|us|µs)?")
-_TIME_UNITS: Final = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, None: 1.0}
 #: Options that conflict with --trace, because the trace determines their values.
 _SET_BY_TRACE: Final = ("rate", "skew", "pages", "requests")
-
-
-def _seconds(_: Any, parameter: click.Parameter, text: str | None) -> float | None:
-    match = _TIME.fullmatch(text) if text is not None else None
-    if text is not None and not match:
-        raise click.BadParameter(f"{text!r} is not a duration such as 0.001, 1ms or 50us", param=parameter)
-    return float(match[1]) * _TIME_UNITS[match[2]] if match else None
 
 
 def _bytes(_: Any, parameter: click.Parameter, text: str | None) -> int | None:
@@ -69,7 +60,7 @@ docs/design/simulation.md lists what the model leaves out.
 )
 @click.option("--workers", type=int, metavar="N", help="Concurrent requests per server.  [default: 1]")
 @click.option(
-    "--service-time", "service_s", metavar="TIME", callback=_seconds,
+    "--service-time", "service_s", metavar="TIME", callback=seconds,
     help="Mean time to serve one request, such as 1ms or 50us.  [default: 1ms]",
 )  # fmt: skip
 @click.option(
@@ -142,8 +133,9 @@ def report(findings: "StudyResult") -> str:
     study = findings.study
     repair = findings.outcomes[0].repair
     lines = [
-        f"servers   {study.servers:,} with {study.workers} workers each, {study.service} service time of"
-        f" {output.duration_text(study.service_s)}: capacity {study.capacity:,.0f} requests/s",
+        f"servers   {study.servers:,} with {study.workers} worker{'s' * (study.workers != 1)} each,"
+        f" {study.service} service time of {output.duration_text(study.service_s)}:"
+        f" capacity {study.capacity:,.0f} requests/s",
         f"pages     {study.pages:,}, {study.copies} copies, uploaded {study.batch:,} at a time;"
         f" the most popular page gets {findings.most_wanted:.3%} of all requests",
         f"requests  {findings.requests:,} at {findings.rate:,.0f}/s: {findings.load:.1%} of capacity,"
