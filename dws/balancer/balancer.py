@@ -98,8 +98,14 @@ TICK_S: Final = 0.1
 
 
 class Balancer:
-    """The state machine of an active balancer. `head`, `records`, `outcome_of` and `knows_start` come from
-    the on-disk catalog. A standby that becomes the leader passes its in-memory state as `records`."""
+    """The state machine of the balancer that serves clients.
+
+    Args:
+        head: The on-disk catalog's metadata, such as the cluster id and the known servers.
+        records: The catalog's pages, or the in-memory state of a standby that has become the leader.
+        outcome_of: Looks up a committed write by its batch id.
+        knows_start: Returns True if the catalog recorded this earlier start of a balancer.
+    """
 
     def __init__(
         self,
@@ -115,8 +121,8 @@ class Balancer:
         self._knows_start = knows_start
         self._config = config
         self.rng = Random(rng.getrandbits(64))
-        """The random generator for lookups only. Event recordings omit lookups, so sharing a generator with
-        other code would make replays diverge."""
+        """The random generator for page lookups only. Recordings for `dws sim replay` omit lookups, so
+        sharing a generator with other code would make replays diverge."""
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
         """Socket counters of the I/O layer, by source, for status reports."""
@@ -133,7 +139,7 @@ class Balancer:
         self.decisions = CommitQueue(head)
         self.leases = Leases(head, config.lease_s, self.counters)
         self.inherits_leases = head.epoch > 1 and config.lease_s > 0
-        """True if an earlier run of the balancer may have granted cache leases."""
+        """True if clients may still hold cache leases that the balancer granted before it restarted."""
         self.partitions = Partitions(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.dispatcher, self.partitions)
         placement = Placement(*parts, config.copies, rng)
@@ -304,7 +310,7 @@ class Balancer:
         return effects + self.maintenance.record_place(server) + self._changed([server], now)
 
     def _stop_serving(self, proof: DwsError, now: float) -> Effects:
-        """Disconnect all web servers from an outdated catalog, which may lack pages that they store."""
+        """Disconnect all web servers because the balancer's catalog is an old copy and may lack pages."""
         effects: Effects = []
         followers = self.members.mark_outdated(proof)
         for server in followers:
@@ -315,7 +321,7 @@ class Balancer:
         return effects + self._changed(followers, now)
 
     def _by_incarnation(self, incarnation: int) -> Server | None:
-        # Incarnation numbers end in 32 random bits. A collision is treated as an unknown server.
+        # A server's process start id ends in 32 random bits. A collision is treated as an unknown server.
         same = [s for s in self.members.by_number.values() if s.incarnation == incarnation and incarnation]
         return same[0] if len(same) == 1 else None
 
@@ -476,7 +482,8 @@ class Balancer:
                 self.partitions.renewed(server.number)
                 effects.append(Disconnect(server.number))
             elif server.incarnation and server.number not in self.health:
-                # A dead server came back without a Hello: its sockets are closed and its inventory is stale.
+                # A dead server came back without registering: its sockets are closed and its page list is
+                # stale.
                 effects.append(Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
                 effects += self.sync.begin(server)
                 self.dispatcher.worker(server.number, server.incarnation)

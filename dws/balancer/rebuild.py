@@ -31,7 +31,7 @@ _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.5
 #: The interval between progress messages.
 PROGRESS_S: Final = 5.0
-#: Decision numbers jump by this much, past any number that an offline server may have seen.
+#: A rebuild raises the catalog change number by this much, past any that an offline server may have seen.
 _DECISION_STEP: Final = 1 << 32
 _NOT_RECOVERED: Final = (
     "a rebuild cannot recover expiry times: pages that were put with --keep are now permanent. Pages stored"
@@ -74,8 +74,8 @@ class _Reading(Purpose, frozen=True):
 
 
 class Rebuild:
-    """Rebuilds a lost catalog from the web servers. `epoch` (the last balancer run number) and `expected`
-    (the known servers) come from the old catalog. Without one, they are 0 and []."""
+    """Rebuilds a lost catalog from the web servers. `epoch` (the number of balancer starts so far) and
+    `expected` (the known servers) come from the old catalog. Without one, they are 0 and []."""
 
     def __init__(
         self, epoch: int, expected: list[KnownServer], config: Config, new_cluster: bytes, now: float

@@ -2,11 +2,11 @@
 
 A request is rejected, answered directly, forwarded to the leader, or turned into an event for the current
 state machine. The real and the simulated I/O layer only carry out the result. Every request gets one reply,
-except for hellos that this balancer must not answer, which their senders repeat.
+except for registrations that this balancer must not answer, which their senders repeat.
 
-Cache leases never outlast the leader lease, so a new leader need not wait for them. A restarted single
-balancer has no such guarantee, and its catalog may contain decisions that lease holders never saw. It
-therefore delays client requests until all leases from its previous run have expired.
+Clients may cache lookups while they hold a lease. These leases never outlast the leader's own lease, so a new
+leader need not wait for them. A restarted single balancer has no such guarantee, and its catalog may contain
+changes that those clients never saw. It therefore delays client requests until all older leases have expired.
 """
 
 from collections.abc import Callable, Sequence
@@ -53,7 +53,7 @@ from patterns.request_reply import HEADER_BYTES, Replier
 #: The two ports for requests.
 CLIENTS, SERVERS = 0, 1
 #: A request's route is its port, or this value for a client request that another balancer forwarded to the
-#: server port. The route is stored in the lowest bits of a token, and the port in the route's lowest bit.
+#: server port. The route is stored in the lowest bits of the request's id, and the port in its lowest bit.
 _RELAYED: Final = 3
 _ROUTE_BITS: Final = 2
 
@@ -85,8 +85,8 @@ class PendingRelay(Struct, frozen=True):
 class Relays:
     """Limits the client requests that a standby balancer forwards to the leader.
 
-    The leader never forwards, so there are no loops. Each client gets one reply: the leader's, or an Error
-    with an empty `leader` after a timeout.
+    The leader never forwards, so there are no loops. Each client gets one reply: the leader's, or after a
+    timeout an error that names no leader to redirect to.
     """
 
     def __init__(self) -> None:
@@ -193,8 +193,11 @@ class RequestRouter:
             return Error(BadRequest.code, text[:_TEXT_MAX])
 
     def _unwrap(self, relay: Relay, user: str) -> Any:
-        """Handle a client's request to reach the leader: prepare to forward it, or unwrap it if this is the
-        leader or none is known. May return an Error."""
+        """Handle a request that a client asked to have forwarded to the leader balancer.
+
+        Prepare to forward it, or decode it for local handling if this is the leader or none is known. May
+        return an error.
+        """
         if self.key_refusal is not None and (refusal := self.key_refusal(user, relay)):
             return refusal
         if self.log_refusal is not None and (away := self.log_refusal()) and away.leader:
@@ -340,6 +343,6 @@ class RequestRouter:
 
 
 def _encoded(route: int, answer: Any) -> bytes:
-    """Encode a reply, wrapping it in a RelayReply if another balancer forwarded the request."""
+    """Encode a reply, wrapping it for the balancer that forwarded the request, if there is one."""
     body = encode(answer)
     return encode(RelayReply(body)) if route == _RELAYED else body

@@ -5,7 +5,7 @@ and a msgpack array. The start frame comes first, then a balancer's catalog reco
 an end frame.
 
 Every input of the state machine is recorded, so that it can be replayed:
-- Events and their times. A reply refers to its request by a sequence number.
+- Events and their times. Requests are numbered, and a reply refers to its request by that number.
 - The results of disk reads during each event, in order.
 - Changes made by lookups (server loads) and page reads (load counters) since the previous event. These calls
   (the "data plane") bypass events, and recording each one would cost more than the call itself. Only a lookup
@@ -108,8 +108,8 @@ NOTHING: Final = Raw(encode(None))
 
 
 class ChecksumChain:
-    """Chained checksums. Each covers its frame and all earlier ones, which detects changed or moved frames.
-    """
+    """Computes a checksum for each frame of a recording. It covers all earlier frames too, and so detects
+    changed or moved frames."""
 
     def __init__(self) -> None:
         self.last = bytes(8)
@@ -122,7 +122,7 @@ class ChecksumChain:
 
 
 class EventSchema(Struct):
-    """An event class and the decoders for its fields.
+    """How to decode one type of recorded event: its class and a decoder per field.
 
     `needed` counts the fields without a default. The other fields may be missing from older recordings.
     """
@@ -185,7 +185,7 @@ def _reads(store: Any, names: Iterable[str]) -> dict[str, Callable[[bytes], Any]
     return decoders
 
 
-#: Store methods that are not recorded: those that read nothing, and data-plane reads, which no event causes.
+#: Store methods that are not recorded: those that read nothing, and page reads that bypass the state machine.
 _UNRECORDED_METHODS: Final = ("commit", "close", "get_each")
 PAGE_STORE_NAMES: Final = tuple(
     name for name in vars(PageStore) if not name.startswith("_") and name not in _UNRECORDED_METHODS

@@ -53,7 +53,7 @@ class Recorder:
     2. Create the state machine, wrapping its store with `records`, `noting` or `reading`.
     3. Call `begin(machine)`. From then on, use `handle` and, for a balancer, `locate`.
     4. Call `end(reason)`.
-    Once the sink is full, calls are passed to the state machine without being recorded.
+    Once the recording is full, calls are passed to the state machine without being recorded.
     """
 
     def __init__(self, sink: Sink, start: BalancerStart | WebServerStart) -> None:
@@ -84,7 +84,7 @@ class Recorder:
             self._write(Records(group))
 
     def noting(self, name: str, read: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a store's read method so that its results are recorded while an event is being handled."""
+        """Wrap a store's read method so that its results go into the recording of the current event."""
 
         def noted(*arguments: Any) -> Any:
             value = read(*arguments)

@@ -11,7 +11,7 @@ from dws.balancer.core.effects import Persist
 from dws.effects import Effects
 from dws.stores.interface import CatalogHead, Decision
 
-#: A callback that runs when a decision is durable: (decision number, now) → effects.
+#: A callback that runs when a catalog change is durable: (change number, now) → effects.
 Done = Callable[[int, float], Effects]
 
 #: The maximum number of recently changed page names kept for open batches. Beyond it the oldest are dropped,

@@ -14,7 +14,7 @@ class Push(Effect):
 
 
 class Ask(Effect):
-    """Send a request to a web server. The reply or the timeout comes back as an event with `tag`."""
+    """Send a request to a web server. `tag` is returned with the reply or timeout to identify the request."""
 
     server: int
     message: object
@@ -45,8 +45,9 @@ class Persist(Effect):
 class Rebuilt(Effect):
     """Write the catalog that was rebuilt from the web servers' page lists, then start the balancer on it.
 
-    `epoch` is the new catalog's first run number. `decision` exceeds every catalog change number that a web
-    server has seen, and `starts` lists the earlier balancer runs that the web servers remember.
+    `epoch` is the initial value of the catalog's counter of balancer starts. `decision` exceeds every catalog
+    change number that a web server has seen. `starts` lists the earlier balancer starts that servers
+    remember.
     """
 
     cluster: bytes
@@ -61,8 +62,8 @@ class Rebuilt(Effect):
 
 
 class Transact(Effect):
-    """Run a transaction on etcd. The response or the failure is reported back with `tag`. `lane` selects the
-    worker pool. A transaction never waits for transactions in another pool."""
+    """Run a transaction on etcd. `tag` is returned with the response or failure to identify the request.
+    `lane` selects the worker pool. A transaction never waits for transactions in another pool."""
 
     lane: int
     transaction: Transaction
@@ -87,7 +88,7 @@ class Lead(Effect):
 
 
 class EndRun(Effect):
-    """End this run of the balancer and restart it from the catalog on disk.
+    """Stop the balancer and restart it from the catalog on disk.
 
     If `error` is set, an operator must intervene first. If `copy` is set, the catalog must first be replaced
     by a copy of another balancer's catalog.

@@ -1,6 +1,7 @@
 """Sends copy and delete jobs to web servers, using one dispatcher (patterns/jobs.py) per server.
 
-Jobs carry the balancer's run id and catalog change number, so servers can reject jobs from a wrong catalog.
+Jobs carry the balancer's start count and latest catalog change number, so that a web server can reject jobs
+that are based on an outdated catalog.
 """
 
 from collections.abc import Sequence
@@ -34,7 +35,7 @@ class JobDispatcher:
             )  # fmt: skip
 
     def worker(self, number: int, incarnation: int | None) -> None:
-        """Set which run of a web server receives its jobs. None pauses sending while it is unreachable."""
+        """Address a web server's jobs to its process with this start id, or pause sending if it is None."""
         self._dispatchers[number].worker(incarnation)
 
     def has_room(self, number: int) -> bool:

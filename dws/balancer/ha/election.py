@@ -2,11 +2,12 @@
 
 Guarantees:
   - At most one balancer serves clients at a time. The leader serves only until ANSWERS_S after it *sent* its
-    last successful lease renewal. A follower takes over only after it has *seen* no renewal for LEASE_S.
-  - A new leader has the whole log: the takeover transaction also appends a start entry, and succeeds only if
-    the candidate has applied the last entry.
-  - Safety does not rest on the lease alone: each log entry is written only if its writer is still the leader.
-  - The leader keeps its lease if etcd responds within ANSWERS_S - ALIVE_EVERY_S, because renewals overlap.
+    last successful lease renewal. A follower takes over only after it has *seen* no renewal for LEASE_S. - A
+        new leader has the whole log: the takeover transaction also appends a "new leader" entry, and succeeds
+        only if
+    the candidate has applied the last entry. - Safety does not rest on the lease alone: each log entry is
+        written only if its writer is still the leader. - The leader keeps its lease if etcd responds within
+        ANSWERS_S - ALIVE_EVERY_S, because renewals overlap.
 
 Clocks must drift by less than LEASE_S - ANSWERS_S per LEASE_S, and must keep running while a host sleeps.
 
@@ -61,9 +62,9 @@ POLL_EVERY_S: Final = 0.2
 POLL_RETRY_S: Final = 0.5
 #: After this long without a renewal the leader may be down, so clients are no longer redirected to it.
 SILENT_S: Final = 0.9
-#: The interval between quorum reads, which also verify the local position in the log.
+#: The interval between a follower's quorum reads from etcd, which also verify its position in the log.
 CHECK_EVERY_S: Final = 5.0
-#: The next such check waits at least this multiple of the previous check's duration.
+#: After verifying its log position, a follower waits at least this many times as long as that took.
 _CHECKED_SHARE: Final = 10
 STATUS_EVERY_S: Final = 1.0
 #: A leader steps down after this long without a response from etcd. Its renewals might still be arriving,
@@ -77,7 +78,7 @@ STUCK_S: Final = 10.0
 
 
 class LogSettings(Struct, frozen=True):
-    """Settings for log retention and cluster bootstrap.
+    """Settings for creating and trimming the log of catalog changes that balancers share in etcd.
 
     At least `kept_least` entries are kept for balancers that restart. Up to `kept_bytes` are kept for a
     lagging follower; one that lags further must copy the catalog. A balancer with an empty catalog waits
@@ -97,9 +98,9 @@ LEASE_LANE: Final = 0
 LOG_LANE: Final = 1
 #: Worker pool → maximum requests in flight. Renewals fill the lease pool if etcd does not respond.
 LANES: Final = {LEASE_LANE: 6, LOG_LANE: 6}
-#: A slower response to a lease request is useless, because the lease has expired by then.
+#: The timeout for etcd requests about the leader lease. After this long, the lease has expired anyway.
 _LEASE_TIMEOUT_S: Final = ANSWERS_S
-#: etcd itself abandons a write after this long.
+#: The timeout for writes to the log in etcd. etcd itself abandons a write after this long.
 _LOG_TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.05
 
@@ -114,7 +115,8 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 
 
 class LeaderPoll(Purpose, frozen=True):
-    """Identifies an etcd read of the leader and the last log entry number. `checks` marks a quorum read."""
+    """Identifies a request that asks etcd for the current leader and the number of the last log entry.
+    `checks` is True if the reply must come from a quorum, not from a single member that may lag."""
 
     checks: bool
     asked_at: float
@@ -154,8 +156,8 @@ class _Proposal(Struct, frozen=True):
 class LeaderElection:
     """The leader election state machine of one balancer, from its start until it must restart.
 
-    `me` identifies this balancer. `position` (in the etcd log), `cluster` and `epoch` come from the local
-    catalog, and `is_new` is True if that catalog is empty.
+    `me` identifies this balancer. `position` (in the etcd log), `cluster` and `epoch` (the number of leader
+    starts so far) come from the local catalog, and `is_new` is True if that catalog is empty.
     """
 
     def __init__(

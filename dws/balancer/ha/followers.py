@@ -14,10 +14,10 @@ from dws.errors import Refused, TryAgain
 from dws.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
 from dws.stores.shared_log import Item
 
-#: A follower without a status update for this long is away. Log trimming no longer waits for it.
+#: A follower balancer that publishes no status for this long is offline. Log trimming stops waiting for it.
 AWAY_S: Final = 10.0
 FORGET_S: Final = 86_400.0
-#: The retry delay for a forget request. By then the leader has read the status records again.
+#: The retry delay for a request to forget a balancer. By then the leader has reread the statuses in etcd.
 _ASK_AGAIN_S: Final = 0.3
 
 

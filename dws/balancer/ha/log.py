@@ -44,7 +44,8 @@ class LogIdentity(Struct, array_like=True, frozen=True):
 
 
 class Leader(Struct, array_like=True, frozen=True):
-    """The current leader. `id` identifies one run of that balancer, and `endpoint` is its client port."""
+    """The leader balancer as recorded in etcd. `id` changes at each restart; `endpoint` is its client port.
+    """
 
     id: bytes
     epoch: int
@@ -54,7 +55,7 @@ class Leader(Struct, array_like=True, frozen=True):
 
 
 class FollowerStatus(Struct, array_like=True, frozen=True):
-    """The progress that a follower balancer publishes in etcd. `id` identifies one run of that balancer."""
+    """The progress that a follower balancer publishes in etcd. `id` changes at each restart."""
 
     id: bytes
     name: str
@@ -92,8 +93,8 @@ def next_step(position: Position, entry: LogEntry, value: bytes) -> LogStep:
 
 
 class EntrySizes:
-    """Tracks the sizes of recently applied log entries, so that the log can be trimmed to a byte limit.
-    Entries from before this run are not counted. They were kept within the same limit."""
+    """Tracks the sizes of recent entries of the log in etcd, so that it can be trimmed to a byte limit.
+    Entries from before this balancer started are not counted. They were kept within the same limit."""
 
     def __init__(self) -> None:
         self._sizes: deque[tuple[int, int]] = deque()

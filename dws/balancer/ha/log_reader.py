@@ -32,7 +32,8 @@ _TIMEOUT_S: Final = 3.0
 
 
 class LogRead(Purpose, frozen=True):
-    """Identifies a read of the etcd log after `position`. With `checks`, it also rereads that entry."""
+    """Identifies a request for the etcd log entries after `position`. If `checks` is True, the entry at
+    `position` is read too, to verify that it matches the local catalog."""
 
     position: Position
     checks: bool
@@ -40,7 +41,7 @@ class LogRead(Purpose, frozen=True):
 
 
 class ReadResult(Struct, frozen=True):
-    """The entries read from the log. `is_known` is False if etcd now holds a different log, or none."""
+    """The entries read from the log in etcd. `is_known` is False if that log was replaced or deleted."""
 
     steps: list[LogStep]
     is_known: bool = True
@@ -53,7 +54,7 @@ class LogReader:
         self.is_asking = False
 
     def ask(self, identity: LogIdentity, position: Position, checks: bool, now: float) -> Transact:
-        """Return a request for the entries after `position`. Only one request may be in flight."""
+        """Return an etcd request for the log entries after `position`. Only one may be in flight."""
         assert not self.is_asking
         self.is_asking = True
         checks_own = checks and bool(position.digest)
@@ -69,7 +70,8 @@ class LogReader:
         self._count = 1
 
     def answered(self, tag: LogRead, answer: Transacted, now: float) -> ReadResult | EndRun:
-        """Return the log entries in etcd's response, or `EndRun` if they do not continue the catalog."""
+        """Return the log entries in etcd's response, or an order to stop or restart the balancer if they do
+        not follow on from the last entry in its catalog."""
         self.is_asking = False
         if not answer.done:
             return ReadResult([], is_known=False)

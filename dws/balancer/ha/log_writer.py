@@ -1,9 +1,9 @@
-"""Appends the leader's decisions to the shared log in etcd, several decisions per transaction.
+"""Appends the leader balancer's catalog changes to the shared log in etcd, several per transaction.
 
 Guarantees:
   - Each entry is written once, at the next free position, and only while this balancer is the leader. The
-    transaction that writes the entry checks these conditions.
-  - A transaction without a response is retried unchanged, on another etcd member if the first is slow, and
+    transaction that writes the entry checks these conditions. - A transaction without a response is retried
+        unchanged, on another etcd member if the first is slow, and
     the first response counts. Whether an attempt took effect is read from the log, never guessed.
 """
 
@@ -19,12 +19,12 @@ from dws.messages import encode
 from dws.stores.interface import Decision, LogEntry, LogStep, Position
 from dws.stores.shared_log import Has, Put, ReadRange, Transacted, Transaction
 
-#: The approximate size limit of a log entry. Further decisions go into the next entry. A single decision,
+#: The approximate size limit of a log entry. Further catalog changes go into the next entry. A single change,
 #: which can have a thousand page names, may exceed the limit.
 GROUP_BYTES: Final = 256 << 10
 #: The maximum number of entries that are in the log but not yet in the local catalog.
 AHEAD_MAX: Final = 4
-#: etcd itself abandons a write after this long.
+#: The timeout for appending a log entry. etcd itself abandons a write after this long.
 _TIMEOUT_S: Final = 5.0
 #: The delay before a transaction is sent a second time while the first attempt is still pending.
 _LATE_S: Final = 2.0

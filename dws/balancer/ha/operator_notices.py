@@ -22,7 +22,7 @@ class OperatorNotices:
         self._since = 0.0
         self._logged_error = ""
         self._leader = b""
-        """The run id of the last known leader."""
+        """The id of the last known leader balancer. The id changes when that balancer restarts."""
         self._named_at = 0.0
         self._is_leader_logged = False
 
@@ -39,7 +39,7 @@ class OperatorNotices:
         return [Log("info", f"etcd has recovered after {now - self._since:,.0f} s")] if logged else []
 
     def failed(self, trouble: str, detail: str, now: float) -> list[Log]:
-        """Log an etcd error once it persists. It is logged again if `trouble` changes, but not `detail`."""
+        """Log an etcd error once it persists. Log it again only if its summary, `trouble`, changes."""
         if not self._error:
             self._since = now
         self._error = trouble

@@ -1,8 +1,9 @@
-"""The state machine of a standby balancer, which keeps a warm copy of the leader's state.
+"""The state machine of a standby balancer, which keeps an up-to-date copy of the leader's state in memory.
 
-It follows the catalog through the shared log and reads inventories from the web servers, but makes no
-decisions and issues no jobs. A server's Hello is held and answered as soon as this balancer becomes the
-leader. Inventories may be slightly stale, so the new leader fetches recent changes before it counts replicas.
+It reads catalog changes from the log in etcd and page lists from the web servers, but changes nothing and
+issues no jobs. A web server's registration request is held, and answered once this balancer becomes the
+leader. The page lists may be slightly stale, so a new leader fetches recent changes before it counts
+replicas.
 """
 
 from collections import Counter
@@ -41,8 +42,8 @@ _FORGET_PAGES: Final = 10_000
 
 
 class WarmState(Struct):
-    """The in-memory catalog that a standby balancer keeps when it becomes the leader. `shown` maps each web
-    server to the (process run, change number) up to which the standby knows its stored pages."""
+    """The in-memory catalog that a standby balancer keeps when it becomes the leader. `shown` records how
+    current each web server's page list is: (the server's process start id, its last known change number)."""
 
     catalog: Catalog
     shown: dict[int, tuple[int, int]]
@@ -55,7 +56,7 @@ class RecentChanges(Purpose, frozen=True):
 
 
 class Standby:
-    """The state machine of a standby balancer. `head` and `records` come from the local catalog."""
+    """The state machine of a standby balancer, initialized from its on-disk catalog's metadata and pages."""
 
     def __init__(self, head: CatalogHead, records: Iterable[Any], config: Config, now: float) -> None:
         self.counters: Counter[str] = Counter()

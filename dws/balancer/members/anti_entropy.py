@@ -22,15 +22,16 @@ from dws.messages import Applied, Change, Changes, ChangesAre, Manifest, Manifes
 from dws.names import bucket_of, sums_digest
 from patterns.snapshot import APPLY, COMPARING, EMPTY, GAP, LIVE, LOADING, Follower
 
-#: The timeout for a manifest page, after which it is requested again.
+#: The timeout for one part of a web server's page list, after which that part is requested again.
 _TIMEOUT_S = 5.0
 _RETRY_S = 0.2
-#: The number of buckets whose first page is prefetched.
+#: The number of sections (hash buckets) of a web server's page list whose first part is prefetched.
 _AHEAD = 4
 
 
 class Summing(Purpose, frozen=True):
-    """Identifies a request for checksums of a web server's page list. `comparison` detects late replies."""
+    """Identifies a request for checksums of a web server's page list. `comparison` numbers the attempts to
+    sync that list, so that late replies to an earlier attempt are ignored."""
 
     server: int
     comparison: int
@@ -78,7 +79,7 @@ class AntiEntropy:
         self, catalog: Catalog, config: Config, shown: Mapping[int, tuple[int, int]] | None = None
     ) -> None:
         self._catalog = catalog
-        # Server → (incarnation, change number) up to which a former standby already knows its pages.
+        # Server → (its process start id, change number) up to which a former standby already knows its pages.
         self._preloaded = dict(shown or {})
         self._config = config
         self._sessions: dict[int, _Session] = {}
@@ -94,12 +95,12 @@ class AntiEntropy:
         return self._sessions[number].follower.state != EMPTY
 
     def applied(self, number: int) -> int:
-        """Return the number of the web server's last known store change, or -1 if it is not in sync."""
+        """Return the number of the last write or deletion known on a web server, or -1 if not in sync."""
         follower = self._sessions[number].follower
         return follower.applied if follower.state == LIVE else -1
 
     def begin(self, server: Server) -> Effects:
-        """Start syncing a web server's page list, after it registers, returns or reports other checksums."""
+        """Start syncing a web server's page list, after it registers, comes back or its checksum differs."""
         session = self._sessions[server.number]
         session.incarnation = server.incarnation
         session.follower.begin()
@@ -124,7 +125,7 @@ class AntiEntropy:
         session.retry_at = None
 
     def caught_up(self, number: int, asked: int, answer: ChangesAre, now: float) -> Effects:
-        """Apply a web server's recent store changes to the balancer's list of its pages, then continue."""
+        """Apply a web server's recent writes and deletions to the balancer's list of its pages."""
         session = self._sessions[number]
         if asked != session.asked or session.follower.state != COMPARING:
             return []
@@ -224,7 +225,7 @@ class AntiEntropy:
     def stored(
         self, number: int, incarnation: int, changes: list[Change], now: float
     ) -> tuple[Applied, list[Change]]:
-        """Apply a web server's reported store changes in order. Return the reply and the new changes."""
+        """Apply a web server's reported writes and deletions in order. Return the reply and the new ones."""
         session = self._sessions[number]
         follower = session.follower
         fresh: list[Change] = []
@@ -263,7 +264,8 @@ class AntiEntropy:
 
 
 def _in_bucket(page: ManifestPage) -> tuple[list[Record], str]:
-    """Return the records that belong in the reply's hash bucket, and a description of any that does not."""
+    """Return the records in a part of a web server's page list that belong in its section (hash bucket), and
+    a description of any record that does not."""
     buckets = {bucket_of(record.version) for record in page.records}
     if buckets <= {page.bucket}:
         return page.records, ""

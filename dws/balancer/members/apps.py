@@ -1,4 +1,5 @@
-"""The registry of app processes: which ones exist, which URL prefix they serve, and which are drained.
+"""The registry of web application (app) processes: which exist, which URL prefix they serve, and which are
+drained.
 
 Requests to apps never pass through the balancer. Nothing is stored on disk: each process sends a hello to
 every balancer once a second, including its drain state. A starting balancer therefore knows all processes
@@ -32,7 +33,8 @@ from dws.messages import (
 from dws.names import reserved_app_prefix, site_name_error
 from patterns.heartbeat import Watcher
 
-#: The heartbeat timeouts for suspect and dead. HTTP processes notice failures of their own requests sooner.
+#: The heartbeat timeouts after which an app process is suspect or dead. HTTP front ends notice failures of
+#: their own requests sooner.
 SUSPECT_S: Final = 2.0
 DEAD_S: Final = 5.0
 #: How long a dead process stays in the status output.
@@ -66,10 +68,10 @@ class _Process:
 
 
 class AppRegistry:
-    """The registry of app processes.
+    """The balancer's registry of web application processes, to which HTTP front ends route requests.
 
-    `table` is the initial version of the routing table. It must differ for each balancer run, or HTTP
-    processes would mistake a cached table for the current one.
+    `table` is the initial version number of this list. It must differ after each balancer restart, or the
+    front ends would mistake their cached list for the current one.
     """
 
     def __init__(self, now: float, table: int) -> None:

@@ -1,10 +1,11 @@
-"""Spreads the replicas of a page across failure domains, as widely as the servers' places allow.
+"""Spreads the replicas of a page across failure domains, as widely as the servers' locations allow.
 
-Places form a tree with levels such as region, room and host. Callers pass only the servers that are eligible.
+Locations (`--place`) form a tree with levels such as region, room and host. Callers pass only the servers
+that are eligible.
 
 Guarantees:
-  - At each level, replicas chosen by `next` span as many domains as possible.
-  - This still holds after deleting a replica returned by `may_drop`. Fixing misplaced replicas therefore
+  - At each level, replicas chosen by `next` span as many domains as possible. - This still holds after
+    deleting a replica returned by `may_drop`. Fixing misplaced replicas therefore
     terminates: each replica that `improves` accepts adds a domain, and no deletion removes one.
 """
 
@@ -25,7 +26,7 @@ class FailureDomains:
     """An immutable tree of the servers' failure domains, built from labels such as `region/room/host`."""
 
     def __init__(self, places: Mapping[int, str]) -> None:
-        # While places are being rolled out, a server without one inherits the place of its host.
+        # While locations are being rolled out, a server without one inherits that of its host.
         of_host = {place.rpartition("/")[2]: place for place in places.values() if "/" in place}
         parts = {number: of_host.get(place, place).split("/") for number, place in places.items()}
         self._levels = range(max(map(len, parts.values()), default=0))
@@ -42,7 +43,7 @@ class FailureDomains:
         return [len({path[level] for path in paths}) for level in self._levels]
 
     def next(self, holders: Collection[int], candidates: list[int]) -> list[int]:
-        """Return the candidates for a new replica that share the fewest failure domains with `holders`."""
+        """Return the candidate servers that share the fewest failure domains with a page's replicas."""
         if self.is_flat or not holders or not candidates:
             return candidates
         copies = self._copies(holders)
@@ -115,7 +116,8 @@ class FailureDomains:
 
 
 def _fill(size_bytes: float, vessels: list[tuple[int, _Bounds]]) -> list[float]:
-    """Split `size_bytes` in proportion to weights. Each vessel is (weight, (minimum, maximum share))."""
+    """Split `size_bytes` into shares in proportion to weights, keeping each share within its limits.
+    `vessels` has one (weight, (minimum, maximum)) per share."""
     low, high = 0.0, size_bytes
     height = size_bytes / sum(width for width, _ in vessels)
     for _ in range(_STEPS):

@@ -14,7 +14,7 @@ from dws.messages import Beat
 
 #: An upper limit on any plausible byte count or counter in a heartbeat.
 _METRIC_MAX = 1 << 60
-#: Heartbeat metrics that never decrease within one incarnation, and metrics that only have an upper limit.
+#: Heartbeat metrics that never decrease until a server restarts, and metrics that only have an upper limit.
 _RISING = ("number", "served", "failed", "bytes_sent", "damaged")
 _BOUNDED = ("waiting", "bytes_stored", "bytes_free", "pages", "visits", "visits_last")
 #: Weight of a new response time in its moving average.
@@ -126,7 +126,8 @@ class LoadTracker:
         self.download[number] = max(self.download[number], idle) + pages * self.per_page_s[number]
 
     def settle(self, now: float) -> None:
-        """Keep remote servers' latency penalty from wearing off while they are idle. Call every 0.1 s."""
+        """Reapply the latency penalty of distant servers, whose load would otherwise fall to that of nearby
+        servers while they are idle. Call this every 0.1 s."""
         for number, far_s in enumerate(self.far_s):
             if far_s:
                 self.download[number] = max(self.download[number], now + far_s)

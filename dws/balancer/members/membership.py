@@ -15,7 +15,7 @@ from dws.stores.interface import CatalogHead, KnownServer
 from patterns.heartbeat import Watcher
 
 _RETRY_S: Final = 0.1
-#: A heartbeat from an older incarnation this long after a newer Hello means two processes share an identity.
+#: A heartbeat from a server's old process this long after its new one registered means that both are running.
 _DUPLICATE_AFTER_S: Final = 2.0
 #: The maximum number of server names listed in a message.
 _NAMED_MAX: Final = 5
@@ -28,8 +28,8 @@ class Members:
         self.by_number: dict[int, Server] = {}
         self.by_id: dict[bytes, Server] = {}
         self.table = head.epoch << 32
-        """The version of the web server address list that clients cache. It includes the balancer's run
-        number, so that a client never mistakes its old list for that of a restarted balancer."""
+        """The version of the web server address list that clients cache. It includes the balancer's start
+        count, so that a client never mistakes its old list for that of a restarted balancer."""
         self.behind: Error | None = None
         """The error returned for requests once a server has proved that this catalog is outdated."""
         self._counters: Counter[str] = Counter()
@@ -38,7 +38,8 @@ class Members:
         self._domains: FailureDomains | None = None
         self._last_number = head.last_number
         self._vouching = {known.server for known in head.servers}
-        """The web servers listed in the catalog, until one registers and so confirms that it is current."""
+        """The ids of the web servers whose registration would confirm that the catalog is not an old copy.
+        Emptied as soon as one of them registers."""
         for known in head.servers:
             server = self._register(known)
             # Assume that it will register soon. The heartbeat timeout marks it dead otherwise.
@@ -51,7 +52,7 @@ class Members:
 
     @property
     def domains(self) -> FailureDomains:
-        """The failure domains of the servers, recomputed when a server's place changes."""
+        """The failure domains of the servers, recomputed when a server's location changes."""
         if self._domains is None:
             self._domains = FailureDomains({number: each.place for number, each in self.by_number.items()})
         return self._domains
@@ -64,8 +65,11 @@ class Members:
         return any(server.state == JOINING for server in self.by_number.values())
 
     def doubt(self) -> Error | None:
-        """Return a retryable error until a known server has confirmed that the catalog is not outdated.
-        Return None if the catalog lists no servers, because then no server could confirm it."""
+        """Return a "try again" error while the balancer cannot rule out that it started from an old backup.
+
+        Return None once a web server listed in its catalog has registered without reporting newer changes, or
+        if the catalog lists no servers that could.
+        """
         if not self._vouching:
             return None
         awaited = [self.by_id[peer] for peer in self._vouching if self.by_id[peer].liveness != DEAD]
@@ -79,7 +83,7 @@ class Members:
         """Return the reason to reject a web server's registration, or None to accept it.
 
         Args:
-            knows_start: True if the catalog lists the balancer run that the server last registered with.
+            knows_start: True if the catalog lists the balancer start that the server last saw.
             decision: The number of the catalog's latest change.
         """
         known = self.by_id.get(hello.server)
@@ -101,7 +105,7 @@ class Members:
                 f"or with --rebuild if that is lost"
             )
         if self._is_from_before_rebuild(hello):
-            # The server's start and decision number refer to the lost catalog and mean nothing here.
+            # The balancer start and change number that the server saw belong to the lost catalog.
             knows_start, decision = True, max(decision, hello.decision)
         if hello.cluster and not knows_start:
             return BehindCatalog(
@@ -147,7 +151,7 @@ class Members:
         )
 
     def _is_from_before_rebuild(self, hello: Hello) -> bool:
-        # A rebuild raises the epoch by REBUILD_EPOCH_STEP, so it shows in the upper bits.
+        # A rebuild raises the balancer's start count (epoch) by REBUILD_EPOCH_STEP: see the upper bits.
         theirs, ours = hello.start_epoch // REBUILD_EPOCH_STEP, self._head.epoch // REBUILD_EPOCH_STEP
         return self._head.rebuilt and theirs < ours
 
@@ -184,8 +188,11 @@ class Members:
         self.table += 1
 
     def follows(self, hello: Hello) -> bool:
-        """Return True if a web server's registration names the current run of this balancer. Other
-        registrations must change nothing: they may have been delayed while the server saw a newer catalog."""
+        """Return True if a web server's registration is addressed to this balancer since its last start.
+
+        Older registrations must change nothing: they may have been delayed while the server saw a newer
+        catalog.
+        """
         return (hello.start_epoch, hello.start_nonce) == (self._head.epoch, self._head.nonce)
 
     def join(self, server: Server, hello: Hello, now: float) -> bool:

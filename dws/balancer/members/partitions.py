@@ -32,7 +32,7 @@ _OTHERS_MAX: Final = 16
 #: how long it can take to notice that a firewall was fixed.
 _AGAIN_S: Final = 1.0
 _AGAIN_MAX_S: Final = 5.0
-#: Consecutive failed probes that block a pair.
+#: The number of consecutive failed probes after which two web servers count as partitioned.
 _MISSES: Final = 2
 #: The initial and maximum time for which a pair is blocked after a copy timed out. It doubles each time.
 _BLOCK_S: Final = 2.0

@@ -1,8 +1,8 @@
 """Load-balancing policies: the order of replicas for a read, and the choice of servers for an upload.
 
-A policy takes the numbers of a page's live holders (at least two), the download load of every server by
-number, and a random generator. It returns the holders, best first. To add a policy, write a function here,
-add it to POLICIES and REASONS, and add its name to dws/config.py.
+A policy takes the numbers of the live servers that store a page (at least two), the download load of every
+server by number, and a random generator. It returns those servers, best first. To add a policy, write a
+function here, add it to POLICIES and REASONS, and add its name to dws/config.py.
 """
 
 from collections.abc import Callable, Iterator, Sequence, Set

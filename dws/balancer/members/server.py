@@ -1,6 +1,6 @@
 """The balancer's record of one web server: its conditions, its state and what it may be used for.
 
-A server is *joining* until the balancer's inventory of it matches its disk. After that, its heartbeats make
+A server is *joining* until the balancer's list of its pages matches its disk. After that, its heartbeats make
 it alive, suspect or dead. A server that sends heartbeats but fails health checks is suspect too, and a server
 that an operator is emptying is draining.
 """

@@ -29,9 +29,9 @@ _Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
 class Inventory:
     """The balancer's view of one web server's disk: checksums, a record count, and any unusable records.
 
-    `strays` maps (name, version) to the time when the record was found not to be a valid replica, oldest
-    first. If such a record has the page's current version, it has the wrong digest or is in `disowned`.
-    `disowned` holds the replicas that are about to be deleted. They never count, even if reported again.
+    `strays` holds the stored page versions that are not valid replicas, as (name, version) → time found,
+    oldest first. They are not current, have the wrong digest, or are in `disowned`. `disowned` holds the
+    replicas that are about to be deleted. They never count as replicas, even if reported again.
     """
 
     __slots__ = ("count", "disowned", "strays", "sums")
@@ -59,8 +59,8 @@ class _BulkMove:
         self._moves: dict[int, _Move] = {}
 
     def take(self, number: int, slot: int, size: int) -> int | None:
-        """Queue adding the server to a page's replicas. Return the page's new placement group number, or None
-        if the server already had a replica."""
+        """Queue adding the server to a page's replicas. Return the number of the page's new group (pages on
+        the same servers), or None if the server already had a replica."""
         move = self._moves.get(number)
         if move is None:
             move = self._moves[number] = self._new_move(self._groups.numbered[number])
@@ -78,7 +78,8 @@ class _BulkMove:
         return group, joined, [], []
 
     def end(self) -> None:
-        """Move the queued pages to their new placement groups. Doing so earlier could free a group in use."""
+        """Move the queued pages to their new groups (pages stored on the same servers). Moving them earlier
+        could free a group that is still in use."""
         for old, new, slots, sizes in self._moves.values():
             if slots:
                 self._groups.move(slots, sum(sizes), old, new)
@@ -140,7 +141,7 @@ class Catalog:
             self._insert(record.name, record, ())
 
     def show(self, record: Record, holders: Iterable[int], now: float) -> None:
-        """Make a page version current. Its replicas are on those of `holders` that have reported it."""
+        """Make a page version current. Servers in `holders` count as replicas if they have reported it."""
         name = self._retire(record.name, now) or record.name
         holding = []
         for server in holders:

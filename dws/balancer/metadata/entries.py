@@ -8,7 +8,7 @@ memory and caused twice as many cache misses. The fields that lookups need come 
 | 8 | version |
 | 8 | size |
 | 32 | digest |
-| 1 | length of the list digest |
+| 1 | length of the list digest (the hash of the page's chunk hashes) |
 | 4 | placement group number |
 | 8 | record hash (names.py), 0 until first needed |
 | 4 | slot in the placement group |
@@ -91,7 +91,8 @@ def pack(record: Record, group: int, slot: int) -> bytes:
 
 
 def regroup(packed: bytes, group: int, known_hash: int) -> bytes:
-    """Return a page's packed metadata with a new placement group number and cached hash (0: unknown)."""
+    """Return a page's packed metadata with a new cached hash (0: unknown) and a new group number. A group is
+    the set of pages that are stored on the same servers."""
     return b"".join((packed[:_MOVED_AT], _MOVED.pack(group, known_hash), packed[_MOVED_END:]))
 
 

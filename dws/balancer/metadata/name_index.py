@@ -18,11 +18,11 @@ from typing import Final
 from dws.balancer.metadata.placement_groups import PlacementGroups
 from dws.limits import NAME_MAX_BYTES
 
-#: The names buffered per step, if no block is rebuilt. Lookups are served between steps.
+#: The page names indexed per step, if no sorted block of names is rebuilt. Lookups are served between steps.
 STEP: Final = 250
-#: The cost of rebuilding a block, measured in buffered names.
+#: The cost of rebuilding one sorted block of names, as a multiple of the cost of queueing one name.
 _RENEWAL: Final = 300
-#: A block is split above _MANY names, and merged into the previous block below _FEW.
+#: A sorted block of names is split above _MANY names, and merged into the previous block below _FEW.
 _MANY: Final = 2048
 _FEW: Final = 512
 #: The number of block rebuilds after which one step of a folder listing returns.
@@ -48,8 +48,8 @@ class NameIndex:
         """For each queued name, True if the page is new. Queueing pairs instead would trigger Python's GC."""
         self._seen = 0
         self.is_complete = False
-        """True after the initial scan. Before that, overwritten pages must be noted too, because they may
-        have moved to a slot that was already scanned."""
+        """True after the index's initial scan of all pages. Until then, overwritten pages must be queued for
+        indexing too, because they may have moved to a position that was already scanned."""
 
     def note(self, name: str, is_new: bool) -> None:
         """Queue an added or removed page for indexing. To save memory, pass the catalog's own string."""
@@ -90,7 +90,7 @@ class NameIndex:
         return _RENEWAL
 
     def _names(self, at: int) -> tuple[str, ...] | list[str]:
-        """Return the sorted names of a block, with its buffered changes applied."""
+        """Return one block of the sorted page name index, with its pending changes applied."""
         if not self._buffers[at]:
             return self._blocks[at]
         buffer = self._buffers[at][::-1]

@@ -69,7 +69,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return group
 
     def add(self, name: str, size: int, group: PlacementGroup) -> int:
-        """Add a new page to a placement group, and return its index (slot) in the shared arrays."""
+        """Add a new page to a group of pages on the same servers, and return the page's array index."""
         slot, ring = self._take_slot(name), group.number
         last = self._previous[ring]
         self._next[last] = self._previous[ring] = slot
@@ -79,7 +79,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return slot
 
     def remove(self, slot: int, size: int, group: PlacementGroup) -> str:
-        """Remove a page from its placement group. Return the string object that held its name."""
+        """Remove a page from its group of pages on the same servers. Return the string object of its name."""
         before, after = self._previous[slot], self._next[slot]
         self._next[before], self._previous[after] = after, before
         name, self._names[slot] = self._names[slot], ""

@@ -14,9 +14,9 @@ _SAVED_S: Final = 0.25
 
 
 class QueueItem(Struct):
-    """Pages of one placement group that are waiting to be copied.
+    """Pages that are stored on the same servers and are waiting to be copied.
 
-    `names` is consumed from the end. None means the whole group, which is listed on first use. `to` is the
+    `names` is consumed from the end. None means all such pages, which are listed on first use. `to` is the
     target server, or 0 for any server.
     """
 

@@ -1,9 +1,9 @@
 """Garbage collection: deletes stray records, which are stored on a server but not listed in the catalog.
 
-A stray is kept while its batch is open, while it is younger than garbage_s, or if its epoch is in the future.
-After --rebuild, a stray from before the rebuild is also kept unless the catalog has a newer version of its
-page, because it may be the only trace of a page whose server was offline. That exception does not apply to
-deploy locks or to parts of multipart uploads.
+A stray is kept while its upload may still commit, while it is younger than the `garbage_s` setting, or if its
+version comes from a later balancer start than the catalog knows of. After --rebuild, a stray from before the
+rebuild is also kept unless the catalog has a newer version of its page, because it may be the only trace of a
+page whose server was offline. That exception does not apply to deploy locks or to parts of multipart uploads.
 """
 
 from collections.abc import Callable
@@ -18,7 +18,7 @@ from dws.names import epoch_of
 from dws.stores.interface import CatalogHead
 from dws.temporary_pages import is_temporary
 
-#: The maximum number of strays examined per server and sweep. This limits the duration of a sweep.
+#: The maximum garbage candidates examined per server at a time. This limits how long the balancer is busy.
 _SWEEP_MAX = 20_000
 
 
@@ -43,8 +43,8 @@ class GarbageCollector:
         self._dropping: dict[int, dict[int, list[tuple[str, int]]]] = {}  # server → serial → (name, version)
         self._reached: dict[int, tuple[int, int]] = {}  # server → strays (skipped, kept) so far in this pass
         self.spared: dict[int, int] = {}
-        """Server → how many unlisted page versions are kept because this catalog may not know of them: they
-        predate its rebuild, or come from a later balancer run."""
+        """Server → how many page versions on it are missing from the catalog but kept, because they may be
+        valid: they predate the catalog's rebuild, or were written after this copy of it was made."""
 
     def sweep(self, number: int, decision: int, now: float) -> None:
         """Send a job to delete one web server's garbage. The server's page list must be in sync."""
@@ -96,7 +96,7 @@ class GarbageCollector:
             return False
         visible = self._catalog.visible(name)
         superseded = visible is not None and visible[0] > version
-        # A rebuild raises the epoch by REBUILD_EPOCH_STEP, so it shows in the upper bits.
+        # A rebuild raises the balancer's start count (epoch) by REBUILD_EPOCH_STEP: see the upper bits.
         older = epoch_of(version) // REBUILD_EPOCH_STEP < self._head.epoch // REBUILD_EPOCH_STEP
         return older and not superseded
 

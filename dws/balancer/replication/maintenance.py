@@ -30,10 +30,10 @@ _Done = Callable[[int, float], Effects]
 
 
 class Maintenance:
-    """Executes maintenance commands for web servers.
+    """Executes an operator's drain, pause, resume and forget commands for web servers.
 
-    `open_batches` is a live view of the uncommitted batches. `changed` is called when a server's drain starts
-    or ends, and `forgotten` when a forgotten server has been removed from all pages.
+    `open_batches` is a live view of the uncommitted writes. `changed` is called when a server's drain starts
+    or ends, and `forgotten` when a server has been removed from the replica lists of all pages.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
 """Finds pages whose replicas share a failure domain unnecessarily, and queues them to be spread out.
 
-This happens to pages written while only one domain was available, or before servers had places. Such a page
-gets an extra replica in another domain, and one of the close replicas is then deleted as excess. No progress
-is stored: the affected pages are recomputed from the placement groups periodically.
+This happens to pages written while only one domain was available, or before servers had a `--place`. Such a
+page gets an extra replica in another domain, and one of the close replicas is then deleted as excess. No
+progress is stored: the affected pages are recomputed from the catalog periodically.
 """
 
 from typing import Final
@@ -14,9 +14,9 @@ from dws.balancer.replication.copy_queues import QueueItem
 from dws.balancer.replication.repair import Repair
 from dws.messages import SeparationStatus
 
-#: The interval between scans of the placement groups.
+#: The interval between scans for pages whose replicas share a failure domain.
 _REVIEW_S: Final = 2.0
-#: The maximum number of places listed in a message.
+#: The maximum number of failure domains listed in a message.
 _NAMED_MAX: Final = 3
 
 

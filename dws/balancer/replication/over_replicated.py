@@ -53,8 +53,8 @@ class Proof(Purpose, frozen=True):
 class _Check(Struct):
     """A pending deletion of excess replicas from one server.
 
-    `verifiers` maps the servers that keep their replicas to their incarnations. `good` maps those that have
-    replied to the pages that they found intact.
+    `verifiers` maps each server that keeps its replicas to its process start id, to detect restarts. `good`
+    holds the pages found intact, for each of those servers that has replied.
     """
 
     serial: int
@@ -96,7 +96,7 @@ class SurplusReplicas:
         self.dropped = 0
 
     def groups(self) -> dict[GroupKey, int]:
-        """Return the over-replicated groups, each with its number of excess replicas per page."""
+        """Return the groups of pages that have too many replicas, each with the excess per page."""
         wanted, found = self._replicas.wanted, self._replicas.found
         more = ((key, found(key.holders) - wanted(key.copies)) for key in self._catalog.groups)
         groups, hot = self._catalog.groups, self._hot.kept()

@@ -39,7 +39,7 @@ from dws.messages import Rebalance, RebalanceStatus, Rebalancing
 EVEN: Final = 0.03
 #: Rebalancing stops after a round that reduced the imbalance by less than this.
 _GAIN: Final = 0.01
-#: The minimum interval between scans of the placement groups.
+#: The minimum interval between scans of the catalog for pages to rebalance.
 _REVIEW_S: Final = 1.0
 #: The pages queued per server at a time, and the pages examined per tick, which takes a few milliseconds.
 _SLICE_PAGES: Final = 500

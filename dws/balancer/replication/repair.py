@@ -32,7 +32,7 @@ from dws.places import nearness
 
 #: The maximum pages per job. A server stores them with one fsync, and a failed job is repeated as a whole.
 _JOB_PAGES: Final = 256
-#: The maximum groups examined to find the next job, so that the search time is independent of cluster size.
+#: The maximum queue items examined to find the next copy job, so the time is independent of cluster size.
 _LOOK_MAX: Final = 64
 #: The maximum jobs created at once. Each scans all servers while lookups wait. Each report triggers more.
 _ORDERS_MAX: Final = 16
@@ -251,8 +251,9 @@ class Repair:
     def _target(self, queue: CopyQueue, name: str, to: int, sources: list[int], now: float) -> int | None:
         """Choose the server for a new replica of a page, or return None if none is available.
 
-        The choice is `to` if given, otherwise the least loaded of the servers farthest from the holders. If
-        no candidate can reach a holder, one is tried anyway, but only for an under-replicated page.
+        The choice is `to` if given, otherwise the least loaded of the servers farthest from the existing
+        replicas. If no candidate can reach a replica, one is tried anyway, but only for an under-replicated
+        page.
         """
         entry = self._catalog.pages[name]
         inventories = self._catalog.inventories

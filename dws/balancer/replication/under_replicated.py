@@ -1,9 +1,9 @@
 """Finds under-replicated pages and queues them for repair in order of urgency.
 
-The set is recomputed from the placement groups periodically, so no page is missed however servers come and
-go. A replica counts if its server is live, not draining and has not been unhealthy for long. Replicas on a
-dead server do not count, but are not replaced until repair_after_s has passed and any pause has ended. Pages
-with the fewest live replicas come first, and among them the most visited, as reported by the servers.
+The set is recomputed from the catalog periodically, so no page is missed however servers come and go. A
+replica counts if its server is live, not draining and has not been unhealthy for long. Replicas on a dead
+server do not count, but are not replaced until repair_after_s has passed and any pause has ended. Pages with
+the fewest live replicas come first, and among them the most visited, as reported by the servers.
 """
 
 from collections import Counter
@@ -19,7 +19,7 @@ from dws.config import Config
 from dws.effects import Effects, Purpose
 from dws.messages import JOINING, NodeStats
 
-#: The usual interval between scans of the placement groups.
+#: The usual interval between scans for under-replicated pages.
 _REVIEW_S: Final = 1.0
 #: The number of most visited pages requested per server, and the number of such lists that are kept.
 _HOT_PAGES: Final = 1000
@@ -34,7 +34,7 @@ class HotPages(Purpose, frozen=True):
 
 
 class ReplicaCounts:
-    """Counts the replicas of each placement group, and adds under-replicated groups to the repair queue."""
+    """Counts the replicas of all pages, and adds under-replicated pages to the repair queue."""
 
     def __init__(
         self, catalog: Catalog, members: Members, queue: CopyQueue, config: Config, now: float
@@ -68,7 +68,7 @@ class ReplicaCounts:
         return [number for number in holders if self._members.by_number[number].live]
 
     def missing(self) -> Iterator[GroupKey]:
-        """Yield the groups that have too few replicas and at least one live holder."""
+        """Yield the groups of pages that have too few replicas, but at least one on a live server."""
         for key in self._catalog.groups:
             copies, holders = key
             if self.found(holders) < self.wanted(copies) and self.live(holders):

@@ -16,7 +16,7 @@ from dws.limits import KIB
 
 #: The storage overhead assumed for each page.
 PAGE_BYTES: Final = 4_096
-#: Smaller amounts are not split between servers: one server deletes all of it.
+#: Excess replicas below this total size are all deleted from one server, instead of from several.
 _SHARED_BYTES: Final = 64 * KIB
 #: The maximum number of transfers in one plan. The rest is left to the next plan.
 _TRANSFERS_MAX: Final = 1_000
@@ -26,7 +26,7 @@ _Groups = Mapping[GroupKey, PlacementGroup]
 
 
 class Transfer(Struct):
-    """A planned transfer: `size_bytes` of one group's pages get an extra replica on server `to`."""
+    """A planned rebalancing step: `size_bytes` of pages get an extra replica on server `to`."""
 
     key: GroupKey
     to: int

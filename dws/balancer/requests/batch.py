@@ -85,12 +85,12 @@ class Batch(Struct):
 
     @property
     def is_unconfirmed(self) -> bool:
-        """True if the client was asked to confirm that it is still waiting and has not replied yet."""
+        """True if the client has yet to confirm that it still wants this write, after a competing write."""
         return self.asked > self.alive
 
     @property
     def may_be_direct(self) -> bool:
-        """True if the batch is small enough for the client to upload it to every target itself."""
+        """True if the batch is small enough for the client to upload it to each replica's server itself."""
         sizes = [page.size for page in self.pages.values()]
         return bool(sizes) and min(sizes) >= 0 and sum(sizes) <= DIRECT_MAX_BYTES
 

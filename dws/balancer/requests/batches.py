@@ -2,11 +2,12 @@
 
 A batch is committed once enough live servers have stored it. Its version conditions are checked against the
 catalog *and* against catalog changes that are still being written. It becomes visible when its own change is
-fsynced. A failure is final: the id of a failed batch is rejected for the rest of this balancer run.
+fsynced. A failure is final: the id of a failed batch is rejected until the balancer restarts.
 
 A batch whose client has gone away never overwrites later writes. If another write changed one of its pages
 since the batch was opened, it commits only after its client confirms that it is still waiting: the balancer
-asks in an Outcome message, and the client confirms in its next Await. Other batches need no confirmation.
+asks in a progress reply (Outcome), and the client confirms in its next poll (Await). Other batches need no
+confirmation.
 
 A put sets or clears the expiry time of all its pages, including unchanged pages, which keep their version.
 """
@@ -56,7 +57,7 @@ from dws.messages import (
 from dws.names import make_version
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
 
-#: The maximum number of failed batch ids (conflict or never) kept in memory. The oldest are dropped first.
+#: The maximum number of ids of failed batches kept in memory. The oldest are dropped first.
 _REFUSED_MAX: Final = 100_000
 _REFUSED_NAMES: Final = 3  # conflicting page names kept per failed batch: enough to explain it
 _RETRY_S: Final = 0.1
@@ -155,7 +156,7 @@ class Batches:
         batch.waiters.append((token, request.seen, now + request.patience_s))
         batch.is_awaited = True
         if batch.asked:
-            # An older client does not echo `asked`, but any new Await proves that it is still there.
+            # An older client does not echo `asked`, but any new poll (Await) proves that it is still there.
             answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)
             if answered > batch.alive:
                 batch.alive = answered
@@ -312,7 +313,8 @@ class Batches:
             return
         holders = self._placement.holders(batch)
         if batch.waiters and (error := self._placement.space_error(batch, holders)):
-            # An Outcome has no error code, so the batch ends only while an Await can be given the error.
+            # A progress reply has no error code, so end the batch only when a client's poll can get the
+            # error.
             self._effects += [Answer(token, error) for token, _, _ in batch.waiters]
             batch.waiters, batch.text = [], error.text
             self._end(batch, "disks full")
@@ -339,7 +341,7 @@ class Batches:
         expires = self._expiry.expiry_after(batch.keep_s, now) if batch.keep_s else 0
         batch.renewed = self._renewed(batch, expires)
         if batch.renewed and not batch.pages and not batch.is_awaited:
-            # Wait for an Await. A Reserve alone must change nothing, as it may arrive after its client quit.
+            # Wait for the client's poll. Its first request must change nothing: it may arrive after it quit.
             return
         if not batch.removes and self._must_yield(batch, now):
             self._deferred[batch.version] = batch
@@ -435,7 +437,8 @@ class Batches:
         return failing
 
     def _reserve_again(self, batch: Batch, request: Reserve, now: float) -> Reserved | Error:
-        """Handle a retried request to start an upload: keep its version, and replace an unusable primary."""
+        """Handle a repeated request to start an upload. Keep its version number, but choose another server to
+        receive it if the first is unusable."""
         if batch.state == OPEN and batch.pages:
             refusal = self._placement.place_again(batch, set(request.avoid))
             if refusal is not None:
@@ -474,7 +477,7 @@ class Batches:
         )
 
     def _ended(self, batch_id: bytes) -> Outcome | None:
-        """Return the outcome of a batch that committed, or failed in this balancer run. None if unknown."""
+        """Return the outcome of a write that committed, or failed since the balancer started, else None."""
         refused = self._refused.get(batch_id)
         if refused is not None:
             return refused
@@ -482,7 +485,7 @@ class Batches:
         return Outcome(VISIBLE, remembered.version, 0, 0) if remembered else None
 
     def _refuse(self, batch_id: bytes) -> Outcome:
-        """Mark a batch id that this balancer run does not know as failed, so that it can never commit."""
+        """Mark a write (batch id) that the balancer has no record of as failed, so it can never commit."""
         text = "the balancer has no record of this write since its last start; no page was changed"
         outcome = Outcome(NEVER, 0, 0, 0, text=text)
         self._remember(batch_id, outcome)
@@ -494,7 +497,8 @@ class Batches:
             self._refused.popitem(last=False)
 
     def _notify(self, batch: Batch) -> None:
-        """Reply to waiting clients if more replicas have been stored or the primary server is lost."""
+        """Reply to clients that wait for an upload if it has more replicas, or its receiving server is lost.
+        """
         if not batch.waiters or batch.state not in (OPEN, DECIDING, DOOMED):
             return
         outcome = self._outcome(batch)

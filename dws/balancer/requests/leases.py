@@ -3,7 +3,7 @@
 Changes (decisions) become visible in order. Each waits until every client that held a lease when the change
 reached the disk has acknowledged it, or that lease has expired. Later leases cause no wait, because the reply
 that grants them includes the change. Other components treat a waiting change as still being written. Leases
-granted by an earlier run of the balancer are handled in request_router.py.
+granted before the balancer restarted are handled in request_router.py.
 """
 
 from collections import Counter, deque
@@ -18,10 +18,10 @@ from dws.limits import HELD_MAX_NAMES, HOLDERS_MAX
 from dws.messages import Error, Held, Hold, Mark
 from dws.stores.interface import CatalogHead
 
-#: A Hold request with no changes to report gets its reply on the first tick after this delay. That is before
-#: the holder times out, and early enough for its next request to complete within the lease.
+#: A lease renewal with no changes to report gets its reply on the first tick after this delay. That is before
+#: the client times out, and early enough for its next request to complete within the lease.
 RENEW_S: Final = 0.12
-#: How long a holder is refused leases after it failed to acknowledge a decision in time.
+#: How long a client is refused cache leases after it failed to acknowledge a catalog change in time.
 BARRED_S: Final = 10.0
 
 
@@ -66,7 +66,8 @@ class Leases:
         return Mark(self._start, self._shown, self._states) if self._holders else None
 
     def asked(self, token: int, hold: Hold, now: float) -> Effects:
-        """Handle a request to take, renew or release a cache lease. It may unblock changes: call `due`."""
+        """Handle a client's request to take, renew or release a cache lease. Call `due` afterwards, because
+        the request may acknowledge catalog changes that can now become visible."""
         if not self._lease_s:
             return [Answer(token, Error(BadRequest.code, "leases are disabled: the balancer's lease_s is 0"))]
         if hold.holder not in self._holders and len(self._holders) >= HOLDERS_MAX:
@@ -95,7 +96,7 @@ class Leases:
         return self._reply_all()
 
     def states_changed(self) -> Effects:
-        """Notify lease holders that server states have changed. No acknowledgement is awaited."""
+        """Notify caching clients that a web server's state has changed. No acknowledgement is awaited."""
         self._states += 1
         return self._reply_all()
 

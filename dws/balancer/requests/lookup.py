@@ -27,9 +27,9 @@ from dws.places import nearness
 
 _RETRY_S: Final = 0.1
 #: How many more queued pages a server may have and still be preferred because the request already uses it.
-#: This is about the total cost of a separate Fetch.
+#: This is about the total cost of a separate read request to another server.
 _GATHER_PAGES: Final = 8
-#: The maximum number of client places for which server distances are cached.
+#: The maximum number of client locations for which server distances are cached.
 _PLACES_MAX: Final = 256
 
 
@@ -150,9 +150,8 @@ class Lookup:
         self._penalties.clear()
 
     def _penalties_for(self, place: str) -> dict[int, float]:
-        """Return each server's distance from a client at `place` as a penalty in seconds, or {} if all are
-        equal. Each of the client's failure domains (region, room) that the server is outside of adds
-        `near_s`."""
+        """Return each server's distance from a client's location as a penalty in seconds, or {} if all are
+        equal. The `near_s` setting is added for each level (region, room) at which the two differ."""
         penalties = self._penalties.get(place)
         if penalties is None:
             if len(self._penalties) >= _PLACES_MAX:
@@ -163,7 +162,7 @@ class Lookup:
         return penalties
 
     def _near_first(self, holders: list[int], penalties: dict[int, float], now: float) -> list[int]:
-        """Sort a page's servers nearest first. If the nearest is busy, add queueing time to the distance."""
+        """Sort a page's servers by distance from the client, adding queueing time if the nearest is busy."""
         holders = sorted(holders, key=penalties.__getitem__)
         backlog_s = self._loads.backlog_s
         if backlog_s(holders[0], now) > self._near_s:
@@ -206,7 +205,7 @@ class Lookup:
 
 #: The minimum interval between sampled lookups. All other lookups pay only for one comparison.
 SAMPLE_S: Final = 0.25
-#: The maximum number of holders recorded per sample.
+#: The maximum number of candidate servers recorded per sampled lookup.
 _CANDIDATES_MAX: Final = 16
 
 

@@ -1,4 +1,5 @@
-"""Replica placement for uploads: chooses a batch's primary and backup servers and issues its copy jobs."""
+"""Replica placement: chooses the server that receives an upload (primary) and those that copy it (backups).
+"""
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
@@ -25,7 +26,7 @@ _RETRY_S: Final = 0.1
 _FAILED_RETRY_S: Final = 1.0
 #: After this many failed copies on one backup, its retries no longer count as progress of the batch.
 _FAILURES_MAX: Final = 3
-#: How long after Reserve a client has to upload a small batch to all targets itself. Targets that still lack
+#: How long a client has to upload a small batch to all its assigned servers itself. Servers that still lack
 #: it then copy it from a peer. This must exceed a slow disk's write time, or the batch is stored twice.
 _DIRECT_S: Final = 1.0
 #: The maximum number of consecutive small batches sent to the same servers, and the maximum duration of such
@@ -36,7 +37,7 @@ _RUN_S: Final = 0.05
 
 
 class _Run(Struct):
-    """The servers that receive consecutive small uploads, with how many more they get and until when."""
+    """A set of servers that is reused for consecutive small uploads, up to a count and a deadline."""
 
     targets: list[int]
     left: int
@@ -151,11 +152,11 @@ class Placement:
     def _backups(
         self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
     ) -> list[int]:
-        """Choose up to `missing` backup servers to copy the batch to.
+        """Choose up to `missing` servers to copy an upload to.
 
-        Servers assigned to the batch come first, then other eligible servers. Unhealthy or partitioned
-        servers come last, and are not used for the `slow` extra jobs, which duplicate copies that may be
-        stalled.
+        Servers already assigned to it come first, then other eligible servers. Unhealthy or partitioned
+        servers come last. `slow` is the number of additional servers wanted in case running copies are
+        stalled; unhealthy or partitioned servers are not used for those.
         """
         by_number, reaches = self._members.by_number, self._partitions.reaches
         targets = [number for number in batch.targets if by_number[number].keeps_uploads]
@@ -248,7 +249,7 @@ class Placement:
         )
 
     def is_lost(self, batch: Batch) -> bool:
-        """Return True if no server has the batch and its primary is gone, so it must be uploaded again."""
+        """Return True if an upload must be repeated: no server has it, and the one receiving it is gone."""
         if not batch.pages or self.holders(batch):
             return False
         return not self._members.by_number[batch.targets[0]].keeps_uploads
@@ -277,7 +278,7 @@ class Placement:
         return targets
 
     def _without_origin(self, batch: Batch, avoid: set[int]) -> set[int]:
-        """For a server-side copy, return the servers that lack the source page, or none if all lack it."""
+        """For a copy of an existing page, return the servers without the original, or none if all lack it."""
         if not batch.origins:
             return set()
         candidates = set(self.candidates(batch.size_bytes)) - avoid

@@ -1,7 +1,7 @@
-"""Detects server reports that contradict what the balancer knows.
+"""Detects impossible reports from web servers, such as a page version that the balancer never assigned.
 
-Each is counted, and logged once per kind and server incarnation. It never causes a deletion or a state
-change.
+The balancer counts each such report, and logs each kind once per web server until that server restarts.
+Detecting one never deletes data or changes the server's state.
 """
 
 from collections import Counter
@@ -15,7 +15,7 @@ from dws.effects import Effects, Log
 from dws.messages import Beat, Record
 from dws.names import format_version
 
-#: These strings are part of counter names in the status output.
+#: The kinds of impossible reports. They are part of counter names in the status output, so must not change.
 BAD_METRICS: Final = "figures that cannot be"
 NEVER_GIVEN: Final = "versions that were never given"
 OTHER_BYTES: Final = "other bytes for a visible version"
@@ -31,7 +31,7 @@ class ReportValidator:
         self._batches = batches
         self._loads = loads
         self._counters = counters
-        self._logged: dict[tuple[int, str], int] = {}  # (server, kind) → the incarnation last logged
+        self._logged: dict[tuple[int, str], int] = {}  # (server, kind) → its process start id when logged
 
     def beat(self, server: Server, beat: Beat) -> Effects | None:
         """Return None if a heartbeat's metrics are plausible, otherwise a list of warnings to log."""
@@ -53,7 +53,7 @@ class ReportValidator:
         return effects
 
     def refuse(self, server: Server, what: str, text: str) -> Effects:
-        """Count a web server's implausible report. Each kind is logged once per run of that server."""
+        """Count a web server's implausible report. Log each kind only once until that server restarts."""
         self._counters[f"impossible: {what}"] += 1
         if self._logged.get((server.number, what)) == server.incarnation:
             return []
