@@ -236,7 +236,7 @@ class RequestRouter:
             message.lease_s = self.grant(message.lease_s)
             return None if message.lease_s > 0 else Error(TryAgain.code, "the leader lease has expired", 0.1)
         if type(message) is Relay:
-            return Error(BadRequest.code, "a Relay request must not contain another Relay request")
+            return Error(BadRequest.code, "a request to forward to the leader must not contain another one")
         return self._about_others(message, now)
 
     def _is_report(self, message: Any) -> bool:

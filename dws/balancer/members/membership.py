@@ -75,7 +75,9 @@ class Members:
         awaited = [self.by_id[peer] for peer in self._vouching if self.by_id[peer].liveness != DEAD]
         text = "no known web server has connected yet to confirm that the catalog is up to date"
         advice = (
-            f"waiting for {_names_of(awaited)}" if awaited else "start one, or forget those that are gone"
+            f"waiting for {_names_of(awaited)}"
+            if awaited
+            else "start a web server, or remove those that are gone with `dws node forget`"
         )
         return Error(TryAgain.code, f"{text}; {advice}", _RETRY_S)
 

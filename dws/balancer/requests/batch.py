@@ -153,7 +153,8 @@ def validate_pages(request: Reserve) -> Error | None:
 def _validate_extras(pages: list[PutPage]) -> Error | None:
     for page in pages:
         if page.packed_extra and not is_extra(page.packed_extra):
-            return Error(BadRequest.code, f"{page.name}: extra must be a msgpack map of strings to strings")
+            text = f"{page.name}: user metadata (extra) must be a msgpack map of strings to strings"
+            return Error(BadRequest.code, text)
     total = sum(len(page.name.encode()) + len(page.packed_extra) for page in pages)
     if total > BATCH_METADATA_MAX_BYTES:
         size = f"{total:,} bytes (limit: {BATCH_METADATA_MAX_BYTES:,})"

@@ -508,13 +508,13 @@ class Batches:
                 self._effects.append(Answer(waiter[0], outcome))
 
     def _stale(self) -> Error:
-        text = f"the request is for another run of the balancer (current epoch: {self._head.epoch})"
+        text = f"the balancer restarted or failed over during this write (now at epoch {self._head.epoch})"
         return Error(Stale.code, f"{text}: check whether the write took effect, then retry it")
 
     def _next_version(self) -> int:
         self._counter += 1
         if self._counter >= 1 << COUNTER_BITS:
-            raise OverflowError("page version numbers are exhausted for this run: restart the balancer")
+            raise OverflowError("page version numbers are exhausted: restart the balancer to get a new range")
         return make_version(self._head.epoch, self._counter)
 
     def _collect(self, *more: Effect) -> Effects:

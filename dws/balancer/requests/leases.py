@@ -82,7 +82,8 @@ class Leases:
         elif hold.heard is not None and hold.heard.start == self._start:
             holder.confirmed = max(holder.confirmed, hold.heard.decision)
         if now < holder.barred_until:
-            return effects + self._refuse(token, "cache lease refused: an invalidation went unacknowledged")
+            text = "cache lease refused for now: this client did not acknowledge a page change in time"
+            return effects + self._refuse(token, text)
         lease_s = min(hold.lease_s, self._lease_s)
         can_wait = hold.heard == self._position() and holder.until - now > self._lease_s / 2
         holder.until = max(holder.until, now + lease_s)
