@@ -482,8 +482,7 @@ class Balancer:
                 self.partitions.renewed(server.number)
                 effects.append(Disconnect(server.number))
             elif server.incarnation and server.number not in self.health:
-                # A dead server came back without registering: its sockets are closed and its page list is
-                # stale.
+                # A dead server came back without registering: its sockets are closed, its page list stale.
                 effects.append(Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
                 effects += self.sync.begin(server)
                 self.dispatcher.worker(server.number, server.incarnation)

@@ -46,8 +46,7 @@ class Rebuilt(Effect):
     """Write the catalog that was rebuilt from the web servers' page lists, then start the balancer on it.
 
     `epoch` is the initial value of the catalog's counter of balancer starts. `decision` exceeds every catalog
-    change number that a web server has seen. `starts` lists the earlier balancer starts that servers
-    remember.
+    change number that a web server has seen. `starts` lists the balancer starts that servers remember.
     """
 
     cluster: bytes

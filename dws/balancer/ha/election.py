@@ -2,12 +2,11 @@
 
 Guarantees:
   - At most one balancer serves clients at a time. The leader serves only until ANSWERS_S after it *sent* its
-    last successful lease renewal. A follower takes over only after it has *seen* no renewal for LEASE_S. - A
-        new leader has the whole log: the takeover transaction also appends a "new leader" entry, and succeeds
-        only if
-    the candidate has applied the last entry. - Safety does not rest on the lease alone: each log entry is
-        written only if its writer is still the leader. - The leader keeps its lease if etcd responds within
-        ANSWERS_S - ALIVE_EVERY_S, because renewals overlap.
+    last successful lease renewal. A follower takes over only after it has *seen* no renewal for LEASE_S.
+  - A new leader has the whole log: the takeover transaction also appends a log entry, and succeeds only if
+    the candidate has applied the last entry.
+  - Safety does not rest on the lease alone: each log entry is written only if its writer is still the leader.
+  - The leader keeps its lease if etcd responds within ANSWERS_S - ALIVE_EVERY_S, because renewals overlap.
 
 Clocks must drift by less than LEASE_S - ANSWERS_S per LEASE_S, and must keep running while a host sleeps.
 
@@ -64,7 +63,7 @@ POLL_RETRY_S: Final = 0.5
 SILENT_S: Final = 0.9
 #: The interval between a follower's quorum reads from etcd, which also verify its position in the log.
 CHECK_EVERY_S: Final = 5.0
-#: After verifying its log position, a follower waits at least this many times as long as that took.
+#: Between two checks of its log position, a follower waits at least this multiple of the last check's time.
 _CHECKED_SHARE: Final = 10
 STATUS_EVERY_S: Final = 1.0
 #: A leader steps down after this long without a response from etcd. Its renewals might still be arriving,

@@ -2,8 +2,8 @@
 
 Guarantees:
   - Each entry is written once, at the next free position, and only while this balancer is the leader. The
-    transaction that writes the entry checks these conditions. - A transaction without a response is retried
-        unchanged, on another etcd member if the first is slow, and
+    transaction that writes the entry checks these conditions.
+  - A transaction without a response is retried unchanged, on another etcd member if the first is slow, and
     the first response counts. Whether an attempt took effect is read from the log, never guessed.
 """
 

@@ -2,8 +2,7 @@
 
 It reads catalog changes from the log in etcd and page lists from the web servers, but changes nothing and
 issues no jobs. A web server's registration request is held, and answered once this balancer becomes the
-leader. The page lists may be slightly stale, so a new leader fetches recent changes before it counts
-replicas.
+leader. The page lists may lag, so a new leader fetches recent changes before it counts replicas.
 """
 
 from collections import Counter

@@ -1,5 +1,4 @@
-"""The registry of web application (app) processes: which exist, which URL prefix they serve, and which are
-drained.
+"""The registry of web application (app) processes: their URL prefixes, and which of them are drained.
 
 Requests to apps never pass through the balancer. Nothing is stored on disk: each process sends a hello to
 every balancer once a second, including its drain state. A starting balancer therefore knows all processes

@@ -1,11 +1,10 @@
 """Spreads the replicas of a page across failure domains, as widely as the servers' locations allow.
 
-Locations (`--place`) form a tree with levels such as region, room and host. Callers pass only the servers
-that are eligible.
+Locations (`--place`) form a tree of levels, such as region, room and host. Pass only eligible servers.
 
 Guarantees:
-  - At each level, replicas chosen by `next` span as many domains as possible. - This still holds after
-    deleting a replica returned by `may_drop`. Fixing misplaced replicas therefore
+  - At each level, replicas chosen by `next` span as many domains as possible.
+  - This still holds after deleting a replica returned by `may_drop`. Fixing misplaced replicas therefore
     terminates: each replica that `improves` accepts adds a domain, and no deletion removes one.
 """
 

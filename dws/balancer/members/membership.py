@@ -192,8 +192,7 @@ class Members:
     def follows(self, hello: Hello) -> bool:
         """Return True if a web server's registration is addressed to this balancer since its last start.
 
-        Older registrations must change nothing: they may have been delayed while the server saw a newer
-        catalog.
+        Others must change nothing: they may have been delayed while the server saw a newer catalog.
         """
         return (hello.start_epoch, hello.start_nonce) == (self._head.epoch, self._head.nonce)
 

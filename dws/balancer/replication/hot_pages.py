@@ -1,8 +1,8 @@
 """Gives frequently read (hot) pages extra replicas, up to copies_max, for as long as they stay hot.
 
 Guarantees:
-  - At most HOT_MAX pages are hot, and their extra replicas use at most hot_bytes. - Replicas do not flap. A
-    page stays hot until its visits have been below half of hot_visits for hot_keep_s,
+  - At most HOT_MAX pages are hot, and their extra replicas use at most hot_bytes.
+  - Replicas do not flap. A page stays hot until its visits have been below half of hot_visits for hot_keep_s,
     and that time doubles whenever it becomes hot again. A hot page never evicts another.
 
 The state is kept in memory only. A restarted balancer asks the servers for their visit counts before it
@@ -77,8 +77,7 @@ class HotPageTracker:
         return name in self._pages and self._replicas.found(key.holders) <= self._config.copies_max
 
     def kept(self) -> Counter[GroupKey]:
-        """Return how many frequently read pages keep extra replicas, per group of pages on the same servers.
-        """
+        """Count frequently read pages that keep extra replicas, per group of pages on the same servers."""
         keys = ((name, self._catalog.group_of(name)) for name in self._pages)
         return Counter(key for name, key in keys if key is not None and self.keeps(name, key))
 

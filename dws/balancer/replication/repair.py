@@ -252,8 +252,7 @@ class Repair:
         """Choose the server for a new replica of a page, or return None if none is available.
 
         The choice is `to` if given, otherwise the least loaded of the servers farthest from the existing
-        replicas. If no candidate can reach a replica, one is tried anyway, but only for an under-replicated
-        page.
+        replicas. If none can reach a replica, one is tried anyway, but only if the page needs repair.
         """
         entry = self._catalog.pages[name]
         inventories = self._catalog.inventories

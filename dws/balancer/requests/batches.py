@@ -313,8 +313,7 @@ class Batches:
             return
         holders = self._placement.holders(batch)
         if batch.waiters and (error := self._placement.space_error(batch, holders)):
-            # A progress reply has no error code, so end the batch only when a client's poll can get the
-            # error.
+            # A progress reply has no error code, so end the batch only when a poll can get the error.
             self._effects += [Answer(token, error) for token, _, _ in batch.waiters]
             batch.waiters, batch.text = [], error.text
             self._end(batch, "disks full")
@@ -508,7 +507,7 @@ class Batches:
                 self._effects.append(Answer(waiter[0], outcome))
 
     def _stale(self) -> Error:
-        text = f"the balancer restarted or failed over during this write (now at epoch {self._head.epoch})"
+        text = f"the request predates a balancer restart or failover (now at epoch {self._head.epoch})"
         return Error(Stale.code, f"{text}: check whether the write took effect, then retry it")
 
     def _next_version(self) -> int:

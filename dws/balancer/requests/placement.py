@@ -1,5 +1,4 @@
-"""Replica placement: chooses the server that receives an upload (primary) and those that copy it (backups).
-"""
+"""Chooses the server that receives an upload (primary), and the servers that then copy it (backups)."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
@@ -155,8 +154,8 @@ class Placement:
         """Choose up to `missing` servers to copy an upload to.
 
         Servers already assigned to it come first, then other eligible servers. Unhealthy or partitioned
-        servers come last. `slow` is the number of additional servers wanted in case running copies are
-        stalled; unhealthy or partitioned servers are not used for those.
+        servers come last. Of the `missing` servers, `slow` only duplicate copies that may be stalled, and
+        these are never unhealthy or partitioned servers.
         """
         by_number, reaches = self._members.by_number, self._partitions.reaches
         targets = [number for number in batch.targets if by_number[number].keeps_uploads]

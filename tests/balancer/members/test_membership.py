@@ -448,7 +448,7 @@ def test_what_a_removal_waits_for_is_named_and_to_forget_is_advised_only_of_the_
     text = again.answers[again.remove(2, "/a")].text
     assert "waiting for web-1, web-2" in text and "forget" not in text
     again.wait(HASTY.dead_s)
-    assert "forget those that are gone" in again.answers[again.remove(3, "/a")].text
+    assert "are gone with `dws node forget`" in again.answers[again.remove(3, "/a")].text
 
 
 def test_no_page_is_said_not_to_exist_before_a_known_server_was_welcomed() -> None:
