@@ -109,7 +109,7 @@ class BalancerNode:
     """A balancer's sockets and event loop.
 
     Args:
-        machine: The state machine: a Balancer, or the Rebuild or Standby that precedes it.
+        machine: The state machine to drive: an active balancer, a standby, or a catalog rebuild.
         cluster: The cluster id, which every message header carries.
         recorder: If given, all events pass through this recorder on their way to the state machine.
     """

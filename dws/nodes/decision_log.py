@@ -26,8 +26,8 @@ class DecisionLog(Protocol):
 
     @property
     def refusal(self) -> Callable[[], Error | None] | None:
-        """A function that returns an error while this balancer must reject clients, for example on standby.
-        None for a log that never requires this."""
+        """An optional check to run before the balancer serves a client request. The check returns the error
+        to reply with (on a standby balancer, for example), or None to serve the request."""
 
     def attend(self, reactor: Reactor) -> None:
         """Register the log's sockets with the node's event loop."""

@@ -1,7 +1,7 @@
 """The I/O layer for leader election and for the log that high-availability balancers share in etcd.
 
-It performs the effects of the election state machine and makes no decisions of its own. Lease requests and
-log requests use separate thread pools, so a lease renewal never waits behind a log entry. Another thread
+It performs the I/O that the election state machine requests and makes no decisions of its own. Lease requests
+and log requests use separate thread pools, so a lease renewal never waits behind a log entry. Another thread
 writes the local catalog.
 """
 

@@ -1,4 +1,4 @@
-"""A digest of the state machines' source code, which shows whether a recording was made by this code."""
+"""A hash of the state machines' source code, to detect `--record` files written by a different version."""
 
 from functools import cache
 from pathlib import Path

@@ -206,7 +206,7 @@ class WritableArchive(Archive):
         self._waiting_bytes = 0
 
     def write_manifest(self, cluster: str, entries: Iterator[BackupEntry]) -> tuple[Path, BackupFooter]:
-        """Write a manifest without its footer to a temporary file. Pass both results to `finish`."""
+        """Write a backup's page list to a temporary file. Return its path and totals, to pass to `finish`."""
         encode = msgspec.json.Encoder().encode
         path = self.new_path()
         end = BackupFooter(0, 0, False)

@@ -90,10 +90,8 @@ class _JournalOnly:
 
 
 class LmdbCatalogStore:
-    """A balancer's catalog in a directory. Opening it locks the directory and durably begins a new epoch.
-
-    Only the writer thread may call `commit`. Any thread may read concurrently.
-    """
+    """A balancer's page catalog on disk. Opening it locks the directory and durably increments the epoch (a
+    count of balancer starts). Only the writer thread may call `commit`. Any thread may read concurrently."""
 
     head: CatalogHead
 
@@ -107,7 +105,8 @@ class LmdbCatalogStore:
         leaves_peers: bool = False,
     ) -> None:
         """Open or create the catalog. Raises OSError, lmdb.Error, ConfigError if `map_bytes` is too large, or
-        Refused if the directory is in use, is not a catalog, or its epoch counter would overflow."""
+        Refused if the directory is in use, is not a catalog, or its count of balancer starts would overflow.
+        """
         # True lets a single balancer open a catalog that was used in HA mode.
         self._leaves_peers = leaves_peers
         self.path = path
@@ -172,16 +171,16 @@ class LmdbCatalogStore:
         return remembered if remembered.forget_at > self._wall_clock() else None
 
     def knows_start(self, epoch: int, nonce: int) -> bool:
-        """Return True if the catalog's history includes a balancer startup with this epoch and nonce."""
+        """Return True if the catalog has recorded the balancer startup with this number and random id."""
         with self._environment.begin() as txn:
             return txn.get(start_key(epoch, nonce), db=self._tables.starts) is not None
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Durably apply the catalog updates in order, either all or none.
 
-        Raises Stale if a balancer with a later epoch has opened the catalog, or Full if the disk or the LMDB
-        map is full. Nothing is written in either case. Raises lmdb.Error if the disk fails, and then Refused
-        on every later call until the catalog is reopened.
+        Raises Stale if another balancer has opened the catalog since this one did, or Full if the disk or the
+        LMDB map is full. Nothing is written in either case. Raises lmdb.Error if the disk fails, and then
+        Refused on every later call until the catalog is reopened.
         """
         group = DecisionGroup(self._wall_clock(), list(decisions))
         if self._failure is None and self._append_to_journal(group, epoch):
@@ -326,7 +325,7 @@ class LmdbCatalogStore:
             limit -= 1
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
-        """Durably increment the epoch and return the catalog's metadata. A new catalog gets a cluster id."""
+        """Durably record a balancer startup and return the catalog's header. A new one gets a cluster id."""
         tables = self._tables
         with self._environment.begin(write=True) as txn:
             if txn.get(POSITION, db=tables.meta) is not None and not self._leaves_peers:

@@ -132,7 +132,7 @@ def new_nonce(random_bytes: RandomBytes) -> int:
 
 
 def write_start(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, head: StoredHead, nonce: int) -> None:
-    """Write the catalog header, and add this balancer startup (epoch and nonce) to the catalog's history."""
+    """Write the catalog header, and record this balancer startup by its number and random id (`nonce`)."""
     if head.epoch >= 1 << EPOCH_BITS:
         raise Refused(f"the catalog has run out of epochs: {head.epoch} does not fit in {EPOCH_BITS} bits")
     txn.put(b"head", encode(head), db=tables.meta)

@@ -45,7 +45,7 @@ class Compactor:
         )
 
     def ends_in_waste(self) -> bool:
-        """Return True if the segment file being appended to has enough garbage to be worth compacting."""
+        """Return True if deleted pages waste enough of the newest segment (data file) to compact it."""
         last = self._segments.end.segment
         size_bytes = self._segments.sizes.get(last, 0)
         return self._live.by_segment.get(last, 0) < size_bytes * (1 - WASTE_SHARE / 2)
@@ -58,7 +58,7 @@ class Compactor:
     def move(
         self, edits: Edits, draft: Draft, entry: FrameMetadata, bytes_max: int, *, all_waste: bool = False
     ) -> None:
-        """Do one compaction step: copy about `bytes_max` bytes of live pages into the current commit."""
+        """Copy about `bytes_max` bytes of pages into the current commit, so their old files can be freed."""
         left_bytes = bytes_max
         while left_bytes > 0:
             if self._left is None:
@@ -101,8 +101,9 @@ class Compactor:
         entry.moved.append((key, len(data)))
 
     def _choose(self, edits: Edits | None, *, all_waste: bool) -> int | None:
-        """Return the segment with the highest fraction of garbage, or None if compaction is not worthwhile.
-        Segments that the transaction `edits` has already emptied are skipped."""
+        """Choose the segment (data file) to compact: the one with the highest share of deleted data, or None
+        if compaction is not worthwhile. Files that the transaction `edits` has already emptied are skipped.
+        """
         if self.waste() <= (0 if all_waste else self._segments.bytes * WASTE_SHARE + segments.SEGMENT_BYTES):
             return None
         sizes, last = self._segments.sizes, self._segments.end.segment

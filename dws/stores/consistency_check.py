@@ -3,13 +3,13 @@
 It runs in a child process, because a damaged index can crash its reader (a truncated file causes SIGBUS).
 Within a time limit, it checks in this order that:
 
-  1. the index opens, has a known format, and can replay the frames written since its last checkpoint
-  2. every record is readable, and the records match the store's counters
-  3. every page file exists with the right size, and the segments are long enough
+  1. the index opens, has a known format, and can replay the commits made since it was last saved
+  2. every page's metadata is readable, and the totals match the store's counters
+  3. every large page's file has the right size, and the files shared by small pages are long enough
   4. the most recently written pages match their digests (newest first, up to LAST_BYTES and LAST_PAGES)
 
 A failure in step 1 or 2 makes the whole store unusable. Steps 3 and 4 report individual damaged pages. The
-scrubber covers anything that the time limit cuts off.
+background corruption scan covers anything that the time limit cuts off.
 """
 
 import errno
@@ -237,8 +237,8 @@ class _Checker:
             self._note(record)
 
     def _touch_all(self) -> None:
-        """If the LMDB file looks truncated, read the pages in it, so that SIGBUS hits this process instead of
-        the server."""
+        """If the index file looks truncated, read its data, so that SIGBUS kills this checker process instead
+        of the web server."""
         info, page_bytes = self._environment.info(), self._environment.stat()["psize"]
         if self._size_bytes >= (info["last_pgno"] + 1) * page_bytes:
             return

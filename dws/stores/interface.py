@@ -15,7 +15,8 @@ from dws.messages import Change, Dropped, Record
 
 
 class Identity(Struct, frozen=True):
-    """A web server's persistent ids, and the newest balancer epoch and catalog update that it has seen."""
+    """A web server's persistent ids, and the latest balancer epoch (restart and failover count) and catalog
+    update that the server has seen. It uses these to detect a balancer with outdated metadata."""
 
     server: bytes  # 16 random bytes, generated when the store is created
     incarnation: int  # start counter << 32 | nonce, incremented and fsynced at each open
@@ -38,8 +39,8 @@ class Blob(Struct):
 
 
 class StoreBatch(Struct):
-    """A store operation that adds several pages atomically. It fails with Stale if the server has restarted
-    or the balancer's epoch has changed since it was issued, so that a delayed write is never applied."""
+    """A store operation that adds several pages atomically. It fails with Stale if this server or the
+    balancer has restarted or failed over since it was issued, so that a delayed write is never applied."""
 
     blobs: list[Blob]
     incarnation: int
@@ -57,7 +58,8 @@ class DropRecords(Struct):
 
 
 class Remember(Struct):
-    """A store operation that saves the balancer's cluster id, epoch and latest catalog update number."""
+    """A store operation that saves which balancer a web server has registered with: its cluster id, its epoch
+    (restart and failover count), and the number of its latest catalog update."""
 
     cluster: bytes
     start_epoch: int
@@ -150,7 +152,7 @@ class PageStore(Protocol):
 
     @property
     def number(self) -> int:
-        """The sequence number of the last durable change (an addition or deletion of pages)."""
+        """A counter of the durable changes to this store. Each change adds or deletes some pages."""
 
     def get(self, name: str, version: int) -> bytes | None:
         """Return a copy of a whole page of up to GET_MAX_BYTES, or None if it is not stored here."""
@@ -167,17 +169,16 @@ class PageStore(Protocol):
         """Return the concatenated 32-byte digests of the page's chunks, or b"" for a single-chunk page."""
 
     def summary(self) -> tuple[int, list[int]]:
-        """Return the last change's sequence number, and a checksum of the page list for each of the 256 hash
-        buckets (see names.record_hash). The balancer compares these with its own to find differences."""
+        """Return the store's change counter, and a checksum for each of 256 hash buckets of stored pages (see
+        names.record_hash). The balancer compares these with its own to find differences."""
 
     def manifest(self, bucket: int, after: bytes, limit: int) -> tuple[list[Record], bytes]:
-        """List the metadata of the pages in one hash bucket, with pagination. Return the records after the
-        cursor `after`, and the next cursor (empty at the end): a big-endian version and a page key, 24 bytes.
-        """
+        """List the metadata of the pages in one of the store's 256 hash buckets, starting after the cursor
+        `after`. Also return the next cursor (24 bytes: big-endian version, name hash), or b"" at the end."""
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
-        """Return up to `limit` change log entries after number `since`, or None if they are no longer kept.
-        """
+        """Return up to `limit` entries of the store's log of added and deleted pages, after entry number
+        `since`. Return None if those entries are no longer kept."""
 
     def usage(self) -> StoreUsage:
         """Return the number of pages, their total size, and the free space."""
@@ -250,8 +251,8 @@ class Decision(Struct):
 class LogEntry(Struct, array_like=True):
     """An entry of the etcd log that balancers share in HA mode: catalog updates that commit together.
 
-    An entry without updates marks the start of a leader's epoch. `previous` is the digest of the previous
-    entry, so that two different logs are never confused.
+    An entry without updates marks the start of a new leader's term (`epoch`). `previous` is the digest of the
+    previous entry, so that two different logs are never confused.
     """
 
     previous: bytes
@@ -283,8 +284,8 @@ class RememberedBatch(Struct):
 
 
 class CatalogHead(Struct):
-    """A catalog's metadata when the balancer started. `last_number` is the highest server number ever used.
-    """
+    """The header of a balancer's page catalog, as read at startup: cluster id, counters and known web
+    servers. `last_number` is the highest number ever assigned to a web server."""
 
     cluster: bytes
     epoch: int
@@ -298,12 +299,12 @@ class CatalogHead(Struct):
 class CatalogStore(Protocol):
     """A durable store of each page's current version and metadata: the balancer's only source of truth.
 
-    Opening it durably increments the epoch and draws a random nonce. `commit` makes all updates durable in
-    one transaction, or raises. It raises Stale for any epoch but the newest, so if two balancers use one
-    catalog, only the later one can write.
+    Opening it durably increments the epoch (a count of balancer starts) and draws a random nonce. `commit`
+    makes all updates durable in one transaction, or raises. It raises Stale for any epoch but the newest, so
+    if two balancers use one catalog, only the later one can write.
 
-    One thread calls `commit` and `rest` while another reads. A file-based engine raises Refused if a second
-    process opens it.
+    One thread calls `commit` and `rest` (idle-time maintenance) while another reads. A file-based engine
+    raises Refused if a second process opens it.
 
     A single balancer needs only these methods. `--rebuild` also creates a catalog from records
     (catalog_rebuild.py), and `--peers` requires a SharedCatalogStore.
@@ -319,8 +320,8 @@ class CatalogStore(Protocol):
         fsync."""
 
     def knows_start(self, epoch: int, nonce: int) -> bool:
-        """Return True if the catalog's history includes a balancer startup with this epoch and nonce. If a
-        web server has seen a startup that is missing here, this catalog is outdated."""
+        """Return True if the catalog has recorded the balancer startup with this number (`epoch`) and random
+        id (`nonce`). If a web server has seen a startup that is missing here, this catalog is outdated."""
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Durably apply consecutively numbered catalog updates. If it raises Stale or Full, nothing changed.
@@ -335,17 +336,17 @@ class CatalogStore(Protocol):
 
 
 class SharedCatalogStore(CatalogStore, Protocol):
-    """A balancer's catalog in HA mode, which replicates a log in etcd. Opening it begins no new epoch."""
+    """A balancer's local copy of the page catalog in HA mode, updated from a shared log in etcd."""
 
     @property
     def position(self) -> Position: ...
 
     def coming(self, steps: Sequence[LogStep]) -> None:
-        """Report the uploads in these etcd log entries as committed, before the entries are applied here."""
+        """Make `outcome` return the uploads in these etcd log entries before they are saved locally."""
 
     def take_in(self, steps: Sequence[LogStep]) -> None:
         """Durably apply entries of the balancers' etcd log in order, all or none, and save the log position.
 
-        Raises Refused if the first entry does not follow the last applied one. Afterwards `head` has the
-        epoch of the last entry.
+        Raises Refused if the first entry does not follow the last applied one. Afterwards `head.epoch` is the
+        leadership term of the last entry.
         """

@@ -59,9 +59,9 @@ Walk = Callable[[Path], CheckResult]
 
 
 class StoreLifecycle:
-    """One run of a server on its data directory, from before the store is opened until after it is closed.
+    """Crash detection and recovery for a web server's data directory, from process start to shutdown.
 
-    1. The constructor locks the directory, checks how the last run ended, and may move the store aside.
+    1. The constructor locks the directory, checks how the last process ended, and may move the store aside.
     2. Call `enable_fault_log()` and open the store with `lock`. `lost` lists the pages found damaged.
     3. Call `tick(now)` periodically, with the monotonic time.
     4. Call `end()` after a clean shutdown, otherwise `unlock()`.

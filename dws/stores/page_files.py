@@ -136,8 +136,8 @@ class StagedFiles:
             staged.close()
 
     def _opened(self, handle: int, staged: _Staged) -> None:
-        """Open a staged file, closing the least recently used one if too many are open. That file is synced
-        first, because closing an unsynced descriptor could lose a write error."""
+        """Open a temporary upload file. If too many are open, close the least recently used one, after
+        syncing it, because closing an unsynced descriptor could lose a write error."""
         staged.open()
         self._open[handle] = staged
         self._open.move_to_end(handle)

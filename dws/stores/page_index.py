@@ -64,7 +64,7 @@ class LiveBytes:
 
 
 class IndexCounters(NamedTuple):
-    """The store's counters, and the number of the oldest change that is still in the change log."""
+    """A page store's counters, and the oldest entry number in its log of added and deleted pages."""
 
     state: StoreState
     oldest: int
@@ -151,7 +151,7 @@ class Edits:
         self._set_extent(key, extent)
 
     def log(self, encoded: bytes) -> None:
-        """Append an encoded change to the change log."""
+        """Append an encoded entry to the store's log of added and deleted pages."""
         self.number += 1
         self._mine.changes[change_key(self.number)] = encoded
         self._log_bytes += len(encoded)
@@ -196,7 +196,7 @@ class Edits:
         return IndexCounters(state, self._oldest)
 
     def _trim_log(self) -> None:
-        """Drop the oldest changes that exceed the log's limits. The newest change is always kept."""
+        """Trim the log of added and deleted pages to its size limits, always keeping the newest entry."""
         kept = LOG_MAX_CHANGES
         if self.number - self._oldest >= kept:
             kept -= _TRIM_CHANGES

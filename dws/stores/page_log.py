@@ -1,6 +1,6 @@
-"""The metadata of a frame (one commit in a segment file), which is replayed into the index after a crash.
+"""The metadata that is stored with each page store commit, to restore the index after a crash.
 
-A frame's data holds the small pages that the commit added, followed by the pages that compaction moved.
+A commit's data holds the small pages that it added, followed by the pages that compaction moved.
 """
 
 from collections.abc import Iterator

@@ -1,8 +1,8 @@
-"""Read-only access to a page store, from any thread or process: pages, records, manifests and changes.
+"""Read-only access to a web server's stored pages and their metadata, from any thread or process.
 
 Each read or request uses its own LMDB transaction, which costs about a microsecond. A long-lived transaction
 would prevent the space of deleted data from being reused. Reads never wait for the writer. The writing
-process sees a commit as soon as it is durable; other processes see it after the next index checkpoint.
+process sees a commit as soon as it is durable; other processes see it once the index is next saved to LMDB.
 """
 
 import errno
@@ -50,8 +50,8 @@ def _has_digest(data: bytes | memoryview, record: Record) -> bool:
 
 
 class PageChecks:
-    """Digest checks of pages on disk. For suspect pages, the cached copy that readers get is checked too.
-    Both methods raise OSError if the data cannot be read."""
+    """Verifies pages on disk against their digests. If a page is suspected to be corrupt, its copy in the OS
+    cache is verified too. Both methods raise OSError if the data cannot be read."""
 
     def __init__(self, files: PageFiles, segments: SegmentReader, disk: DiskReads) -> None:
         self._files = files
@@ -240,7 +240,7 @@ class PageReader:
     # -- manifests and the change log ---------------------------------------------------
 
     def manifest(self, bucket: int, after: bytes, limit: int) -> tuple[list[Record], bytes]:
-        """List the page metadata in one hash bucket after a cursor. Also return the next cursor, or b""."""
+        """List page metadata from one of the store's 256 hash buckets, and the next cursor (b"" if done)."""
         records: list[Record] = []
         start = last = bytes((bucket,)) + after
         pending = self._pending
@@ -255,8 +255,9 @@ class PageReader:
         return records, b""
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
-        """Return up to `limit` change log entries after number `since`, or None if they are no longer kept or
-        `since` is in the future. The result exceeds CHANGES_MAX_BYTES only if it is a single entry."""
+        """Return up to `limit` entries of the log of added and deleted pages, after entry `since`. Return
+        None if they were trimmed or `since` is in the future. Only a lone entry may exceed CHANGES_MAX_BYTES.
+        """
         found: list[Change] = []
         size = 0
         pending = self._pending

@@ -87,7 +87,7 @@ Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepCursor
 
 
 class OpGroup:
-    """Operations that will share a transaction, with their indexes in the list passed to `commit`."""
+    """Page store writes that will share a transaction, with their positions in the caller's list."""
 
     def __init__(self) -> None:
         self.ops: list[Recorded] = []
@@ -125,7 +125,7 @@ def _bytes_of(op: Recorded) -> int:
 
 
 class LmdbPageStore(PageReader):
-    """A page store in a directory. Opening it locks the directory and saves a new id for this server run."""
+    """A web server's page store on disk. Opening it locks the directory and records a new process start."""
 
     def __init__(
         self,
@@ -198,11 +198,11 @@ class LmdbPageStore(PageReader):
 
     @property
     def number(self) -> int:
-        """The sequence number of the last durable change (an addition or deletion of pages)."""
+        """A counter of the durable changes to this store. Each change adds or deletes some pages."""
         return self._counters.state.number
 
     def summary(self) -> tuple[int, list[int]]:
-        """Return the last change's sequence number, and a checksum of the page list in each hash bucket."""
+        """Return the change counter and checksums of the stored page list, for the balancer to compare."""
         state = self._counters.state
         return state.number, list(state.sums)
 
@@ -448,8 +448,7 @@ class LmdbPageStore(PageReader):
     # -- opening -------------------------------------------------------------------------
 
     def _recover(self, random_bytes: Callable[[int], bytes]) -> None:
-        """Recover the store's state from disk, and save a new incarnation number (the id of this server run).
-        """
+        """Load the store's state from disk, and save a new id for this process start (`incarnation`)."""
         try:
             known = resume(self._environment, self._tables, self._segment_log)
         except (ValueError, msgspec.DecodeError) as error:

@@ -108,7 +108,7 @@ def record_key(name: str, version: int) -> bytes:
 
 
 def inline_key(key: bytes) -> bytes:
-    """Return the key under which a small page's content is indexed: its record key without the first byte."""
+    """Convert the index key of a small page's metadata to the index key of its content."""
     return key[1:]
 
 

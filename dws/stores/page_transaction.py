@@ -3,9 +3,9 @@
 Each operation is validated before it writes, so a rejected one leaves no trace and the transaction continues.
 An error during a write, such as a full disk, invalidates the transaction, and the caller must abandon it.
 
-A large page's file becomes durable first, then its directory entry, then the frame that records it. A file is
-deleted only after the deletion of its record is durable. A crash therefore leaves at worst a file without a
-record, which the next open deletes.
+A large page's file becomes durable first, then its directory entry, then the page's metadata. A file is
+deleted only after the deletion of its metadata is durable. A crash therefore leaves at worst an orphaned
+file, which is deleted when the store is next opened.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -144,7 +144,8 @@ class PageTransaction:
             self._parts.files.undo_add(key, self._parts.staged.path(handle))
 
     def _stale(self, operation: StoreBatch | DropRecords) -> str:
-        """Return an error message if the write is from an earlier server run or another epoch, else ""."""
+        """Return an error message if this server or the balancer has restarted or failed over since the write
+        was issued, else ""."""
         mine = self._identity
         if operation.incarnation != mine.incarnation:
             return f"stale write for incarnation {operation.incarnation:#x}; current is {mine.incarnation:#x}"

@@ -155,7 +155,7 @@ class Segments(SegmentReader):
     """
 
     def __init__(self, directory: Path) -> None:
-        """Create the directory if needed. The caller must run recovery (`resume`) before the first write."""
+        """Create the directory of segment (data) files if needed. Call `resume` before the first write."""
         super().__init__(directory)
         make_directory(directory)
         self.sizes = sizes_in(directory)
@@ -303,8 +303,7 @@ class Segments(SegmentReader):
             self._truncate(end, size)
 
     def _truncate(self, end: FramePosition, size: int) -> None:
-        """Truncate the segment at `end` and sync it, because its writer may have been killed before syncing.
-        """
+        """Truncate a data file after its last valid commit, and sync it in case its writer was killed."""
         descriptor = os.open(self.path(end.segment), os.O_WRONLY)
         try:
             os.ftruncate(descriptor, end.offset)

@@ -39,7 +39,7 @@ _decode_position = msgspec.msgpack.Decoder(Position).decode
 
 class SharedLmdbCatalogStore(LmdbCatalogStore):
     """A balancer's LMDB catalog in HA mode, updated by the writer thread from the balancers' log in etcd.
-    Opening it begins no new epoch."""
+    Opening it does not increment the epoch (leadership term); only a new leader does that."""
 
     position: Position
 
@@ -56,8 +56,8 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
         return self._unapplied.get(batch) or super().outcome(batch)
 
     def coming(self, steps: Sequence[LogStep]) -> None:
-        """Report the uploads in these etcd log entries as committed, before the entries are applied here.
-        Call this on the thread that reads the catalog."""
+        """Make `outcome` return the uploads in these etcd log entries before they are saved locally. Call
+        this on the thread that reads the catalog."""
         now = self._wall_clock()
         for step in steps:
             for decision in step.entry.decisions:

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 
 class Has(Struct, frozen=True):
-    """A transaction condition: the key has this value."""
+    """An etcd transaction condition: the key has this value."""
 
     key: str
     value: bytes

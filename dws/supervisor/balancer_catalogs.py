@@ -57,7 +57,7 @@ def _catalogs(data: Path) -> list[Path]:
 
 
 def _progress(directory: Path) -> tuple[int, int]:
-    """Return a sort key, (epoch, number of the last change), that is higher for a newer page catalog."""
+    """Return a sort key that is higher for a newer page catalog: (balancer starts, catalog updates)."""
     with closing(SharedLmdbCatalogStore(directory)) as store:
         return store.head.epoch, store.head.decision
 

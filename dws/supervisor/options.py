@@ -32,7 +32,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
         host: The address that the nodes bind, and announce unless `advertise` is set.
         port: The first balancer's first port. Each further balancer adds BALANCERS_APART.
         http_port: The gateway's port; 0 picks a free one. None turns off all HTTP.
-        s3_port: The S3 gateway's port, or None for no S3. It shares the gateway's certificate, log and place.
+        s3_port: The S3 gateway's port, or None. It shares the gateway's certificate, log and failure domain.
         site: A directory to upload on the first start.
         rebuild: Rebuild the catalog from the web servers, on this start only.
         record: A directory in which the balancer and the web servers record their events.

@@ -1,12 +1,12 @@
-"""Assembly: a web server builds new pages from byte ranges (spans) of pages that are already stored.
+"""Server-side copy: a web server builds new pages from byte ranges of pages that are already stored.
 
-The client sends an Assemble request instead of uploading the data, and then commits as in any upload.
+The client lists the ranges in an Assemble request instead of uploading data, then commits as in any upload.
 
 Guarantees:
 - The data comes from exactly the requested versions, or the request fails.
 - Source addresses come from the balancer, so a client cannot make a server connect to an arbitrary host.
 - A request may be repeated, even after an error. It resumes after the data that is already copied.
-- Each loop iteration copies about one chunk per assembly, so reads are served in between.
+- Each loop iteration copies about one chunk per request, so reads are served in between.
 - A request gets a reply within _PROGRESS_S unless the disk hangs. Its client then tries another server.
 """
 
@@ -112,8 +112,8 @@ class _Assembly:
         self.unlocated = [part for part in request.parts if self._is_unfinished(part)]
 
     def _is_unfinished(self, part: AssemblePart) -> bool:
-        """Return True if this byte range still has to be copied, or is empty: its source must exist anyway.
-        """
+        """Return True if this byte range is not fully copied yet. An empty range always counts as unfinished,
+        so that the existence of its source page is still checked."""
         return not part.span.size or self._staged_bytes(part) < part.span.size
 
     def _staged_bytes(self, part: AssemblePart) -> int:

@@ -237,7 +237,7 @@ class Copying:
         self._share.end()
 
     def check(self) -> None:
-        """Assert that every page is either waiting, in progress or complete."""
+        """Assert that every page of this replication job is waiting, being downloaded or complete."""
         for page in self._open.values():
             page.reading.check()
         fetching = [record for each in self._in_flight.values() if isinstance(each, list) for record in each]

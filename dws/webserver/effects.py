@@ -16,7 +16,8 @@ class AnswerData(Effect):
 
 
 class Report(Effect, omit_defaults=True):
-    """An instruction to send a request to a balancer. `tag` is passed back with the reply or timeout."""
+    """An instruction to send a request to a balancer. `tag` is a label that identifies the reply or timeout.
+    """
 
     message: object
     tag: Purpose
@@ -27,7 +28,7 @@ class Report(Effect, omit_defaults=True):
 
 
 class AskPeer(Effect):
-    """An instruction to send a request to another web server. `tag` comes back with the reply or timeout."""
+    """An instruction to send a request to another web server. `tag` labels the reply or timeout."""
 
     endpoint: str
     message: object
@@ -36,8 +37,8 @@ class AskPeer(Effect):
 
 
 class Write(Effect):
-    """An instruction to queue a page store write. `tag` is passed back with the result. Writes of the same
-    `kind` complete in order."""
+    """An instruction to queue a page store write. `tag` is a label that is returned with the result. Writes
+    in the same queue (`kind`) complete in order."""
 
     kind: str  # one of write_classes
     op: PageStoreOp
@@ -46,8 +47,8 @@ class Write(Effect):
 
 
 class Inspect(Effect):
-    """An instruction to verify page ranges on disk in the background or, without any, to test that the disk
-    is readable. `tag` is passed back with the result. Only one per type of `tag` may be in progress."""
+    """An instruction to verify `parts` of pages on disk in the background. If `parts` is empty, it only tests
+    that the disk is readable. `tag` labels the result; only one check per label class may run at a time."""
 
     parts: list[Part]
     tag: Purpose

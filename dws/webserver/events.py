@@ -29,7 +29,7 @@ class ProcessMetrics(Struct):
 
 
 class PeerAsked(Struct):
-    """A request to this web server arrived. Page reads (Fetch, Read) take a faster path without events."""
+    """An event for an incoming request to this web server. Page reads skip events, for speed."""
 
     peer: bytes
     token: int

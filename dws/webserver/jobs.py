@@ -47,7 +47,7 @@ class CopyJobs:
         self._keys = itertools.count(1)
         self._waiting: deque[Copy] = deque()
         self.lines: dict[str, Line] = {}
-        """The state of the network link from each source server, by endpoint."""
+        """The flow control state of the network link from each server that pages are copied from."""
 
     def begin_epoch(self, epoch: int) -> Effects:
         """Cancel all replication jobs after a balancer restart or failover, which makes them obsolete."""
@@ -181,5 +181,5 @@ class CopyJobs:
 
 
 def _identity(job: Copy) -> tuple[int, int]:
-    """Return a key for detecting duplicate jobs: a repair's job number, or else the uploaded version."""
+    """Return a key for detecting duplicate replication jobs: the job number or, if none, the page version."""
     return (job.job, 0) if job.job else (0, job.records[0].version)

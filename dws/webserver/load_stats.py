@@ -54,7 +54,7 @@ class LoadStats:
             self.pages[name] = [1, size_bytes, int(is_first)]
 
     def piece(self, name: str, size_bytes: int) -> None:
-        """Count the bytes of a read that continues a chunk, without counting another visit."""
+        """Count the bytes sent for a follow-up read of a page, without counting another visit."""
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
         if counted is not None:

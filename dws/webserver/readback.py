@@ -1,4 +1,4 @@
-"""Rate-limited scheduling of page verification: a round-robin job queue, and the background scrubber.
+"""Rate-limited scheduling of corruption checks: requested checks, and a background scan (the scrubber).
 
 The scrubber scans the whole store repeatedly, to find corruption before a reader does.
 

@@ -46,14 +46,15 @@ class Endpoints(Struct, frozen=True):
 
 
 class Greeting(Purpose, frozen=True):
-    """Identifies a registration request (Hello), with the balancer epoch and nonce known when it was sent."""
+    """Identifies a web server's registration request, by the last balancer startup that the server knew of
+    when it sent the request: that startup's number (`epoch`) and random id (`nonce`)."""
 
     epoch: int
     nonce: int
 
 
 class ChangesReport(Purpose, frozen=True):
-    """Identifies a report of added and deleted pages that was sent to the balancer during `epoch`."""
+    """Identifies a report of added and deleted pages, sent to the balancer in leadership term `epoch`."""
 
     epoch: int
 
@@ -66,12 +67,12 @@ class _Balancer(Struct):
     """The reason why registration with this balancer failed, or an empty string."""
     is_refusal_logged: bool = False
     is_confirmed: bool = False
-    """True if the balancer knows that this server has accepted its epoch."""
+    """True if the balancer knows that this server has accepted it as the current leader."""
 
 
 class StartWrite(Purpose, frozen=True):
-    """Identifies the disk write that saves a balancer's registration reply. The server enters the balancer's
-    epoch when that write is durable."""
+    """Identifies the disk write that saves a balancer's registration reply. The web server starts working for
+    that balancer only when the write is durable."""
 
     welcome: Welcome
 
@@ -85,7 +86,7 @@ class Registration:
         self.number = -1
         """The number that the current balancer assigned to this server, or -1 before registration."""
         self.epoch = 0
-        """The epoch of the current balancer, or 0 before registration."""
+        """The current balancer's epoch (restart and failover count), or 0 before registration."""
         self.leader = 0
         """The index of the balancer that last accepted this server, even if that is not saved to disk yet."""
         self._balancers = [_Balancer(now) for _ in range(balancers)]
@@ -242,12 +243,12 @@ class Registration:
         return ""
 
     def remembered(self, welcome: Welcome, result: OpResult) -> bool:
-        """Handle the result of saving a balancer's registration reply. Return True if a new epoch begins."""
+        """Handle the saving of a registration reply. Return True if the balancer is new or has restarted."""
         self._saving_epoch = 0
         return not result.code and welcome.epoch != self.epoch
 
     def begin(self, welcome: Welcome, now: float) -> Effects:
-        """Switch to the balancer's new epoch, and reject uploads and jobs of other epochs from now on. The
+        """Switch to a new or restarted balancer, and from now on reject uploads and jobs of earlier ones. The
         balancer starts using this server once the next registration request confirms the switch."""
         self.epoch = welcome.epoch
         for index in range(len(self._balancers)):
@@ -262,7 +263,7 @@ class Registration:
         return [log, *(self.hello(index, now) for index in unaware)]
 
     def changed(self) -> None:
-        """Note the store's latest change number after a write, so that new changes get reported."""
+        """Note that a write may have added or deleted pages, so that this gets reported to the balancer."""
         self._feed.number = self._store.number
 
     def push_changes(self, now: float) -> Effects:
@@ -277,7 +278,8 @@ class Registration:
 
 
 def changes_after(store: PageStore, since: int) -> list[Change]:
-    """Return as many change log entries after `since` as fit in a message, or none if no longer kept."""
+    """Return as many entries of the store's log of added and deleted pages as fit in a message, starting
+    after entry `since`. Return an empty list if those entries are no longer kept."""
     changes = store.changes(since, _CHANGES_MAX) or []
     records = 0
     for count, change in enumerate(changes):

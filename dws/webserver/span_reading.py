@@ -255,6 +255,6 @@ class SpanReading:
         self._open.clear()
 
     def check(self) -> None:
-        """Assert that each pending remote chunk has exactly one attempt in progress."""
+        """Assert that exactly one request is in flight for each chunk awaited from another server."""
         assert len(self._open) <= _AHEAD_CHUNKS
         assert len(self._attempts) == sum(chunk.is_remote and chunk.data is None for chunk in self._open)

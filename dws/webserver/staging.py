@@ -245,7 +245,7 @@ class Staging:
         return self.end(batch)
 
     def expired(self, now: float, keep_epoch: int) -> list[bytes]:
-        """Return the ids of the uploads that were idle too long or began under another balancer epoch."""
+        """Return the ids of uploads that were idle too long or predate a balancer restart or failover."""
         idle = now - self._config.stage_idle_s
         return [
             upload.batch
@@ -363,8 +363,7 @@ class Uploads:
         return [Answer(token, Unstaged()), *self._end(request.batch)]
 
     def fence(self, version: int, incarnation: int) -> None:
-        """Raise Stale if this server has restarted, or the balancer's epoch changed, since the upload began.
-        """
+        """Raise Stale if this server or the balancer has restarted or failed over since the upload began."""
         epoch = self._epoch()
         if incarnation != self._store.identity.incarnation:
             raise Stale(f"{self._name} has restarted since the balancer assigned this upload to it")

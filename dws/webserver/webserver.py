@@ -159,7 +159,7 @@ class WebServer:
 
     @property
     def epoch(self) -> int:
-        """The epoch of the current balancer, or 0 before registration."""
+        """The current balancer's epoch (restart and failover count), or 0 before registration."""
         return self._registration.epoch
 
     # -- the data plane -----------------------------------------------------------------------
