@@ -291,7 +291,8 @@ class LmdbCatalogStore:
         last = read_stored_head(txn, self._tables)
         if last is None or last.epoch != epoch:
             found = "none" if last is None else last.epoch
-            raise Stale(f"{self.path}: cannot commit in epoch {epoch}: the catalog is at epoch {found}")
+            text = f"this balancer has epoch (start number) {epoch}, but the catalog is at epoch {found}"
+            raise Stale(f"{self.path}: cannot commit: {text}")
 
     def _apply(self, txn: "lmdb.Transaction[bytes]", group: DecisionGroup) -> None:
         tables = self._tables

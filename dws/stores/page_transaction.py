@@ -148,9 +148,11 @@ class PageTransaction:
         was issued, else ""."""
         mine = self._identity
         if operation.incarnation != mine.incarnation:
-            return f"stale write for incarnation {operation.incarnation:#x}; current is {mine.incarnation:#x}"
+            ids = f"start id {operation.incarnation:#x}, now {mine.incarnation:#x}"
+            return f"stale write: this server has restarted since it was issued ({ids})"
         if operation.epoch != mine.start_epoch:
-            return f"stale write for epoch {operation.epoch}; this server is in epoch {mine.start_epoch}"
+            epochs = f"epoch {operation.epoch}, this server has {mine.start_epoch}"
+            return f"stale write: the balancer has restarted or failed over ({epochs})"
         return ""
 
     def _remember(self, operation: Remember) -> OpResult:
@@ -244,7 +246,7 @@ class PageTransaction:
             if size is None:
                 text = f"the uploaded data is missing: there is no staged file {blob.staged}"
             elif size != record.size:
-                text = f"got {size:,} bytes for a record of {record.size:,} bytes"
+                text = f"page size mismatch: got {size:,} bytes for a record of {record.size:,} bytes"
             elif len(blob.digest_list) != chunks * _DIGEST_BYTES:
                 text = f"wrong digest list: {len(blob.digest_list):,} bytes of digests for {chunks:,} chunks"
             else:

@@ -167,7 +167,7 @@ class Copying:
 
     def _fetched(self, group: list[Record], answer: Fetched, data: memoryview) -> Effects:
         if len(answer.sizes) != len(group) or sum(max(0, size) for size in answer.sizes) != len(data):
-            raise CopyError("the source's reply to a Fetch does not match the requested pages")
+            raise CopyError("cannot copy pages: the source server's reply does not match the requested pages")
         effects: Effects = []
         begin = 0
         for record, size in zip(group, answer.sizes, strict=True):

@@ -128,7 +128,7 @@ class Integrity:
     def _scrubbed(self, verdicts: list[int], now: float) -> Effects:
         effects: Effects = []
         for part, verdict in self.scrubber.found(verdicts):
-            why = f"the scrubber found it {_VERDICT_TEXT.get(verdict, '')}"
+            why = f"the background scan found it {_VERDICT_TEXT.get(verdict, '')}"
             effects += self.suspects.doubt((part.name, part.version), why, part, verdict, now)
         return effects
 

@@ -228,7 +228,7 @@ class Registration:
     def _refuse(self, welcome: Any) -> str:
         """Return why this server must not register with the balancer that replied, or "" if it may."""
         if not isinstance(welcome, Welcome):
-            return f"unexpected reply to Hello: {type(welcome).__name__}"
+            return f"unexpected reply to a registration request: {type(welcome).__name__}"
         identity = self._store.identity
         if identity.cluster and welcome.cluster != identity.cluster:
             return f"the balancer is in cluster {welcome.cluster.hex()}, not {identity.cluster.hex()}"
@@ -237,8 +237,9 @@ class Registration:
             return ""
         if welcome.epoch <= identity.start_epoch or welcome.decision < identity.decision:
             return (
-                f"the balancer's catalog is behind, at epoch {welcome.epoch}, decision {welcome.decision}; "
-                f"this server has already seen epoch {identity.start_epoch}, decision {identity.decision}"
+                f"the balancer's catalog is out of date: it is at epoch (start number) {welcome.epoch}, "
+                f"update {welcome.decision}, but this server has already seen epoch {identity.start_epoch}, "
+                f"update {identity.decision}"
             )
         return ""
 

@@ -368,7 +368,8 @@ class Uploads:
         if incarnation != self._store.identity.incarnation:
             raise Stale(f"{self._name} has restarted since the balancer assigned this upload to it")
         if epoch_of(version) != epoch:
-            raise Stale(f"the batch is from epoch {epoch_of(version)}, but {self._name} is in epoch {epoch}")
+            epochs = f"the upload has epoch {epoch_of(version)}, {self._name} has {epoch}"
+            raise Stale(f"the balancer restarted or failed over during the upload ({epochs})")
 
     def written(self, write: PartWrite, result: OpResult) -> Effects:
         self._writing_bytes -= write.size_bytes

@@ -235,7 +235,7 @@ class WebServer:
             case Sums() | Manifest() | Changes() | Verify() | Reach() if (
                 message.incarnation != self.store.identity.incarnation
             ):
-                return [Answer(token, Error(Stale.code, "the request is for another run of this server"))]
+                return [Answer(token, Error(Stale.code, "the request predates a restart of this server"))]
             case Sums():
                 return [Answer(token, SumsAre(*self.store.summary()))]
             case Manifest():
