@@ -16,8 +16,7 @@ class AnswerData(Effect):
 
 
 class Report(Effect, omit_defaults=True):
-    """An instruction to send a request to a balancer. `tag` is a label that identifies the reply or timeout.
-    """
+    """An instruction to send a request to a balancer. `tag` labels the reply or timeout."""
 
     message: object
     tag: Purpose
