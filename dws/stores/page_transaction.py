@@ -148,7 +148,7 @@ class PageTransaction:
         was issued, else ""."""
         mine = self._identity
         if operation.incarnation != mine.incarnation:
-            ids = f"start id {operation.incarnation:#x}, now {mine.incarnation:#x}"
+            ids = f"incarnation {operation.incarnation:#x}, now {mine.incarnation:#x}"
             return f"stale write: this server has restarted since it was issued ({ids})"
         if operation.epoch != mine.start_epoch:
             epochs = f"epoch {operation.epoch}, this server has {mine.start_epoch}"

@@ -237,7 +237,7 @@ class Registration:
             return ""
         if welcome.epoch <= identity.start_epoch or welcome.decision < identity.decision:
             return (
-                f"the balancer's catalog is out of date: it is at epoch (start number) {welcome.epoch}, "
+                f"the balancer's catalog is behind (out of date): it is at epoch {welcome.epoch}, "
                 f"update {welcome.decision}, but this server has already seen epoch {identity.start_epoch}, "
                 f"update {identity.decision}"
             )

@@ -278,7 +278,7 @@ def test_it_tells_a_new_balancer_that_it_follows_until_that_is_answered(bench: B
     [
         ({"cluster": b"D" * 16, "epoch": EPOCH + 1, "nonce": 1}, b"D".hex() * 16),
         ({"epoch": EPOCH - 1, "nonce": 1}, f"epoch {EPOCH - 1}"),
-        ({"epoch": EPOCH + 1, "nonce": 1, "decision": 9}, "decision 9"),
+        ({"epoch": EPOCH + 1, "nonce": 1, "decision": 9}, "update 9"),
         ({"epoch": EPOCH, "nonce": NONCE + 1}, "behind"),
     ],
 )
