@@ -1,4 +1,4 @@
-"""The exceptions that all patterns raise. Each carries the state machine's recent events, oldest first."""
+"""The exceptions of the messaging patterns. Each lists the recent protocol events, oldest first."""
 
 from collections.abc import Iterable
 
@@ -12,11 +12,11 @@ class PatternError(Exception):
 
 
 class RemoteError(PatternError):
-    """The peer violated the protocol.
+    """Raised when a message from a peer is malformed or violates the protocol.
 
-    The state machine is unchanged and still usable, so the I/O layer should count the error and continue.
+    The receiver's state is unchanged and still usable, so the caller should count the error and continue.
     """
 
 
 class LocalError(PatternError):
-    """The caller misused the API. This is a bug in the calling program and should not be caught."""
+    """Raised when a program misuses the messaging patterns' API. This is a bug and should not be caught."""

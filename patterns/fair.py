@@ -52,8 +52,8 @@ class FairQueue(Generic[Item]):
     """A queue that shares capacity between classes of work by weight.
 
     `classes` maps each class name to (quantum, queue limit), both in units of cost such as messages or bytes.
-    A class's share is its quantum divided by the sum of all quanta. Avoid quanta far below the cost of an
-    item: `take` loops once per quantum.
+    The quantum is the cost served per round, so a class's share is its quantum divided by the sum of all
+    quanta. Avoid quanta far below the cost of an item: `take` loops once per quantum.
     """
 
     def __init__(self, classes: dict[str, tuple[int, int]]) -> None:
@@ -125,7 +125,7 @@ class FairQueue(Generic[Item]):
             self._history.append(f"{name} {before} --{event}--> {each.state}")
 
     def check(self) -> None:
-        """Assert that each work class's cost, state and scheduling agree with its queued items."""
+        """Assert that the fair queue's totals, states and schedule agree with the queued items."""
         for each in self._classes.values():
             assert each.cost == sum(cost for _, cost in each.items)
             assert len(each.items) <= 1 or each.cost <= each.limit

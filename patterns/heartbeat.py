@@ -133,9 +133,10 @@ class Watcher:
         return known.heard if known else None
 
     def join(self, peer: bytes, incarnation: int, now: float) -> list[tuple[bytes, str]]:
-        """Start watching this incarnation (process run) of a peer, which counts as alive from now.
+        """Start monitoring a peer's heartbeats. The peer counts as alive from now.
 
-        Return the state changes as (peer, new state). Raise RemoteError if a later incarnation is known.
+        `incarnation` is the peer's process start number. Raise RemoteError if a higher one is known. Return
+        the state changes as (peer, new state).
         """
         known = self._peers.get(demand_id("peer id", peer))
         if known is not None and incarnation < known.incarnation:
@@ -192,7 +193,7 @@ class Watcher:
         self._suspects.pop(peer, None)
 
     def poll(self, now: float) -> list[tuple[bytes, str]]:
-        """Mark silent peers as suspect or dead, and return the changes as (peer, new state).
+        """Mark peers whose heartbeats have stopped as suspect or dead, and return (peer, new state) changes.
 
         Pass in all queued heartbeats before calling this.
         """
@@ -212,7 +213,7 @@ class Watcher:
         return changes
 
     def wake_at(self) -> float | None:
-        """Return when to call `poll` next, or None if no peer is being watched."""
+        """Return when to call `poll` next to detect silent peers, or None if no peer is monitored."""
         if not self._peers:
             return None
         # Poll often enough that the time between two polls is not mistaken for a pause of this process.

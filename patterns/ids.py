@@ -25,7 +25,7 @@ def demand_id(what: str, given: object) -> bytes:
 
 
 class InRealm:
-    """Base class for state machines whose frames carry a changeable realm (a service or cluster id).
+    """Base class for protocol state machines whose frames carry a changeable service id (`realm`).
 
     Subclasses read `_realm` directly, to avoid the cost of the property on every frame.
     """

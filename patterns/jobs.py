@@ -111,7 +111,8 @@ class Dispatcher(Generic[Key]):
         return True
 
     def worker(self, incarnation: int | None) -> None:
-        """Record the worker's run number (None if it is down). If it changed, requeue the sent jobs."""
+        """Record the worker's process start number, or None if it is down. A change requeues the sent jobs.
+        """
         if incarnation == self._incarnation:
             return
         self._incarnation = incarnation
@@ -187,7 +188,7 @@ class Gate(InRealm):
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def welcome(self, realm: bytes, epoch: int) -> None:
-        """Accept only jobs from this cluster (`realm`) and dispatcher run (`epoch`) from now on."""
+        """Accept jobs only for this cluster id (`realm`) and dispatcher start number (`epoch`)."""
         self.realm = realm
         if epoch != self._epoch:
             self._epoch = epoch
@@ -198,8 +199,8 @@ class Gate(InRealm):
     def accept(self, frame: bytes) -> memoryview | None:
         """Return the body of a job frame if the worker should run the job. Raise RemoteError if malformed.
 
-        Return None if the frame is late, duplicate, or meant for another cluster, dispatcher run or worker
-        run.
+        Return None if it is late, a duplicate, for another cluster, or for another start of the dispatcher or
+        worker process.
         """
         if len(frame) < HEADER_BYTES:
             raise RemoteError(f"job frame is too short: {len(frame)} bytes", self._history)

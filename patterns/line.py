@@ -83,7 +83,7 @@ class Line:
         self._newest_at = -inf  # send time of the newest request that has been answered
         self._is_full = False
         self._shrinks = 0
-        """How many times in a row the congestion window was reduced enough to remove our own queueing."""
+        """How many times in a row the congestion window shrank enough to end any queueing that it caused."""
         # Statistics since the last window adjustment: the bytes, total latency and count of responses to
         # requests sent after it, and the peak bytes in flight.
         self._changed_at = -inf
@@ -182,7 +182,10 @@ class Line:
 
 
 class Share:
-    """One data transfer's share of a link's congestion window. It ignores responses after `end()`."""
+    """One data transfer's share of the bytes that a network link allows in flight (its congestion window).
+
+    Responses that arrive after `end()` are ignored.
+    """
 
     __slots__ = ("_requests", "in_flight_bytes", "line")
 
@@ -217,7 +220,7 @@ class Share:
         return 0
 
     def ask(self, size_bytes: int) -> None:
-        """Record that a request for `size_bytes` was sent."""
+        """Count a sent request for `size_bytes` of data against the link's congestion window."""
         self.line.wanting.discard(self)
         if not self._requests:
             self.line.users += 1
@@ -226,7 +229,7 @@ class Share:
         self.line.ask(size_bytes)
 
     def came(self, size_bytes: int, asked_at: float, now: float) -> None:
-        """Record the response to a request sent at `asked_at`."""
+        """Record the response to a request sent at `asked_at`, which frees space in the congestion window."""
         if self._requests:
             self._release(size_bytes)
             self.line.came(size_bytes, asked_at, now)

@@ -38,7 +38,7 @@ class Pieces:
         self._in_flight: dict[int, int] = {}
 
     def ask(self, share: Share) -> list[tuple[int, int]]:
-        """Return the (offset, length) ranges to request now, and charge them to the send window `share`."""
+        """Return the (offset, length) ranges to request now, within the flow-control allowance `share`."""
         asked = []
         while (piece := self._next(share)) is not None:
             self._in_flight[piece[0]] = piece[1]

@@ -71,20 +71,20 @@ Worker = TypeVar("Worker", bound=Hashable)
 
 
 class Send(NamedTuple, Generic[Request, Worker]):
-    """An instruction from the pool to its caller: send this request to this worker."""
+    """An instruction from the worker pool to its caller: send this request to this worker."""
 
     request: Request
     worker: Worker
 
 
 class Probe(NamedTuple, Generic[Worker]):
-    """An instruction from the pool to its caller: send a liveness probe to this worker."""
+    """An instruction from the worker pool to its caller: ask this silent worker whether it is alive."""
 
     worker: Worker
 
 
 class Fail(NamedTuple, Generic[Request]):
-    """A notice from the pool that a request ended without a complete response.
+    """A notice from the worker pool that a request ended without a complete response.
 
     `reason` is FULL (queue full), LATE (deadline passed while queued) or LOST (workers died or rejected it).
     """
@@ -331,7 +331,7 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def wake_at(self) -> float | None:
-        """Return when `tick` should be called next, or None if nothing is scheduled."""
+        """Return when `tick` must next check worker health and request deadlines, or None."""
         deadlines = self._deadlines
         while deadlines and deadlines[0][2].state != WAITING:
             heapq.heappop(deadlines)
@@ -377,9 +377,10 @@ class Pool(Generic[Request, Worker]):
         return min(each.probe_at, each.lost_at) if each.state == ASKED else each.probe_at
 
     def _raise_limit(self, each: _Worker[Worker], now: float) -> float:
-        """Restore the concurrency limit of a worker after it rejected a request. Return the next step's time.
+        """Raise a worker's concurrency limit, which was lowered when the worker rejected a request.
 
         The limit rises by one, or to full capacity if there are no queued requests to flood the worker.
+        Return the time of the next increase.
         """
         if each.limit == each.room or each.drains or each.state == LOST:
             return inf

@@ -129,7 +129,7 @@ class Requester(InRealm, Generic[Tag]):
         return request_id, pending[1], memoryview(frame)[HEADER_BYTES:]
 
     def cancel(self, request_id: int) -> None:
-        """Stop waiting for a request. If its reply arrives later, it is counted and dropped."""
+        """Stop waiting for a request's reply. If the reply arrives later, it is counted and dropped."""
         self._end(request_id, "cancel")
 
     def expire(

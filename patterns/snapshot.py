@@ -62,7 +62,7 @@ APPLY, REPEATED, NOT_NOW, GAP = "apply", "repeated", "not now", "gap"
 
 
 class Follower:
-    """The replica's side of replication: it tracks which snapshot parts to load and which updates to apply.
+    """The replica's side of replication: tracks which parts of the data to load and which updates to apply.
 
     It requests a resync if its last update number differs from the publisher's for `behind_s` seconds and no
     update arrives in that time.
@@ -71,7 +71,7 @@ class Follower:
     def __init__(self, behind_s: float) -> None:
         self.state = EMPTY
         self.applied = -1
-        """The sequence number of the last update that this replica applied. Valid only after a resync."""
+        """The number of the last update that this replica applied. Valid only once it has synchronized."""
         self._behind_s = behind_s
         self._behind_since: float | None = None
         self._parts: deque[int] = deque()
@@ -91,7 +91,7 @@ class Follower:
         self._behind_since = None
 
     def compare(self, number: int, differing: Iterable[int]) -> None:
-        """Record which snapshot parts must be loaded because their checksums differ from the publisher's.
+        """Record which parts of the replica's data to reload because the publisher's checksums differ.
 
         `number` is the publisher's last update when it took the checksums. Raise RemoteError if it is
         negative.
@@ -107,11 +107,11 @@ class Follower:
 
     @property
     def part(self) -> int | None:
-        """The index of the next snapshot part to load, or None if there is none."""
+        """The index of the next part of the data that the replica must reload, or None if there is none."""
         return self._parts[0] if self._parts else None
 
     def loaded(self) -> None:
-        """Record that the current snapshot part has been loaded completely."""
+        """Record that the replica has finished reloading one part of the publisher's data."""
         if not self._parts:
             raise LocalError("loaded() was called, but no snapshot part is being loaded", self._history)
         self._parts.popleft()
@@ -120,7 +120,7 @@ class Follower:
             self._step("last part")
 
     def update(self, number: int) -> str:
-        """Decide from an update's sequence number whether the replica should apply it or drop it.
+        """Decide whether the replica should apply or drop an update. Updates are numbered consecutively.
 
         Return APPLY if it is next in sequence. Otherwise return REPEATED (already applied), NOT_NOW (the
         replica is not synchronized yet) or GAP (earlier updates are missing).
@@ -180,7 +180,7 @@ class Feed:
     def __init__(self, pause_s: float) -> None:
         self.state = UNFOLLOWED
         self.number = 0
-        """The sequence number of the latest update, or 0 if none. The publisher must keep it current."""
+        """The number of the latest update, counting from 1, or 0 if none. The publisher keeps it current."""
         self.applied: int | None = None
         """The number of the last update that the follower has applied, or None if there is no follower."""
         self._pause_s = pause_s

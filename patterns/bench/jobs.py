@@ -40,7 +40,8 @@ def worker(child: Child, jobs: str, reports: str, gated: str) -> None:
 
 
 class Sides:
-    """The dispatcher's PUSH and PULL sockets for one worker process."""
+    """The benchmark's sockets for one worker process: PUSH to send it jobs, and PULL to receive its reports.
+    """
 
     def __init__(self, parent: Parent, name: str) -> None:
         self.push, self.pull = (

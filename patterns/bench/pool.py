@@ -43,7 +43,7 @@ def worker(child: Child, endpoint: str) -> None:
 
 
 class Gateway:
-    """Starts the workers and holds one DEALER socket for each."""
+    """The worker pool benchmark's client. It starts the workers and holds one DEALER socket for each."""
 
     def __init__(self, parent: Parent) -> None:
         self.sockets: list[zmq.Socket[bytes]] = []

@@ -27,7 +27,7 @@ VALUE: Final = bytes(32)
 
 
 def bare_follower(child: Child, endpoint: str) -> None:
-    """Store each batch of updates without checks, and reply with the last update number."""
+    """Run the benchmark's baseline replica: store each batch of updates unchecked, and acknowledge it."""
     socket = child.bound(zmq.ROUTER, endpoint)
     table: dict[int, bytes] = {}
 
@@ -87,7 +87,7 @@ class Publisher:
         self._loop = Reactor(self._requester.wake_at, self._round)
 
     def run(self) -> float:
-        """Replicate updates to the follower process with sequence checks, and return updates per second."""
+        """Replicate updates to the follower process, which checks their order. Return updates per second."""
         self._calls.call(self._endpoint, UPDATE.pack(0, VALUE), None, time.monotonic() + TIMEOUT_S)
         while self._feed.applied is None:
             self._loop.run_once()

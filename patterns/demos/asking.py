@@ -40,7 +40,7 @@ class Asker:
         self._loop = loop
 
     def ask(self, endpoint: str, body: bytes, tag: Any, within_s: float) -> int:
-        """Send a request and return its id. The callback for its reply or timeout gets `tag` as context."""
+        """Send a request and return its id. `tag` is any value, passed to the reply or timeout callback."""
         return self._calls.call(endpoint, body, tag, time.monotonic() + within_s)
 
     def expire(self, now: float) -> None:

@@ -48,7 +48,7 @@ def worker(child: Child, jobs: str, reports: str, incarnation: str, forgotten: s
 
 
 class Dispatching:
-    """Runs one dispatcher and one PUSH socket per worker, and receives all reports on one PULL socket."""
+    """The jobs demo's sender: a job queue and a PUSH socket per worker, and a PULL socket for reports."""
 
     def __init__(self, parent: Parent) -> None:
         self.reports = parent.endpoint("reports")

@@ -66,7 +66,7 @@ class Work:
 
     @property
     def numbers(self) -> tuple[int, ...]:
-        """The ids of all processes, including the coordinator if there is one."""
+        """The ids of the lock demo's processes, including the lock server (coordinator) if there is one."""
         return tuple(range(self.size + (self.algorithm == COORDINATOR)))
 
 

@@ -122,7 +122,8 @@ class Replica:
         self.table: Table = {}
         self.deaf = False
         self.rests_at: int | None = None
-        """The publisher's last update number before it stopped making changes on request, or None."""
+        """The number of the publisher's last update once the demo has paused the publisher, otherwise None.
+        """
         self.endpoint = parent.endpoint("follower")
         self._parent = parent
         self._publisher = parent.endpoint("publisher")

@@ -29,7 +29,7 @@ _MUTEX_KINDS: Final = {
 
 
 def request_reply() -> Sequence:
-    """One request is answered at once. Another times out twice and succeeds on the third attempt."""
+    """Diagram two requests: one is answered at once, the other times out twice and then succeeds."""
     drawn = Sequence("requester", "replier")
     requester: Requester[str] = Requester(first_id=1)
     replier: Replier[str] = Replier()
@@ -61,7 +61,7 @@ def request_reply() -> Sequence:
 
 
 def heartbeat() -> Sequence:
-    """A peer sends heartbeats, one of which is lost. The peer then hangs and later recovers."""
+    """Diagram a peer that sends heartbeats, loses one of them, hangs, and later recovers."""
     drawn = Sequence("peer", "watcher")
     beater = Beater(_REALM, b"P" * 16, incarnation=1)
     watcher = Watcher(suspect_s=0.75, down_dead_s=3, dead_s=15, asleep_s=20)
@@ -94,7 +94,8 @@ def heartbeat() -> Sequence:
 
 
 def jobs() -> Sequence:
-    """A job is sent again after its worker restarts, and once more after its completion report is lost."""
+    """Diagram a job that is resent after its worker restarts, and again after its completion report is lost.
+    """
     drawn = Sequence("dispatcher", "worker")
     dispatcher: Dispatcher[str] = Dispatcher(_REALM, 1, window=2, backlog_max=10, reissue_s=5)
     gate = Gate(_REALM, incarnation=1)
@@ -132,7 +133,7 @@ def jobs() -> Sequence:
 
 
 def transfer() -> Sequence:
-    """Five chunks are fetched, at most three at a time. One fails and is fetched from another source."""
+    """Diagram a download of five chunks, three at a time. One fails and is fetched from another source."""
     drawn = Sequence("reader", "first", "second")
     moving = Transfer(size=45, chunk_bytes=10, credit_bytes=30)
 
@@ -166,7 +167,7 @@ def transfer() -> Sequence:
 
 
 def snapshot() -> Sequence:
-    """A replica loads missing data, applies updates, notices a lost one, and resyncs after diverging."""
+    """Diagram a replica that loads data, applies updates, notices a lost one, and resyncs after diverging."""
     drawn = Sequence("follower", "publisher")
     follower, feed = Follower(behind_s=1), Feed(pause_s=0.1)
     feed.number = 7
@@ -220,7 +221,7 @@ def snapshot() -> Sequence:
 
 
 def fair() -> Sequence:
-    """One client floods a fair queue while another sends rarely. Only the flooder's items are rejected."""
+    """Diagram a fair queue with one flooding and one quiet client. Only the flooder's items are rejected."""
     drawn = Sequence("flood", "rare", "queue", "worker")
     queue: FairQueue[str] = FairQueue({"flood": (1, 3), "rare": (1, 3)})
 
@@ -245,7 +246,7 @@ def fair() -> Sequence:
 
 
 def pool() -> Sequence:
-    """A worker hangs with two requests. The partly answered one fails; the other is retried elsewhere."""
+    """Diagram a worker that hangs with two requests. The partly answered one fails; the other is retried."""
     drawn = Sequence("gateway", "left", "right")
     pooled: pools.Pool[str, str] = pools.Pool(probe_after_s=0.25, lost_after_s=0.75)
 
@@ -283,7 +284,7 @@ def pool() -> Sequence:
 
 
 def rendezvous() -> Sequence:
-    """A key is stored on two servers chosen by hashing, and is still found after the first one fails."""
+    """Diagram a key that is stored on two servers chosen by hashing, and is found after the first fails."""
     drawn = Sequence("client", "red", "green", "blue")
     groups = Rendezvous({"red": 1, "green": 1, "blue": 1})
     owners = groups.owners(b"/index.html", 2)
@@ -344,7 +345,7 @@ class _Group:
 
 
 def mutex() -> Sequence:
-    """A lock holder is paused until its lease expires. The shared resource then rejects its old token."""
+    """Diagram a lock holder that pauses until its lease expires, so that its fencing token is rejected."""
     group = _Group()
     group.apply_effects("first", group.member("first").request(0.0), 0.0)
     group.use("first", 0.0)

@@ -37,7 +37,7 @@ _RETRY_MAX_S: Final = 300.0
 
 
 class Give(NamedTuple):
-    """An instruction to the job queue's I/O layer: send this job to this worker, which has requested one."""
+    """An instruction to the job queue server: send this job to this worker, which has requested one."""
 
     worker: bytes
     job: bytes
@@ -45,13 +45,17 @@ class Give(NamedTuple):
 
 
 class Dismiss(NamedTuple):
-    """An instruction to the I/O layer: cancel a lost worker's job requests. A live worker resends them."""
+    """An instruction to the job queue server: cancel the pending job requests of a worker presumed dead.
+
+    If the worker is still alive, it sends the requests again.
+    """
 
     worker: bytes
 
 
 class Retry(NamedTuple):
-    """An instruction to the I/O layer: notify waiting producers that a job raised and will be retried."""
+    """An instruction to the job queue server: notify a job's submitters that it failed and will be retried.
+    """
 
     job: bytes
     outcome: bytes
@@ -63,13 +67,13 @@ class End(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """An instruction to the job queue's I/O layer: delete a finished job's result from the SQLite file."""
+    """An instruction to the job queue server: delete a finished job's result from the SQLite file."""
 
     job: bytes
 
 
 class Refuse(NamedTuple):
-    """An instruction to the I/O layer: fail and delete a job, because no worker supports its task."""
+    """An instruction to the job queue server: fail and delete a job whose function no worker provides."""
 
     job: bytes
     task: str
@@ -116,7 +120,8 @@ class _Worker:
 
 
 class Backlog:
-    """The job queue's state machine: tracks jobs and workers, and returns instructions for the I/O layer."""
+    """The job queue's state machine: tracks jobs and workers, and returns the actions the server must take.
+    """
 
     def __init__(
         self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float

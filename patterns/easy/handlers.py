@@ -30,7 +30,7 @@ _BY_KEYWORD: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter
 
 
 class Handlers:
-    """Remotely callable functions by name. `what` is their label in messages: "method" or "task"."""
+    """A registry of remotely callable functions. `what` is their label in errors: "method" or "task"."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -101,7 +101,7 @@ def _accepts(handler: Callable[..., object], call: Call, name: str) -> bool:
 
 
 class Crew(Protocol):
-    """An executor that runs up to `room` RPCs or jobs at once and passes each result to the socket loop."""
+    """An executor that runs up to `room` RPCs or jobs at once and passes each result to the event loop."""
 
     room: int
 

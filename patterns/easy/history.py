@@ -23,8 +23,10 @@ NOTHING: Final = bytes(DIGEST_BYTES)
 
 
 class Update(NamedTuple, Generic[Value]):
-    """A published value. `number` is the update's sequence number, starting at 1. The initial values that a
-    subscriber receives all have the number of the publisher's latest update."""
+    """A value published on a topic. `number` counts the publisher's updates, starting at 1.
+
+    The initial values that a subscriber receives all have the number of the publisher's latest update.
+    """
 
     topic: str
     value: Value
@@ -36,7 +38,8 @@ def part_of(topic: str) -> int:
 
 
 class Digests:
-    """Digests of pub/sub topics and their values, one per hash partition, to find outdated partitions."""
+    """Checksums of pub/sub topics and values, one per hash bucket, to find a subscriber's outdated buckets.
+    """
 
     def __init__(self) -> None:
         self.parts = [NOTHING] * PARTS
@@ -75,7 +78,7 @@ class History:
 
     @property
     def first(self) -> int:
-        """The sequence number of the oldest update that is still in the publisher's log."""
+        """The number of the oldest update in the publisher's log. Updates are numbered consecutively."""
         return self.number - len(self._updates) + 1
 
     def restore(self, topics: Iterable[tuple[str, bytes]], updates: Iterable[tuple[int, bytes]]) -> None:
@@ -97,8 +100,8 @@ class History:
         self.digests.put(topic, None if is_end else frame)
 
     def since(self, number: int, bytes_max: int) -> list[bytes] | None:
-        """Return the encoded updates after the sequence number `number`: up to `bytes_max`, but at least one
-        if there are any. Return None if some have left the log, or if `number` has not been published yet."""
+        """Return the encoded updates published after update `number`: up to `bytes_max`, but at least one if
+        there are any. Return None if some have left the log, or if `number` has not been published yet."""
         if not self.first - 1 <= number <= self.number:
             return None
         found: list[bytes] = []
@@ -111,8 +114,10 @@ class History:
         return found
 
     def page(self, part: int, after: str, bytes_max: int) -> tuple[list[bytes], bool]:
-        """Return one batch of the latest values in a hash partition of the topics, and True if it is the
-        last. The batch starts after the topic `after`. Raises RemoteError if the partition does not exist."""
+        """Return a batch of the latest topic values in hash bucket `part`, and True if it is the last batch.
+
+        The batch starts after the topic `after`. Raises RemoteError if the bucket does not exist.
+        """
         if not 0 <= part < PARTS:
             raise RemoteError(f"invalid topic partition {part}: expected 0 to {PARTS - 1}")
         found: list[bytes] = []

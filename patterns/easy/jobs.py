@@ -65,7 +65,8 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: Request types: the first byte of a request.
 _SUBMIT: Final = b"s"
-"""A producer's request to queue a job. Payload: job id, call. Reply: _YES, or _NO if the queue is full."""
+"""A request to add a job to the queue. Payload: job id, encoded function call. Reply: _YES, or _NO if the
+queue is full."""
 _SUBMIT_TRIES: Final = b"S"
 """A producer's request to queue a job that has its own limit on attempts. Payload: job id, u16 limit, call.
 Reply: _KEPT if stored, _NO if the queue is full. Older queues ignore this request type and reply _YES."""
@@ -292,7 +293,7 @@ class JobQueue(Server):
 
 
 class _WorkerIO:
-    """The I/O layer of a worker: requests jobs, sends heartbeats and reports outcomes."""
+    """The socket code of a job queue's worker: requests jobs, sends heartbeats and reports results."""
 
     def __init__(self, endpoint: str, tasks: Handlers, crew: Crew) -> None:
         self._endpoint = endpoint
@@ -418,7 +419,7 @@ class _Submitted:
 
 
 class _ProducerIO:
-    """The I/O layer of a producer. It keeps unfinished jobs and resubmits them if the queue loses them."""
+    """The socket code of a job queue's client. It resubmits unfinished jobs if the queue loses them."""
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint

@@ -107,7 +107,7 @@ class UpdatesFile(_File):
         (self.feed,) = self._database.execute("SELECT id FROM feeds").fetchone()
 
     def updates(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (sequence number, encoded update) for each stored update of the publisher, in order."""
+        """Yield (update number, encoded update) for each stored update of the publisher, oldest first."""
         yield from self._database.execute("SELECT number, frame FROM updates ORDER BY number")
 
     def topics(self) -> Iterator[tuple[str, bytes]]:
@@ -115,7 +115,8 @@ class UpdatesFile(_File):
         yield from self._database.execute("SELECT topic, frame FROM topics")
 
     def add(self, number: int, topic: str, frame: bytes, first: int, *, is_end: bool) -> None:
-        """Store a published update, and delete all updates whose sequence number is below `first`."""
+        """Store published update `number`, and delete the stored updates that are older than update `first`.
+        """
         self._execute("INSERT INTO updates VALUES (?, ?)", number, frame)
         self._execute("DELETE FROM updates WHERE number < ?", first)
         if is_end:

@@ -8,7 +8,10 @@ from typing import Final
 
 
 class WrongServer(ConnectionError):
-    """The endpoint has the wrong type of server, or one with another encryption key. No request was sent."""
+    """Raised when a client finds the wrong type of server, or a different encryption key, at an endpoint.
+
+    No request was sent.
+    """
 
 
 class Kind(StrEnum):

@@ -154,7 +154,8 @@ class _Link:
     log_at: float
     """The time at which to log a warning if the connection is still down."""
     handshake_s: float
-    """The timeout for the next ZeroMQ handshake. After it, a raw connection checks what the peer is."""
+    """The timeout for the next ZeroMQ handshake. On timeout, a raw connection reads the peer's first bytes to
+    identify the type of server."""
     stands: bool = False
     is_reached: bool = False
     """True if a connection to this endpoint was accepted, even if the handshake did not complete."""
@@ -213,7 +214,7 @@ class Links:
         return len(self._requester) < _PENDING_MAX
 
     def ask(self, endpoint: str, body: bytes, reply: Reply, deadline: float) -> None:
-        """Send a request. If the connection is down, send nothing; the next `tick` calls `reply(None)`."""
+        """Send a request to a server. If it is disconnected, send nothing and call `reply(None)` later."""
         if self.stands(endpoint):
             self._calls.call(endpoint, body, _Pending(endpoint, reply), deadline)
         else:

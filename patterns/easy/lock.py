@@ -65,7 +65,7 @@ _FENCE_COUNT_BITS: Final = 64
 
 
 class LockLost(Exception):
-    """The lock's lease expired while the caller believed that it held the lock."""
+    """Raised when a distributed lock's lease has expired while the caller believed that it held the lock."""
 
 
 def _number(fence: int) -> int:
@@ -73,7 +73,7 @@ def _number(fence: int) -> int:
 
 
 class _LockServerIO:
-    """The I/O layer of a LockServer, with one state machine for each lock that is held or requested."""
+    """The socket code of the lock server, with one state machine for each lock that is held or requested."""
 
     def __init__(self, endpoint: str, lease_s: float, held_max_s: float) -> None:
         self.endpoint = endpoint

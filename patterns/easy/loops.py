@@ -40,24 +40,24 @@ class Loop(Protocol):
         """Stop watching a socket. Call this before closing the socket."""
 
     def do(self, action: Callable[[], object]) -> None:
-        """Run `action` in the loop. If the loop has ended, raise RuntimeError, or WrongServer if it ended
-        because the endpoint had the wrong server type or key."""
+        """Run `action` in the event loop. If the loop has ended, raise RuntimeError, or WrongServer if it
+        ended because the endpoint had the wrong server type or encryption key."""
 
 
 class Work(Protocol):
     """The interface through which an event loop runs a client's or server's sockets and timers."""
 
     def open(self, loop: Loop) -> None:
-        """Create the sockets when the loop is constructed. An exception makes that constructor fail."""
+        """Create a client's or server's sockets. An exception here fails the event loop's constructor."""
 
     def tick(self, now: float) -> None:
         """Run timers and deferred work. Called after each loop iteration."""
 
     def wake_at(self) -> float | None:
-        """Return the time at which `tick` must run even if no message arrives, or None."""
+        """Return when the event loop must run the timers (`tick`) even if no message arrives, or None."""
 
     def end(self) -> None:
-        """Fail all waiting calls, because the loop is ending. The loop closes the sockets itself."""
+        """Fail all pending calls, because the event loop is ending. The loop closes the sockets itself."""
 
 
 def _closed(failure: BaseException | None) -> Exception:
@@ -68,7 +68,10 @@ def _closed(failure: BaseException | None) -> Exception:
 
 
 class ThreadLoop:
-    """An event loop for sockets, in a daemon thread so that it never delays exit. Calls `on_end` last."""
+    """An event loop for sockets, in a daemon thread so that it never delays exit.
+
+    The callback `on_end` runs after the loop has ended.
+    """
 
     def __init__(
         self, work: Work, name: str, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None
@@ -164,7 +167,7 @@ class ThreadLoop:
 
 
 class AsyncioLoop:
-    """A socket loop that runs in, and may only be used from, the current asyncio loop."""
+    """An event loop for ZeroMQ sockets that runs in, and may only be used from, the current asyncio loop."""
 
     def __init__(
         self, work: Work, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None

@@ -64,7 +64,7 @@ class Change(NamedTuple):
 
 
 class _PresenceServerIO(Publishing):
-    """The I/O layer of a PresenceServer: a publisher with one topic for each member."""
+    """The socket code of the group membership server: it publishes each member's value as a pub/sub topic."""
 
     _KIND = Kind.PRESENCE
 
@@ -137,8 +137,8 @@ class PresenceServer(Server):
 
 
 class _PresenceIO(Subscribing):
-    """The I/O layer of a presence client: sends heartbeats and subscribes to the member list. It calls
-    `changed` on each membership change, and `knows` once it has the complete list."""
+    """The socket code of a group membership client: sends heartbeats and subscribes to the member list. It
+    calls `changed` on each membership change, and `knows` once it has the complete list."""
 
     _WANTED = Kind.PRESENCE
 

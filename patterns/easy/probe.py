@@ -17,7 +17,7 @@ _REQUEST: Final = b"OPTIONS * HTTP/1.0\r\n\r\n"
 
 
 class Probe:
-    """Collects a peer's first bytes in `said`, so that the kind of server can be identified."""
+    """A raw connection that collects a peer's first bytes in `said`, to identify the type of server."""
 
     def __init__(self, loop: Loop, endpoint: str) -> None:
         self.said = b""

@@ -58,8 +58,8 @@ _PART: Final = struct.Struct(">B")
 
 #: Request types: the first byte of a request.
 _NEXT: Final = b"n"
-"""A subscriber's request for the updates after its position (payload: the publisher's random id and an update
-number). The reply waits for updates. An empty reply means that the subscriber must resynchronize."""
+"""A subscriber's request for the updates after the last one it received. Payload: the publisher's random id
+and that update's number. The reply waits for updates. If it is empty, the subscriber must resynchronize."""
 _COMPARE: Final = b"c"
 """A subscriber's request to start resynchronizing. Reply: the publisher's random id, its latest update
 number, and a digest of each hash partition of the topics, so that only differing partitions need reloading.
@@ -270,7 +270,8 @@ def frame_of(topic: object, value: object) -> bytes:
 
 
 class Step(NamedTuple):
-    """An update queued for a subscriber's application, and the position to save once it is processed."""
+    """An update that a subscriber has received, and the progress to save once the application processes it.
+    """
 
     update: Update | None
     position: Position | None
@@ -283,7 +284,7 @@ class Whole(NamedTuple):
 
 
 class Subscribing:
-    """The I/O layer of a subscriber: fetches updates from the publisher and passes batches to `deliver`.
+    """The socket code of a subscriber: fetches updates from the publisher and passes batches to `deliver`.
 
     If `wants_all` is True, it starts at the publisher's first update instead of the latest values. The
     callback `whole` runs once, when the delivered updates form a consistent snapshot.
@@ -339,7 +340,7 @@ class Subscribing:
         return self._links.wake_at()
 
     def end(self) -> None:
-        """Do nothing at shutdown: the loop's `on_end` callback wakes the subscriber's waiting reader."""
+        """Do nothing at shutdown: a separate callback (`on_end`) wakes any caller waiting for an update."""
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
         self._is_pending = False
@@ -578,8 +579,8 @@ class Subscriber(Generic[Value]):
         return True
 
     def close(self) -> None:
-        """Disconnect. A subscriber that resumes from its position file gets the last returned update again,
-        unless this one was closed by leaving a `with` block without an exception."""
+        """Disconnect from the publisher. A subscriber that resumes from its saved progress gets the last
+        returned update again, unless this one was closed by leaving a `with` block without an exception."""
         self._loop.close()
 
     def __iter__(self) -> Iterator[Update[Value]]:
@@ -645,8 +646,9 @@ class AsyncSubscriber(Generic[Value]):
             self._loop.do(self._work.taken)
 
     async def close(self) -> None:
-        """Disconnect. A subscriber that resumes from its position file gets the last returned update again,
-        unless this one was closed by leaving an `async with` block without an exception."""
+        """Disconnect from the publisher. A subscriber that resumes from its saved progress gets the last
+        returned update again, unless this one was closed by leaving an `async with` block without an
+        exception."""
         if self._loop is not None:
             self._loop.close()
 

@@ -45,7 +45,8 @@ class HandlerError(Exception):
 
 
 class GiveUp(Exception):
-    """Raise this in a worker's task to fail the job without retries. The producer gets a HandlerError."""
+    """An exception that a job's function raises to fail without retries. The submitter gets a HandlerError.
+    """
 
 
 class Call(NamedTuple):

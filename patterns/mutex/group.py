@@ -200,7 +200,7 @@ class Node:
         self._use(fence, is_last=False)
 
     def _use(self, fence: int, is_last: bool) -> None:
-        """Access the shared resource without checking that the lock is still held, as after a pause."""
+        """Access the shared resource without checking that the lock is still held, like a stalled process."""
         self.group.clock.after(self._travel_s(), self._used, fence, is_last, self.host.life)
 
     def _used(self, fence: int, is_last: bool, life: int) -> None:

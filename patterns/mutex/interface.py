@@ -43,7 +43,7 @@ IDLE, WAITING, HELD, LOST = "idle", "waiting", "held", "lost"
 
 
 class Message(NamedTuple):
-    """A lock protocol message. Each algorithm's module defines its kinds and the meaning of the fields."""
+    """A message between processes that share a distributed lock. Each lock algorithm defines the fields."""
 
     kind: int
     sender: int
@@ -54,7 +54,7 @@ class Message(NamedTuple):
 
 
 class Send(NamedTuple):
-    """An instruction to the caller: send this lock message to a peer. Delivery need not be reliable."""
+    """A lock algorithm's instruction to its caller: send this message. Delivery may be unreliable."""
 
     to: int
     message: Message

@@ -65,12 +65,12 @@ _CLOCK_MAX: Final = (1 << 63) - 1
 
 
 class RicartAgrawala:
-    """One member of a Ricart-Agrawala lock.
+    """One process in a distributed lock that needs the permission of all others (Ricart-Agrawala algorithm).
 
     Args:
-        members: The ids of all members, including this one.
-        incarnation: The number of previous starts, persisted by the caller. It keeps stamps unique.
-        retry_s: Interval for resending a REQUEST to members that have not replied.
+        members: The ids of all processes, including this one.
+        incarnation: The number of previous starts, persisted by the caller. It keeps fencing tokens unique.
+        retry_s: Interval for resending a lock request to members that have not replied.
         suspect_s: Silence after which a member is skipped. It should exceed any pause that a member must
             survive. A shorter time gives faster recovery from a crash.
     """
@@ -233,7 +233,8 @@ class RicartAgrawala:
         self.state = after
 
     def check(self) -> None:
-        """Assert that only a requester of the lock awaits replies, and only it or a holder defers any."""
+        """Assert that this process awaits replies only while it requests the lock, and withholds its own
+        replies only while it requests or holds the lock."""
         assert bool(self._awaited) == (self.state == WAITING)
         assert self.state in (WAITING, HELD) or not self._deferred
         assert not self._awaited & self._suspects

@@ -86,14 +86,14 @@ _PASS: Final = 1 << 24
 
 
 class TokenRing:
-    """One member of a token ring lock.
+    """One process in a distributed lock that passes a token around a ring. Only the token's holder may lock.
 
     Args:
-        members: The ids of all members, including this one. The ring is ordered by id.
+        members: The ids of all processes, including this one. The ring is ordered by id.
         incarnation: The number of previous starts, persisted by the caller. It keeps new tokens unique.
         rest_s: How long an idle member keeps the token. Longer saves messages; shorter reduces latency.
-        lost_s: Time without the token after which a search starts. It should exceed a round in which every
-            member takes the lock. A shorter time gives faster recovery.
+        lost_s: Time without the token after which a search for it starts. It should exceed a round in which
+            every member takes the lock. A shorter time gives faster recovery.
         answer_s: Timeout for responses to a search. Slower members are excluded from the ring.
     """
 

@@ -72,13 +72,14 @@ class Network:
         self.loses: Callable[[Host, Host, Frames], bool] | None = None
         """A test hook that is called with (source, target, frames) and returns True to drop that message."""
         self.watch: Callable[[Way, Frames], None] | None = None
-        """A hook called with every message just before it is delivered."""
+        """A test hook that sees every simulated message just before it is delivered."""
         self._cut: dict[tuple[str, str], int] = {}
         """Maps each blocked (source host, target host) pair to the serial number of its partition."""
         self._cuts = 0
         self._connections: dict[Connection, None] = {}
         self._ended: dict[Connection, None] = {}
-        """Connections closed during a partition. Both sockets learn of it by timeout, or when it heals."""
+        """Connections closed during a network partition. Their sockets notice by timeout, or when it heals.
+        """
 
     def host(self, name: str) -> "Host":
         """Add a host to the network and return it. The host is down until it is started."""
@@ -168,7 +169,7 @@ class Host:
         self._uplink_free_at = 0.0
 
     def pass_uplink(self, frames: Frames) -> float:
-        """Queue a message on the host's uplink and return the time at which it has been fully sent."""
+        """Queue a message on the simulated host's outgoing link, and return when it will be fully sent."""
         if self.uplink_bytes_s == inf:
             return self.clock.now
         begins_at = max(self.clock.now, self._uplink_free_at)
@@ -363,7 +364,7 @@ class Outgoing:
         self.endpoint = endpoint
         self.connection: Connection | None = None
         self.up = False
-        """True once the handshake has completed. Until then, messages are queued."""
+        """True once the simulated socket's handshake has completed. Until then, its messages are queued."""
         self.subscribed = socket.kind != PUB
         self._network = socket.host.network
         self._queue: deque[Frames] = deque()
@@ -550,7 +551,7 @@ class Way:
 
     @property
     def is_full(self) -> bool:
-        """True if the high-water marks are reached, so that `send` would fail."""
+        """True if this simulated connection holds as many undelivered messages as its sockets allow."""
         return self.unread >= self.source.hwm + self.target.hwm
 
     def is_steady(self, since: float) -> bool:

@@ -150,10 +150,10 @@ class Calls(Generic[Tag]):
             monitor.close()
 
     def receive(self, socket: "zmq.Socket[bytes]") -> "tuple[Tag, memoryview, zmq.Frame | None] | None":
-        """Return the next reply on the socket as (the request's tag, body, data frame), or None if none
-        waits.
+        """Return the socket's next reply as (the caller's value for that request, body, data frame), or None.
 
-        Also return None after discarding UNAWAITED_MAX unexpected replies. The socket then stays readable.
+        None means that no reply is waiting, or that UNAWAITED_MAX unexpected replies were discarded. In the
+        second case the socket stays readable.
         """
         if socket in self._monitored:
             self._drain_monitor(self._monitored[socket])

@@ -144,7 +144,7 @@ def noted(in_order_s: float = IN_ORDER_S) -> Iterator[None]:
 
 
 def is_noted() -> bool:
-    """Return True if a signal has requested a graceful shutdown (only within `with noted()`)."""
+    """Return True if a signal has requested a graceful shutdown. `with noted()` enables such requests."""
     return _program.is_noted
 
 
@@ -171,7 +171,10 @@ def sleep(seconds: float) -> None:
 
 @contextmanager
 def raised(in_order_s: float = RAISED_S) -> Iterator[None]:
-    """Make the first shutdown signal raise KeyboardInterrupt inside this context, if `begin` was called."""
+    """Make the first SIGINT, SIGTERM or SIGHUP raise KeyboardInterrupt inside this context.
+
+    The context has no effect unless this module's signal handlers were installed with `begin`.
+    """
     if _program.says is None:
         yield
         return

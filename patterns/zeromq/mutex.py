@@ -115,7 +115,7 @@ class MutexNode:
         return limit
 
     def tick(self, now: float) -> None:
-        """If a timeout is due, handle the queued messages first and then the timeout."""
+        """Run the lock algorithm's timers if one is due, after handling the queued messages."""
         wake_at = self.machine.wake_at()
         if wake_at is not None and now >= wake_at:
             self.drain(_CATCH_UP_MAX)

@@ -35,10 +35,8 @@ class Reactor:
         self._longest_wait_s = longest_wait_s
         self._readiness = Readiness()
         self.used = self._readiness.used
-        """Reports a send or receive outside a socket's handler, so that the event loop rechecks the socket.
-
-        It must be called for sockets that were added with `is_told=True`.
-        """
+        """A function that makes the event loop recheck a socket for messages. For a socket added with
+        `is_told=True`, call it after each send or receive outside the socket's handler."""
         self._handlers: dict[Source, tuple[Handler, int]] = {}
         self._stopped = False
 

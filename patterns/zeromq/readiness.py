@@ -31,8 +31,9 @@ def nobody_to_tell(_: "zmq.Socket[bytes]") -> None:
 class Readiness:
     """A poller that waits until ZeroMQ sockets or file descriptors are readable.
 
-    A send or receive can consume a socket's notification. Call `used(socket)` after each one if the socket
-    was added with `is_told=True`. Call `seen_empty(socket)` if the last operation found the socket empty.
+    A send or receive can consume a socket's readiness notification. For a socket added with `is_told=True`,
+    the caller must therefore report each one with `used(socket)`, so that the poller rechecks the socket.
+    Call `seen_empty(socket)` if the last operation found the socket empty.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -76,7 +77,7 @@ class Readiness:
     def wait(self, timeout_s: float) -> list[Source]:
         """Wait up to `timeout_s` and return the readable sockets and file descriptors.
 
-        For sockets added with `is_told=True`, false positives are possible: there may be nothing to read.
+        A socket whose sends and receives the caller reports (`is_told=True`) may turn out to have no message.
         """
         return self.listen(self.ask(), timeout_s)
 
@@ -96,10 +97,10 @@ class Readiness:
         return found
 
     def listen(self, found: list[Source], timeout_s: float) -> list[Source]:
-        """Wait on epoll and append the readable sockets and descriptors to `found`, the result of `ask`.
+        """Wait on epoll, and append the readable sockets and descriptors to `found`, those already known.
 
-        This does not touch sockets added with `is_told=True`, so other threads may use or remove them
-        meanwhile.
+        Other threads may meanwhile use or remove the sockets whose sends and receives the caller reports
+        (`is_told=True`), because this method does not touch them.
         """
         known = {None, *found}
         # Fetch all events, or a request could time out although its reply has already arrived.

@@ -71,7 +71,7 @@ class Writer(Generic[Job, Result]):
         self._thread.start()
 
     def submit(self, name: str, job: Job, cost_bytes: int, *, ring: bool = True) -> bool:
-        """Queue a job in the job class `name`. Return False instead if that class's queue is full.
+        """Queue a job for the background thread in the queue `name`. Return False if that queue is full.
 
         To batch jobs, pass `ring=False` so that the thread is not woken yet, and call `ring()` after the
         last.
@@ -92,7 +92,8 @@ class Writer(Generic[Job, Result]):
             self.socket.send(_WAKE)
 
     def results(self) -> list[tuple[Job, Result]]:
-        """Return the (job, result) pairs finished since the last call. Re-raise errors from `execute`."""
+        """Return the (job, result) pairs finished since the last call. Re-raise the thread's error, if any.
+        """
         while is_readable(self.socket):
             self.socket.recv()
         finished = []
