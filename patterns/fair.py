@@ -2,9 +2,9 @@
 
 Guarantees
   - While a class has work, it gets at least its weighted share of the total cost served, however much the
-    other classes queue. The error is at most a few quanta plus the largest item (Shreedhar and Varghese
-    1995). An item that costs more than the quantum is served on credit, and the debt remains even if the
-    queue empties.
+    other classes queue. Each item has a cost, such as its size, and a class's quantum is the cost that it may
+    use per round. The error is at most a few quanta plus the largest item (Shreedhar and Varghese 1995). An
+    item that costs more than the quantum is served on credit, and the debt remains even if the queue empties.
   - Each class has a limit on its queued cost. Items over the limit are rejected immediately, so a flood in
     one class fills only that class's queue.
   - Items within a class are served in FIFO order.

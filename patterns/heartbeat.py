@@ -4,8 +4,8 @@ Guarantees
   - A peer that sends heartbeats is alive. It becomes suspect after suspect_s of silence, or when its
     connection is reported down. It is dead after dead_s of silence, or after down_dead_s if its connection is
     also down. Each state change is reported once.
-  - Duplicate or reordered heartbeats, and those of an older incarnation, never revive a peer. Gaps in the
-    sequence numbers are counted.
+  - Duplicate or reordered heartbeats, and those of an older incarnation (process start number), never revive
+    a peer. Each peer numbers its heartbeats, and gaps in those sequence numbers are counted.
   - Time during which the watcher itself was paused does not count as silence of its peers.
 Not guaranteed: that a silent peer has stopped. Suspicion is only a hint.
 
@@ -14,7 +14,7 @@ peers send only heartbeats, call it on the first heartbeat of a peer whose `Watc
 from unknown peers are ignored and counted in `counters["stranger"]`. If that counter rises, a `join` is
 missing.
 
-Frame, big endian:
+Frame, big endian (the realm is the cluster's id):
   0  u8   signature 0xD8      4  16 B realm            44 u64 sequence
   1  u8   version 1           20 16 B peer             52     body
   2  u16  0                   36 u64  incarnation

@@ -1,6 +1,7 @@
 """At-least-once job delivery over PUSH/PULL: a job is reissued until it is reported as done.
 
-An epoch identifies one run of the dispatching process, and an incarnation one run of a worker process.
+The epoch is the start number of the dispatching process, and the incarnation that of a worker process. The
+realm is the id of their service or cluster.
 
 Guarantees
   - The dispatcher keeps a job until `done` is called. A lost job is resent after reissue_s with a new number.
@@ -209,7 +210,9 @@ class Gate(InRealm):
             raise RemoteError(f"not a job frame: it starts with {frame[:4].hex()}", self._history)
         if realm != self._realm or epoch != self._epoch or incarnation != self._incarnation:
             self.counters["not-for-us"] += 1
-            self._history.append(f"misaddressed job {number}: epoch {epoch}, incarnation {incarnation}")
+            self._history.append(
+                f"misaddressed job {number}: sent for dispatcher start {epoch} and worker start {incarnation}"
+            )
             return None
         if number <= self._last_accepted:
             self.counters["passed"] += 1

@@ -1,11 +1,11 @@
 """Least-loaded routing of requests to workers, with retries until a streamed response has begun.
 
 Guarantees
-  - Each submitted request ends exactly once: with a `Fail` effect, or when the caller calls `ended`.
+  - Each submitted request ends exactly once: the pool returns a `Fail` notice, or the caller calls `ended`.
   - A request is assigned to one worker at a time. If that worker rejects it or is lost, it is retried
-    elsewhere, up to tries_max times. It is never retried after `began`.
-  - A worker gets at most `room` concurrent requests from this pool. Each request goes to the least loaded
-    worker, round robin among equals.
+    elsewhere, up to tries_max times. It is never retried once its response has begun (`began`).
+  - A worker gets at most `room` (its capacity) concurrent requests from this pool. Each request goes to the
+    least loaded worker, round robin among equals.
   - At most waiting_max new requests wait, in FIFO order. Retried requests go to the front of the queue and
     may exceed that limit. No request is sent after its deadline.
   - A silent worker that has requests is probed, and is marked lost if it does not respond. A slow worker that

@@ -241,7 +241,7 @@ class Replier(InRealm, Generic[Peer]):
         """Return (peer, reply frame) for a request saved by `defer`. Raise LocalError if it is unknown."""
         deferred = self._deferred.pop(token, None)
         if deferred is None:
-            raise LocalError(f"reply token {token} is unknown or already resolved", self._history)
+            raise LocalError(f"deferred request {token} is unknown or already answered", self._history)
         peer, request_id = deferred
         self._count_by_peer[peer] -= 1
         if not self._count_by_peer[peer]:

@@ -63,9 +63,9 @@ def describe(frame: bytes) -> str:
             return f"{_KINDS[kind]} {request_id} {body!r}"
         case heartbeat.SIGNATURE:
             beat = heartbeat.parse(frame)
-            return f"heartbeat {beat.sequence}, incarnation {beat.incarnation}"
+            return f"heartbeat {beat.sequence}, process start {beat.incarnation}"
         case jobs.SIGNATURE:
             *_, epoch, incarnation, number = jobs.HEADER.unpack_from(frame)
             body = frame[jobs.HEADER_BYTES :].decode()
-            return f"job {body!r} as number {number}, for epoch {epoch}, incarnation {incarnation}"
+            return f"job {body!r} as number {number}, dispatcher start {epoch}, worker start {incarnation}"
     raise ValueError(f"unknown frame signature: {frame[:4].hex()}")

@@ -105,7 +105,7 @@ class Dispatching:
             if what == _HELLO:
                 self.dispatchers[name].worker(int(value))
                 self.lives[name] = int(value)
-                self._parent.say(f"worker {name!r} has started and registers as incarnation {int(value)}")
+                self._parent.say(f"worker {name!r} has started and registers with start number {int(value)}")
             elif self.dispatchers[name].done(job):
                 self.done.append(job)
                 self._parent.say(f"{job} is done, {len(self.done)} in total")

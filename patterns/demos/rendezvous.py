@@ -79,7 +79,7 @@ def run(fault: bool) -> None:
         keeper.keep()
         before = keeper.owners()
         parent.say(f"{len(KEYS)} keys, each on {COPIES} server groups; group 'large' has double weight")
-        parent.say(f"first owners: {shares(before)}")
+        parent.say(f"primary copies per group: {shares(before)}")
         if fault:
             parent.kill("middle")
             keeper.rendezvous.remove("middle")
@@ -89,7 +89,7 @@ def run(fault: bool) -> None:
         moves = Counter((before[key], after[key]) for key in KEYS if before[key] != after[key])
         for (old, new), count in sorted(moves.items()):
             parent.say(f"{count} keys move from {old} to {new}")
-        parent.say(f"{moves.total()} of {len(KEYS)} keys move; first owners: {shares(after)}")
+        parent.say(f"{moves.total()} of {len(KEYS)} keys move; primary copies per group: {shares(after)}")
         if not fault:
             keeper.keep()
         found = keeper.ask(b"have", [(key, after[key]) for key in KEYS])

@@ -5,8 +5,8 @@ Guarantees
     messages: REQUEST, GRANT and RELEASE.
   - A grant is a lease. A crashed or unreachable holder loses the lock when the lease expires. A live holder
     renews it for at most held_max_s in total, so every member eventually gets the lock.
-  - Grants carry increasing fencing tokens (epoch, count), even across coordinator restarts. A restarted
-    coordinator waits until its predecessor's leases have expired.
+  - Grants carry increasing fencing tokens (epoch, count), even across restarts: the epoch is the
+    coordinator's start number. A restarted coordinator waits until its predecessor's leases have expired.
   - Lost messages only cause delay: members retry, and a lost RELEASE costs the rest of the lease.
 Not guaranteed
   - That a paused or partitioned holder stops when its lease expires. The next holder may already have the
@@ -91,7 +91,8 @@ class Coordinator:
     ) -> None:
         if not 0 <= me <= MEMBER_MAX or epoch < 0 or queue_max < 1:
             raise LocalError(
-                f"me must be in [0, {MEMBER_MAX}], epoch >= 0 and queue_max >= 1; got me={me}, epoch={epoch}"
+                f"the lock coordinator's id (me) must be in [0, {MEMBER_MAX}], its restart count (epoch) "
+                f">= 0, and queue_max >= 1; got me={me}, epoch={epoch}"
             )
         if not 0 < lease_s <= held_max_s or margin_s < 0:
             raise LocalError("arguments must satisfy 0 < lease_s <= held_max_s and margin_s >= 0")
@@ -216,7 +217,8 @@ class Member:
         numbers = me != coordinator and all(0 <= each <= MEMBER_MAX for each in (me, coordinator))
         if not numbers or incarnation < 0 or retry_s <= 0:
             raise LocalError(
-                f"me and coordinator must be distinct ids in [0, {MEMBER_MAX}], incarnation >= 0, retry_s > 0"
+                f"me and coordinator must be distinct process ids in [0, {MEMBER_MAX}], "
+                "incarnation (restart count) must be >= 0, and retry_s must be > 0"
             )
         self.state = IDLE
         self._me = me

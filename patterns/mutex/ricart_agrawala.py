@@ -1,9 +1,9 @@
 """Mutual exclusion by permission from all members (Ricart and Agrawala 1981), using Lamport clocks.
 
 Guarantees
-  - The lock is granted in the order of the request stamps (Lamport time, incarnation, member). An acquisition
-    takes 2(n-1) messages: a REQUEST to and a REPLY from every other member. The holder, and any waiter with a
-    lower stamp, defers its REPLY until it releases the lock.
+  - The lock is granted in the order of the request stamps (Lamport time, restart count, member id). An
+    acquisition takes 2(n-1) messages: a REQUEST to and a REPLY from every other member. The holder, and any
+    waiter with a lower stamp, defers its REPLY until it releases the lock.
   - A request is never overtaken by the later request of a member that had already seen it.
   - The stamp is the fencing token. Stamps are unique and increase with each acquisition, because a member
     that has replied to a request gives its own later requests a higher stamp.
@@ -82,7 +82,9 @@ class RicartAgrawala:
         if me not in everybody or not all(0 <= each <= MEMBER_MAX for each in everybody):
             raise LocalError(f"members {sorted(everybody)} must include {me} and be in [0, {MEMBER_MAX}]")
         if len(everybody) > MEMBERS_MAX or not 0 <= incarnation <= _INCARNATION_MAX:
-            raise LocalError(f"at most {MEMBERS_MAX} members are allowed; incarnation must be in [0, 2^32)")
+            raise LocalError(
+                f"at most {MEMBERS_MAX} members per lock; incarnation (restart count) must be in [0, 2^32)"
+            )
         if not 0 < retry_s < suspect_s:
             raise LocalError("arguments must satisfy 0 < retry_s < suspect_s")
         self.state = IDLE

@@ -111,7 +111,9 @@ class TokenRing:
         if me not in everybody or not all(0 <= each <= MEMBER_MAX for each in everybody):
             raise LocalError(f"members {everybody} must include {me} and be in [0, {MEMBER_MAX}]")
         if len(everybody) > MEMBERS_MAX or not 0 <= incarnation <= _INCARNATION_MAX:
-            raise LocalError(f"at most {MEMBERS_MAX} members are allowed; incarnation must be in [0, 2^24)")
+            raise LocalError(
+                f"at most {MEMBERS_MAX} members per lock; incarnation (restart count) must be in [0, 2^24)"
+            )
         if rest_s < 0 or not 0 < answer_s <= lost_s or rest_s >= lost_s:
             raise LocalError("arguments must satisfy 0 <= rest_s < lost_s and 0 < answer_s <= lost_s")
         self.state = IDLE
