@@ -112,8 +112,7 @@ class Dispatcher(Generic[Key]):
         return True
 
     def worker(self, incarnation: int | None) -> None:
-        """Record the worker's process start number, or None if it is down. A change requeues the sent jobs.
-        """
+        """Record the worker's process start number, or None if it is down. A change requeues sent jobs."""
         if incarnation == self._incarnation:
             return
         self._incarnation = incarnation

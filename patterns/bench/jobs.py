@@ -40,8 +40,7 @@ def worker(child: Child, jobs: str, reports: str, gated: str) -> None:
 
 
 class Sides:
-    """The benchmark's sockets for one worker process: PUSH to send it jobs, and PULL to receive its reports.
-    """
+    """The benchmark's sockets for one worker process: PUSH to send jobs, and PULL to receive reports."""
 
     def __init__(self, parent: Parent, name: str) -> None:
         self.push, self.pull = (

@@ -134,8 +134,7 @@ def bare_ring(size: int, seconds: float) -> float:
 
 
 def passer(child: Child, number: str, size: str, seconds: str, prefix: str) -> None:
-    """Run one process of the benchmark's baseline, a ring that only forwards a frame. Process 0 counts laps.
-    """
+    """Run one process of the benchmark's baseline, a ring that forwards a frame. Process 0 counts laps."""
     incoming = child.bound(zmq.PULL, f"{prefix}passer-{number}")
     outgoing = child.connected(zmq.PUSH, f"{prefix}passer-{(int(number) + 1) % int(size)}")
     incoming.setsockopt(zmq.RCVTIMEO, int(_START_WITHIN_S * 1000))

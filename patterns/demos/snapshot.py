@@ -122,8 +122,7 @@ class Replica:
         self.table: Table = {}
         self.deaf = False
         self.rests_at: int | None = None
-        """The number of the publisher's last update once the demo has paused the publisher, otherwise None.
-        """
+        """The number of the publisher's last update once the demo has paused the publisher, or None."""
         self.endpoint = parent.endpoint("follower")
         self._parent = parent
         self._publisher = parent.endpoint("publisher")

@@ -29,7 +29,7 @@ _MUTEX_KINDS: Final = {
 
 
 def request_reply() -> Sequence:
-    """Diagram two requests: one is answered at once, the other times out twice and then succeeds."""
+    """Example: two requests: one is answered at once, the other times out twice and then succeeds."""
     drawn = Sequence("requester", "replier")
     requester: Requester[str] = Requester(first_id=1)
     replier: Replier[str] = Replier()
@@ -61,7 +61,7 @@ def request_reply() -> Sequence:
 
 
 def heartbeat() -> Sequence:
-    """Diagram a peer that sends heartbeats, loses one of them, hangs, and later recovers."""
+    """Example: a peer that sends heartbeats, loses one of them, hangs, and later recovers."""
     drawn = Sequence("peer", "watcher")
     beater = Beater(_REALM, b"P" * 16, incarnation=1)
     watcher = Watcher(suspect_s=0.75, down_dead_s=3, dead_s=15, asleep_s=20)
@@ -80,7 +80,7 @@ def heartbeat() -> Sequence:
             drawn.note("watcher", f"{watcher.counters['lost-beats'] - lost} heartbeat was lost")
 
     watcher.join(b"P" * 16, 1, 0.0)
-    drawn.sent("peer", "watcher", "registration request, incarnation 1")
+    drawn.sent("peer", "watcher", "registration request, process start 1")
     drawn.note("watcher", f"0 s: {watcher.state(b'P' * 16)}")
     beat(0.25)
     drawn.lost("peer", "watcher", beater.beat(b""))
@@ -94,8 +94,7 @@ def heartbeat() -> Sequence:
 
 
 def jobs() -> Sequence:
-    """Diagram a job that is resent after its worker restarts, and again after its completion report is lost.
-    """
+    """Example: a job that is resent after its worker restarts, and again after its report is lost."""
     drawn = Sequence("dispatcher", "worker")
     dispatcher: Dispatcher[str] = Dispatcher(_REALM, 1, window=2, backlog_max=10, reissue_s=5)
     gate = Gate(_REALM, incarnation=1)
@@ -120,7 +119,7 @@ def jobs() -> Sequence:
     drawn.note("worker", "the worker is killed and restarts while the next job is in flight")
     gate = Gate(_REALM, incarnation=2)
     gate.welcome(_REALM, 1)
-    drawn.sent("worker", "dispatcher", "registration, incarnation 2")
+    drawn.sent("worker", "dispatcher", "registration, worker start 2")
     dispatcher.worker(2)
     let_in(second)
     [again] = dispatcher.poll(1.0)
@@ -133,7 +132,7 @@ def jobs() -> Sequence:
 
 
 def transfer() -> Sequence:
-    """Diagram a download of five chunks, three at a time. One fails and is fetched from another source."""
+    """Example: a download of five chunks, three at a time. One fails and is fetched from another source."""
     drawn = Sequence("reader", "first", "second")
     moving = Transfer(size=45, chunk_bytes=10, credit_bytes=30)
 
@@ -167,7 +166,7 @@ def transfer() -> Sequence:
 
 
 def snapshot() -> Sequence:
-    """Diagram a replica that loads data, applies updates, notices a lost one, and resyncs after diverging."""
+    """Example: a replica that loads data, applies updates, misses one, and resyncs after diverging."""
     drawn = Sequence("follower", "publisher")
     follower, feed = Follower(behind_s=1), Feed(pause_s=0.1)
     feed.number = 7
@@ -221,7 +220,7 @@ def snapshot() -> Sequence:
 
 
 def fair() -> Sequence:
-    """Diagram a fair queue with one flooding and one quiet client. Only the flooder's items are rejected."""
+    """Example: a fair queue with one flooding and one quiet client. Only the flooder's items are rejected."""
     drawn = Sequence("flood", "rare", "queue", "worker")
     queue: FairQueue[str] = FairQueue({"flood": (1, 3), "rare": (1, 3)})
 
@@ -246,7 +245,7 @@ def fair() -> Sequence:
 
 
 def pool() -> Sequence:
-    """Diagram a worker that hangs with two requests. The partly answered one fails; the other is retried."""
+    """Example: a worker that hangs with two requests. The partly answered one fails; the other is retried."""
     drawn = Sequence("gateway", "left", "right")
     pooled: pools.Pool[str, str] = pools.Pool(probe_after_s=0.25, lost_after_s=0.75)
 
@@ -284,7 +283,7 @@ def pool() -> Sequence:
 
 
 def rendezvous() -> Sequence:
-    """Diagram a key that is stored on two servers chosen by hashing, and is found after the first fails."""
+    """Example: a key that is stored on two servers chosen by hashing, and is found after the first fails."""
     drawn = Sequence("client", "red", "green", "blue")
     groups = Rendezvous({"red": 1, "green": 1, "blue": 1})
     owners = groups.owners(b"/index.html", 2)
@@ -345,7 +344,7 @@ class _Group:
 
 
 def mutex() -> Sequence:
-    """Diagram a lock holder that pauses until its lease expires, so that its fencing token is rejected."""
+    """Example: a lock holder that pauses until its lease expires, so that its fencing token is rejected."""
     group = _Group()
     group.apply_effects("first", group.member("first").request(0.0), 0.0)
     group.use("first", 0.0)

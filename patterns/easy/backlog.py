@@ -54,8 +54,7 @@ class Dismiss(NamedTuple):
 
 
 class Retry(NamedTuple):
-    """An instruction to the job queue server: notify a job's submitters that it failed and will be retried.
-    """
+    """An instruction to the job queue server: notify submitters that their job will be retried."""
 
     job: bytes
     outcome: bytes
@@ -120,8 +119,7 @@ class _Worker:
 
 
 class Backlog:
-    """The job queue's state machine: tracks jobs and workers, and returns the actions the server must take.
-    """
+    """The job queue's state machine: tracks jobs and workers, and returns instructions for the server."""
 
     def __init__(
         self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float

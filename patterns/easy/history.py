@@ -38,8 +38,7 @@ def part_of(topic: str) -> int:
 
 
 class Digests:
-    """Checksums of pub/sub topics and values, one per hash bucket, to find a subscriber's outdated buckets.
-    """
+    """Checksums of pub/sub topics and values, one per hash bucket, to find outdated buckets."""
 
     def __init__(self) -> None:
         self.parts = [NOTHING] * PARTS

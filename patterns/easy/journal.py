@@ -115,8 +115,7 @@ class UpdatesFile(_File):
         yield from self._database.execute("SELECT topic, frame FROM topics")
 
     def add(self, number: int, topic: str, frame: bytes, first: int, *, is_end: bool) -> None:
-        """Store published update `number`, and delete the stored updates that are older than update `first`.
-        """
+        """Store published update `number`, and delete the stored updates older than update `first`."""
         self._execute("INSERT INTO updates VALUES (?, ?)", number, frame)
         self._execute("DELETE FROM updates WHERE number < ?", first)
         if is_end:

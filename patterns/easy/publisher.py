@@ -270,8 +270,7 @@ def frame_of(topic: object, value: object) -> bytes:
 
 
 class Step(NamedTuple):
-    """An update that a subscriber has received, and the progress to save once the application processes it.
-    """
+    """An update received by a subscriber, and the progress to save once the application processes it."""
 
     update: Update | None
     position: Position | None

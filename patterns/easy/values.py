@@ -45,8 +45,7 @@ class HandlerError(Exception):
 
 
 class GiveUp(Exception):
-    """An exception that a job's function raises to fail without retries. The submitter gets a HandlerError.
-    """
+    """An exception that a job raises to fail without retries. The job's submitter gets a HandlerError."""
 
 
 class Call(NamedTuple):

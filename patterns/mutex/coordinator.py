@@ -217,7 +217,7 @@ class Member:
         numbers = me != coordinator and all(0 <= each <= MEMBER_MAX for each in (me, coordinator))
         if not numbers or incarnation < 0 or retry_s <= 0:
             raise LocalError(
-                f"me and coordinator must be distinct process ids in [0, {MEMBER_MAX}], "
+                f"me and coordinator must be distinct ids in [0, {MEMBER_MAX}], "
                 "incarnation (restart count) must be >= 0, and retry_s must be > 0"
             )
         self.state = IDLE

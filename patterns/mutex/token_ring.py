@@ -22,9 +22,9 @@ Messages (`fence` is the highest known token number; in TOKEN it is the token's 
   PROBE   number: the search id. Asks when the token was last seen; also sent to excluded members
   ANSWER  number: the search id; time: since the sender saw the token, or 0 if it has it or searches first
 
-The bits of a token number, from the highest: generation (24), creator (16), creator's incarnation (24),
-passes (40), zeros (24). Token numbers are unique. In a grant the holder's incarnation replaces the zeros, so
-a duplicate token that reaches a restarted holder yields a different fencing number.
+The bits of a token number, from the highest: generation (24), creator (16), creator's restart count (24),
+passes (40), zeros (24). Token numbers are unique. In a grant the holder's restart count replaces the zeros,
+so a duplicate token that reaches a restarted holder yields a different fencing number.
 """
 
 from collections import Counter, deque

@@ -78,8 +78,7 @@ class Network:
         self._cuts = 0
         self._connections: dict[Connection, None] = {}
         self._ended: dict[Connection, None] = {}
-        """Connections closed during a network partition. Their sockets notice by timeout, or when it heals.
-        """
+        """Connections closed during a network partition. The sockets notice by timeout or when it heals."""
 
     def host(self, name: str) -> "Host":
         """Add a host to the network and return it. The host is down until it is started."""

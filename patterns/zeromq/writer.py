@@ -92,8 +92,7 @@ class Writer(Generic[Job, Result]):
             self.socket.send(_WAKE)
 
     def results(self) -> list[tuple[Job, Result]]:
-        """Return the (job, result) pairs finished since the last call. Re-raise the thread's error, if any.
-        """
+        """Return the (job, result) pairs finished since the last call. Re-raise any error of the thread."""
         while is_readable(self.socket):
             self.socket.recv()
         finished = []

@@ -29,7 +29,7 @@ TOLD = {
         "stale-incarnation",
         "blue is alive; only its",
     ],
-    "jobs": ["kills left", "as incarnation 2", "8 jobs done"],
+    "jobs": ["kills left", "with start number 2", "8 jobs done"],
     "transfer": ["kills first", "switches source from first to second", "the digest is right"],
     "snapshot": ["is in sync", "resending them", "starting a resync", "1 of 8 parts differ", "ends in sync"],
     "fair": ["sends 3000 requests/s", "upload:", "2 workers, as at the beginning"],

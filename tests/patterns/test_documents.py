@@ -98,8 +98,8 @@ def test_a_sequence_describes_frames_from_their_bytes() -> None:
     drawn.sent("peer", "watcher", beater.beat(b""))
     drawn.lost("peer", "watcher", beater.beat(b""), "on the way")
     assert drawn.mermaid().splitlines()[3:] == [
-        "    peer->>watcher: heartbeat 1, incarnation 3",
-        "    peer-xwatcher: heartbeat 2, incarnation 3, on the way (lost)",
+        "    peer->>watcher: heartbeat 1, process start 3",
+        "    peer-xwatcher: heartbeat 2, process start 3, on the way (lost)",
     ]
     with pytest.raises(ValueError, match="unknown frame signature"):
         describe(b"\x00junk")
