@@ -53,7 +53,8 @@ class Keyring:
         """The function that sets the node's current key on a socket, before the socket connects."""
 
     def listening(self, port: str) -> Secure:
-        """Return a function that enables encryption on a listening socket, open to ALL roles or to NODES."""
+        """Return a function that encrypts a listening socket. `port` says who may connect: "all" or "nodes".
+        """
         return lambda socket: listen(socket, self._keys.identity, port)
 
     def admit(self, port: str, public: bytes, address: str) -> str:
@@ -78,7 +79,8 @@ class Keyring:
         return Reason.EXPIRED_NODE if role == NODE else Reason.EXPIRED_CLIENT
 
     def refusal(self, user: str, message: Any) -> Error | None:
-        """Return an Error if `user` is not allowed to send `message`, otherwise None."""
+        """Return a permission error reply if the key of `user` does not allow this request, otherwise None.
+        """
         if type(message) in self._allowed.get(user, ()):
             return None
         role = self._roles.get(user.encode())

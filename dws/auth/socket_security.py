@@ -42,7 +42,8 @@ class SocketSecurity:
         return self.keyring.secure if self.keyring is not None else None
 
     def listening(self, port: str) -> Secure | None:
-        """Return a function that encrypts a listening socket, if enabled. `port` is "all" or "nodes"."""
+        """Return a function that encrypts a listening socket, or None without keys. `port` says who may
+        connect: "all" (clients too) or "nodes"."""
         return self.keyring.listening(port) if self.keyring is not None else None
 
     def attend(self, reactor: Reactor) -> None:

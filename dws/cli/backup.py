@@ -108,7 +108,7 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
 
 
 def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
-    """Return a message if the new backup has lost most pages or cannot be compared, else an empty string."""
+    """Return a warning if the new backup lacks most pages of an earlier one or cannot be compared, or ""."""
     try:
         baseline = baseline_for(archive, name)
         if baseline is None:

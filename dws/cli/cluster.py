@@ -245,7 +245,7 @@ def _note(server: ServerStatus) -> str:
 
 
 def _table_with_places(places: list[str], headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Format a table, adding a "place" column unless all rows are on one host with no configured place."""
+    """Format a status table, with a failure domain column unless all rows share one unlabelled host."""
     if len(set(places)) <= 1 and not any(map(is_configured, places)):
         return output.table(headings, rows)
     placed = ((*row, place or "-") for row, place in zip(rows, places, strict=True))

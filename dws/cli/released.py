@@ -135,7 +135,8 @@ def _stored_as(client: "Client", site: str, state: SiteState, release: Release, 
 
 
 def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
-    """Return the names of the pages that list the releases of the sites containing `names`, deepest first."""
+    """Find the deployed sites that contain `names`. Return the page that lists each site's releases,
+    innermost site first."""
     folders = set()
     for name in filterfalse(is_in_releases, names):
         while name and (name := name.rpartition("/")[0]) not in folders:

@@ -230,7 +230,9 @@ class _Restorer:
 
     @cached_property
     def _rebuild_epoch(self) -> int:
-        """The lowest balancer epoch since the last --rebuild. Pages from lower epochs predate the rebuild."""
+        """The value of the balancer's start counter ("epoch") at the last catalog rebuild, which makes the
+        counter jump. A page version includes this counter, so a lower value shows that the page predates the
+        rebuild."""
         return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
     def _plan_state(self, entry: BackupEntry, version: int) -> PlannedRestore:

@@ -77,7 +77,8 @@ def _frames(step: TraceStep) -> str:
 
 
 def _pattern(step: TraceStep) -> str:
-    """Return a trace row's "pattern" column: request, reply time, timeout, or the bytes in flight."""
+    """Return the `dws trace` column that shows a row's role: request, reply time, timeout or bytes in flight.
+    """
     if step.kind == EXPIRED:
         return "expired"
     if step.kind == LATE:

@@ -32,7 +32,7 @@ class ReleaseCheck(NamedTuple):
 
 
 class ReleaseBlobs:
-    """Stores one site's release files under their digests. `known` caches manifest data by digest."""
+    """Stores a site's deployed files, each named by its content hash. `known` caches release file lists."""
 
     def __init__(self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
         self._client = client
@@ -43,7 +43,8 @@ class ReleaseBlobs:
         await self._client.put({self._name(blake3(blob).digest()): blob for blob in blobs})
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
-        """Upload a large file under its `digest`, unless it is already stored. Raises Conflict on a race."""
+        """Upload a large file, named by its hash, unless it is stored. Raises Conflict if two uploads race.
+        """
         name = self._name(digest)
         [present] = await self._client.stat([name])
         # Never replace a valid copy, because `source` may not match `digest`.
@@ -52,7 +53,7 @@ class ReleaseBlobs:
             await self._client.put({name: source}, conditions={name: version})
 
     async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
-        """Copy existing pages into the release's storage, server-side. Return the digests not copied."""
+        """Copy a site's existing pages into its release folder, server-side. Return the hashes not copied."""
         for path in digests:
             check_path(self._site, path)
         pages = await self._client.stat([self._site + path for path in digests])
@@ -79,7 +80,8 @@ class ReleaseBlobs:
             return await self._check(manifest, None)
 
     async def survey(self, manifests: set[bytes]) -> tuple[list[str], list[bytes]]:
-        """Return the names of stored files that no given manifest uses, and the digests of missing files."""
+        """Return the stored files that none of these releases uses, and the hashes of files that they lack.
+        """
         parts = await self._parts(*manifests)
         files = {file.digest async for _, file in self._files(parts)}
         unseen = {self._name(digest): digest for digest in manifests | parts | files}
@@ -109,7 +111,8 @@ class ReleaseBlobs:
         return ReleaseCheck({file.digest for file in new - present}, files, size_bytes)
 
     async def _missing_manifest_blobs(self, digests: set[bytes]) -> set[bytes]:
-        """Return the digests of manifest files that are not stored. Raises OverBound if one is too large."""
+        """Return the hashes of the unstored parts of a release's file list. Raises OverBound if one is too
+        big."""
         present = await self._present(digests)
         if any(each.size > releases.PART_MAX_BYTES for each in present):
             raise OverBound(f"a manifest or manifest part exceeds the {releases.PART_MAX_BYTES:,} byte limit")

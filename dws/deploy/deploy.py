@@ -46,7 +46,7 @@ _ROUNDS_MAX: Final = 6
 
 
 class Link(Protocol):
-    """A thread-safe connection that runs one site's deploy steps, directly or through a gateway."""
+    """A thread-safe connection for the requests of one site's deploy, either direct or through a gateway."""
 
     timeout_s: float
 
@@ -55,7 +55,7 @@ class Link(Protocol):
 
 
 class ClientLink:
-    """Runs deploy steps directly against the cluster, through a Client."""
+    """Sends a deploy's requests (lock, upload, publish) directly to the cluster, without a gateway."""
 
     def __init__(self, client: Client, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
         self.timeout_s = client.timeout_s
@@ -69,7 +69,7 @@ class ClientLink:
 
 
 def take(link: Link, step: Step) -> StepResult:
-    """Run a deploy step, retrying transient errors for up to `link.timeout_s` seconds."""
+    """Send one deploy request, retrying transient errors for up to `link.timeout_s` seconds."""
     return _retried(partial(link.take, step), link.timeout_s)
 
 
@@ -96,7 +96,7 @@ class Contents:
 
 
 class Deploy:
-    """One deploy of a release. `tell` receives status messages for the user."""
+    """Uploads a site's files and publishes them as a release. `tell` receives messages for the user."""
 
     def __init__(
         self, link: Link, contents: Contents, tell: Callable[[str], None],
@@ -104,14 +104,14 @@ class Deploy:
     ) -> None:  # fmt: skip
         self.sent_files = 0
         self.sent_bytes = 0
-        """The number of bytes uploaded, including the manifest."""
+        """The number of bytes that the deploy has uploaded, including the release's file list."""
         self._link = link
         self._contents = contents
         self._report = tell
         self._on_progress = on_progress
 
     def run(self, publish: PublishRelease) -> tuple[SiteState, SiteState]:
-        """Run the deploy, and return the site's release state before and after."""
+        """Run the deploy, and return the site's list of releases from before and after it."""
         turn = TakeTurn(publish.secret, publish.by)
         self._acquire_lock(turn)
         # After a cluster error, the deploy lock is not released but left to expire.

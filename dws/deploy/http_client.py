@@ -27,7 +27,7 @@ _RESPONSE_MAX_BYTES: Final = 16 * MIB
 
 
 class GatewayLink:
-    """Runs deploy steps through the gateway at `url`. `token` is empty if authentication is off."""
+    """Sends a deploy's requests to the HTTP gateway at `url`. `token` is empty if authentication is off."""
 
     def __init__(self, url: str, site: str, token: str, timeout_s: float) -> None:
         if not (token.isascii() and token.isprintable()):

@@ -38,7 +38,7 @@ _By = Annotated[str, Meta(min_length=1, max_length=BY_MAX_CHARS)]
 
 
 class _Step(Struct, frozen=True, tag=True):
-    """The base class of deploy steps. Class and field names are sent to gateways and must not change."""
+    """The base class of a deploy's requests. Class and field names go to gateways and must not change."""
 
 
 class Look(_Step, frozen=True):
@@ -46,7 +46,7 @@ class Look(_Step, frozen=True):
 
 
 class TakeTurn(_Step, frozen=True):
-    """A deploy step that acquires or renews the deploy lock. `secret` identifies the deploy."""
+    """A request to acquire or renew a site's deploy lock. `secret` identifies the deploy that wants it."""
 
     secret: _Secret
     by: _By
@@ -57,13 +57,14 @@ class Store(_Step, frozen=True):
 
 
 class Adopt(_Step, frozen=True):
-    """A deploy step that copies a site's existing pages into release storage, to save uploading them."""
+    """A deploy request to copy a site's existing pages into a release, instead of uploading them again."""
 
     digests: Annotated[dict[str, Digest], Meta(max_length=BATCH_MAX_PAGES)]
 
 
 class PublishRelease(_Step, frozen=True, tag="Publish"):
-    """A deploy step that adds a release, or lists its missing files. Options left at None are unchanged."""
+    """A deploy request to add a release to a site. If files are still missing, the reply lists them instead.
+    Options left at None keep the site's current setting."""
 
     secret: _Secret
     by: _By
@@ -107,7 +108,7 @@ class StepResult(Struct, frozen=True):
 
 
 class ReleaseStore:
-    """Runs deploy steps for one site. If `is_wanted` returns False, a release change is not committed."""
+    """Runs the deploy requests for one site. If `is_wanted()` returns False, its releases stay unchanged."""
 
     def __init__(
         self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None,
@@ -120,7 +121,7 @@ class ReleaseStore:
         self._lock_page, self._waiter_page, self._fence = (site + each for each in releases.LOCKS)
 
     async def take(self, step: Step) -> StepResult:
-        """Run one deploy step. Raises TryAgain if a concurrent deploy interfered."""
+        """Run one deploy request, such as lock or publish. Raises TryAgain if another deploy interfered."""
         try:
             match step:
                 case Look():

@@ -197,7 +197,7 @@ def _dead(server: ServerStatus, forget: str, seen: Observations) -> Finding:
 
 
 def _spread(status: ClusterStatus, live: list[ServerStatus]) -> Iterator[Finding]:
-    """Yield a notice if data is unevenly spread, unless the servers average less than one batch each."""
+    """Yield a notice if data is unevenly spread over the web servers, unless they store very little."""
     spread = status.rebalance
     stored = sum(server.bytes_stored for server in live)
     if spread.uneven > UNEVEN_SHARE and not spread.text and not spread.running:

@@ -155,7 +155,7 @@ class Trace:
         self, now: float, request_id: int, endpoint: str, body: bytes, data_bytes: int, patience_s: float,
         *, is_on_the_way: bool = True,
     ) -> TraceStep:  # fmt: skip
-        """Record a request. `is_on_the_way` is False if it was not sent because the queue was full."""
+        """Add a request to the trace. `is_on_the_way` is False if a full queue kept it from being sent."""
         content = _decoded(_decode_request, body)
         peer = self._peers.get(endpoint, endpoint)
         self._first_id, self._last_id = min(self._first_id, request_id), max(self._last_id, request_id)
@@ -220,7 +220,7 @@ class Trace:
         return step
 
     def late(self, now: float, request_id: int, endpoint: str, body: Any) -> TraceStep:
-        """Record a reply that was dropped because its request is no longer pending."""
+        """Add a late reply to the trace: one that the client dropped because it was no longer waiting."""
         content = _decoded(decode_reply, body)
         request = self._expired.get(request_id)
         if request is None:
@@ -341,8 +341,8 @@ class Trace:
         return ""
 
     def _is_repetitive(self, step: TraceStep) -> bool:
-        """Return True if a short trace may omit this request: a data transfer, or one of several equal
-        retries."""
+        """Return True if shortened `dws trace` output may omit this request: bulk data, or a repeated retry.
+        """
         before, self._last_note = self._last_note, step.note
         return step.note == before if step.note else type(step.content) in _BULK_TYPES
 

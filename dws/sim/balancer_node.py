@@ -79,7 +79,7 @@ class SimBalancerNode(Node):
 
     @property
     def balancer(self) -> Balancer:
-        """The node's `Balancer` state machine. Not available during a catalog rebuild."""
+        """The production `Balancer` logic that this node runs. Unavailable while it rebuilds its catalog."""
         assert isinstance(self.machine, Balancer)
         return self.machine
 

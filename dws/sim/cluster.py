@@ -81,9 +81,9 @@ class Cluster:
         self.remembers = True
         """If True, every past state of the page catalog is kept for checks. Large runs keep only the last."""
         self.known = 0
-        """The index in `truths` of the latest catalog state that the balancer knows to be durable."""
+        """The number of the newest page catalog state (in `truths`) that the balancer knows is on disk."""
         self._known_history: list[tuple[float, int]] = [(0.0, 0)]
-        """Each change of the newest catalog state that the balancer knows to be durable, as (time, index)."""
+        """A (time, catalog state number) pair for each time the balancer learned that a state is on disk."""
         self.revealed = 0
         """The index in `truths` of the newest catalog state that clients may have seen. This can lag behind
         `known`: a restarted balancer withholds newer state while gateways may still serve cached pages."""
@@ -159,7 +159,7 @@ class Cluster:
 
     @property
     def truth(self) -> dict[str, int]:
-        """The current durable catalog state, as page name → version."""
+        """The pages that the simulated cluster has durably committed, as page name → version."""
         return self.truths[-1]
 
     def start(self) -> None:
@@ -241,7 +241,7 @@ class Cluster:
         self.note(self.balancer.name, "", f"decision {decision.number} {what}: {', '.join(names)}")
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Record that these catalog changes are on disk, and add the resulting states to the ground truth."""
+        """Record that these page catalog changes are on disk. Later checks compare the nodes with them."""
         for decision in decisions:
             self.note_decision(decision, "is durable")
             self.observer.decided([decision])
@@ -253,7 +253,8 @@ class Cluster:
             self.truths.append(truth)
 
     def _written(self, key: str, value: bytes) -> None:
-        """Update the ground truth if this write to the simulated etcd extends the balancers' log."""
+        """Record the page changes in a write to the simulated etcd, if it adds to the balancers' shared log.
+        """
         catalog = self.catalog
         assert isinstance(catalog, SharedCatalogDisk)
         if key == CLUSTER:
@@ -265,16 +266,17 @@ class Cluster:
             self.decided(entry.decisions)
 
     def opened(self) -> None:
-        """Record that the balancer has loaded its catalog."""
+        """Record that the simulated balancer has loaded its page catalog, and so knows every commit so far.
+        """
         self._set_known(len(self.truths) - 1)
         self._number_of_first = self.catalog.decision - self.known
 
     def knows(self, number: int) -> None:
-        """Record that the balancer knows that all catalog changes up to this sequence number are durable."""
+        """Record that the simulated balancer has learned that its commits up to `number` are on disk."""
         self._set_known(number - self._number_of_first)
 
     def reveals(self) -> None:
-        """Record that the balancer is sending page versions to a client."""
+        """Record that clients may now have seen every commit that the simulated balancer knows is on disk."""
         self.revealed = self.known
 
     def _set_known(self, index: int) -> None:
@@ -283,7 +285,7 @@ class Cluster:
             self._known_history.append((self.now, index))
 
     def known_at(self, at_s: float) -> int:
-        """Return the index of the newest catalog state that the balancer knew to be durable at `at_s`."""
+        """Return how far the balancer knew its commits to be on disk at `at_s`, as an index into `truths`."""
         if at_s >= self.now:
             return self.known
         return self._known_history[bisect_right(self._known_history, at_s, key=itemgetter(0)) - 1][1]
@@ -335,7 +337,7 @@ class Cluster:
         self.clock.after(away_s, self.revive, server)
 
     def refused(self, server: ServerNode, catalog: CatalogDisk) -> None:
-        """Check that the server never registered with the balancer that ran on this outdated catalog."""
+        """Check that a web server never registered with a balancer that ran on this old catalog backup."""
         identity = server.disk.identity
         follows = (identity.start_epoch, identity.start_nonce) == (catalog.head.epoch, catalog.head.nonce)
         require(not follows, "wrong-catalog", f"{server.name} accepted a balancer with an outdated catalog")
@@ -350,7 +352,7 @@ class Cluster:
         self.balancer.start()
 
     def rebuilt(self, effect: Rebuilt) -> None:
-        """Store the rebuilt catalog and restart the balancer on it."""
+        """Save the page catalog that was rebuilt from the web servers, and restart the balancer on it."""
         self.balancer.crash()
         self.catalog = CatalogDisk.rebuilt_from(effect, self.rng_disks, lambda: self.clock.now)
         self.truths.append({record.name: record.version for record in effect.records})

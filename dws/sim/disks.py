@@ -72,7 +72,7 @@ class PageDisk:
         self._bytes = 0
         self._sums = [0] * MANIFEST_BUCKETS
         self._buckets: dict[int, dict[bytes, tuple[str, int]]] = {}
-        """An index for listing the stored pages in order: bucket → sort key → (page name, version)."""
+        """An index for listing the stored pages in order: hash bucket → sort key → (page name, version)."""
         self._unsynced: list[PageStoreOp] = []
         self.restart()
 
@@ -155,14 +155,14 @@ class PageDisk:
         return GOOD
 
     def read_back(self) -> None:
-        """Do nothing: the simulator does not model unreadable disks."""
+        """Do nothing. A real web server tests here that its disk is readable; a simulated disk always is."""
 
     def commit(self, ops: Sequence[PageStoreOp]) -> list[OpResult]:
         self.write(ops)
         return self.sync()
 
     def write(self, ops: Sequence[PageStoreOp]) -> None:
-        """Begin a commit. The operations take effect at `sync`."""
+        """Begin a commit on the simulated disk. The operations take effect only when `sync` is called."""
         self._unsynced = list(ops)
 
     def sync(self) -> list[OpResult]:
@@ -377,11 +377,11 @@ class CatalogDisk:
         self.sync()
 
     def rest(self) -> float | None:
-        """Return None: an in-memory catalog needs no maintenance."""
+        """Do nothing. A real catalog does disk maintenance here, which the simulated one does not need."""
         return None
 
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Begin a commit. If the balancer's epoch is outdated or the disk is full, raise an error."""
+        """Begin writing catalog changes. Raise if the disk is full or the balancer has restarted since."""
         if epoch != self.epoch:
             raise Stale(f"cannot write with epoch {epoch}: the catalog is at epoch {self.epoch}")
         if self.full:

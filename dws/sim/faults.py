@@ -408,6 +408,6 @@ class Faults:
         world.balancer.start()
 
     def _install_catalog(self, catalog: CatalogDisk) -> None:
-        """Swap the catalog on the balancer's simulated disk. If the disk was full, it stays full."""
+        """Replace the page catalog on the balancer's simulated disk. If the disk was full, it stays full."""
         catalog.full = self._world.catalog.full
         self._world.catalog = catalog

@@ -67,7 +67,8 @@ def run(
 ) -> RunResult:
     """Run the simulation for one seed and return its result.
 
-    The default observer is an Oracle. Directed scenarios use `prepare` to modify the world before it starts.
+    The default observer checks all invariants. Hand-written scenarios use `prepare` to modify the simulated
+    cluster before it starts.
     """
     world = World(seed, options, Oracle() if observer is None else observer)
     world.narrate = narrate
@@ -95,7 +96,7 @@ def verdict(world: World, kind: str, text: str, rule: str = "") -> RunResult:
 
 
 def play(world: World) -> None:
-    """Run both simulation phases. Raise BrokenInvariant, NoConvergence or a state machine's own exception."""
+    """Run a workload with faults, then let the cluster recover. Raise an exception if a check fails."""
     options = world.options
     world.start()
     world.run(_WARM_UP_S)
@@ -108,7 +109,7 @@ def play(world: World) -> None:
 
 
 def settle(world: World) -> None:
-    """Run the liveness phase: stop the faults, wait for the cluster to converge, and run the final checks."""
+    """Stop injecting faults, wait for the simulated cluster to recover, and run the final checks."""
     world.note("run", "", "the faults end, and no new work begins")
     world.workload.stop()
     world.faults.stop()

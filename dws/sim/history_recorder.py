@@ -22,8 +22,8 @@ def to_operation(
     Args:
         decision: The committed result of a put or removal. It is needed even if the client got no response,
             because other clients may have read the written version.
-        before: The catalog state just before that decision.
-        moments: The catalog states that were visible during the call.
+        before: The version of each page just before that commit.
+        moments: Each set of page versions that was visible during the call.
         contents: The bytes of each page version.
     """
     if call.kind == ASK:

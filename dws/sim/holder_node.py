@@ -24,7 +24,8 @@ class LeaseHolderNode(ClientNode):
 
 
 class _Renewal(SimpleRequest):
-    """A gateway's request to renew its cache lease. Any reply, including an error, becomes the result."""
+    """A gateway's request to extend how long it may use its cache. Any reply, even an error, is the result.
+    """
 
     def __init__(self, directory: Directory, now: float, hold: Hold) -> None:
         super().__init__(directory, now + HOLD_TIMEOUT_S, hold)

@@ -49,11 +49,11 @@ _DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionErro
 
 
 class ReplayMismatch(Exception):
-    """The state machine behaved differently from the recording, or the recording is corrupt."""
+    """A replayed node behaved differently from the recording of its real run, or the recording is corrupt."""
 
 
 class ReplayStep(Struct):
-    """One replayed event and the state machine's outputs for it. Events are numbered from 1."""
+    """One input event replayed from a node's recording, and the node's outputs. Numbering starts at 1."""
 
     number: int
     now: float
@@ -215,7 +215,7 @@ class Player:
         return step
 
     def _handle(self, frame: EventFrame) -> tuple[Any, Effects, str]:
-        """Replay one recorded event. Return it, the state machine's outputs, and any exception's text."""
+        """Feed one recorded event to the replayed node. Return it, the outputs, and any exception's text."""
         try:
             event = self._event(frame)
             self._changes.put(frame.changed)

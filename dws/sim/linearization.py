@@ -1,4 +1,5 @@
-"""Searches one group of pages for an order of operations that explains every response.
+"""A linearizability search: it looks for a sequential order of concurrent client operations on a group of
+pages in which every operation gets the result that its client saw.
 
 The search goes through the operations in time order and keeps the set of all states that the pages may be in.
 Each operation is linearized as late as possible: when it returns, or when another operation depends on it (G.
@@ -130,7 +131,7 @@ class _OptionalDependencies:
         )
 
     def wanted(self, pending: Mapping[int, _Step], had: frozenset[int]) -> set[int]:
-        """Return the indexes of the pages on which a pending operation may depend on an unconfirmed write."""
+        """Return the indexes of pages where a running operation may depend on a write that got no reply."""
         return {slot for number in (pending.keys() & self._at.keys()) - had for slot in self._at[number]}
 
     def _first(self, slot: int) -> float:
@@ -219,7 +220,8 @@ class Search:
         return steps
 
     def run(self) -> Counterexample | None:
-        """Return the first response that no order of operations explains, or None if there is none."""
+        """Check that the recorded client operations are linearizable, and return None if they are. Otherwise
+        return the first operation whose result is impossible in every sequential order of the operations."""
         events = [(step.operation.invoked_s, 0, number) for number, step in enumerate(self._steps)]
         events += [(step.returns_s, 1, n) for n, step in enumerate(self._steps) if step.returns_s < inf]
         for now, returns, number in sorted(events):
@@ -240,7 +242,8 @@ class Search:
         return None
 
     def _after(self, number: int, now: float) -> set[_State]:
-        """Return every search state in which operation `number` has taken effect when it returns."""
+        """Advance the linearizability search to the moment when operation `number` returns. Return each
+        possible state of the pages in which that operation has taken effect."""
         just = frozenset((number,))
         found: set[_State] = set()
         for state in self._states:
@@ -302,7 +305,7 @@ class Search:
                 yield self._linearize(number, had, versions)
 
     def _may_overwrite(self, number: int, had: frozenset[int], versions: tuple[int, ...]) -> bool:
-        """Return True if this write can take effect without replacing a version that is still to be read."""
+        """Return True if the search may order this write next: no later read needs a version it replaces."""
         # A version never comes back, so all its readers must be ordered before the write.
         for slot, _ in self._steps[number].writes:
             if versions[slot]:
@@ -324,7 +327,7 @@ class Search:
         return self._linearize_reads(had | moved, tuple(after))
 
     def _linearize_reads(self, had: frozenset[int], versions: tuple[int, ...]) -> _State:
-        """Return the search state after all pending reads that saw these page versions take effect."""
+        """Advance a linearizability search state by applying every running read that returned `versions`."""
         more = [
             number
             for number, step in self._pending.items()
@@ -374,7 +377,8 @@ def _by_slot(pages: dict[str, int], slots: dict[str, int]) -> tuple[tuple[int, i
 
 
 def _undominated(states: set[_State], steps: list[_Step]) -> set[_State]:
-    """Prune the search: drop a state if an equal one assumes only a subset of its unconfirmed writes."""
+    """Drop redundant states from the linearizability search. A state is redundant if another one reaches the
+    same page versions while assuming that only some of the same unacknowledged writes took effect."""
     if len(states) < 2 or not any(steps[number].optional for had, _ in states for number in had):
         return states
     best: dict[_State, list[frozenset[int]]] = defaultdict(list)

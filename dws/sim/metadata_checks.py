@@ -24,15 +24,15 @@ class MetadataChecks:
     def __init__(self, world: World) -> None:
         self._world = world
         self._changes: dict[int, dict[str, int]] = {}
-        """The pages that each commit changed, until the balancer learns that the commit is durable.
+        """The pages that each commit changed, kept until the balancer learns that the commit is on disk.
 
-        Maps the index of the resulting catalog state to {page name: new version, or 0 if removed}.
+        Maps the commit's position in the history to {page name: new version, or 0 if removed}.
         """
         self._last_seen: dict[int, tuple[tuple[int, int], int]] = {}
         """What the balancer knew about each web server at the last check, to detect that it goes backwards.
 
-        Maps a server number to ((balancer epoch, server incarnation), number of the last applied disk
-        change).
+        Maps a server number to ((balancer's start count, id of the server's start), last disk change
+        applied).
         """
         self._visible_versions: Counter[int] = Counter()
         """The page versions that a lookup may return."""
@@ -41,7 +41,7 @@ class MetadataChecks:
 
     @property
     def balancer(self) -> Balancer | None:
-        """The leader's state machine, or None if there is no leader or it runs on an outdated catalog."""
+        """The leading balancer, or None if there is no leader or it runs on an old backup of its catalog."""
         node = self._world.balancer
         if not node.leads or self._world.faults.is_catalog_old or not isinstance(node.machine, Balancer):
             return None
@@ -53,8 +53,7 @@ class MetadataChecks:
         self._changes[len(self._world.truths)] = changes | dict.fromkeys(decision.removes, 0)
 
     def check_server_views(self) -> None:
-        """Check the balancer's view of every web server. Called after the balancer handles a server's report.
-        """
+        """Check that the balancer's list of each web server's pages matches that disk and never goes back."""
         machine = self.balancer
         if machine is None or len(self._world.servers) > _COMPARED_SERVERS:
             return
@@ -95,7 +94,8 @@ class MetadataChecks:
                     self._check_entry(machine, name)
 
     def _catch_up(self) -> set[str]:
-        """Update the expected page versions to the balancer's last known commit. Return the changed names."""
+        """Apply the balancer's latest commits to the page versions that checks expect. Return changed names.
+        """
         world = self._world
         begin, self._visible_at = self._visible_at, world.known
         changes = [self._changes.pop(number, None) for number in range(begin + 1, world.known + 1)]

@@ -107,7 +107,7 @@ class Node:
             self.world.observer.crashed(self)
 
     def begin(self) -> None:
-        """Create the node's state machine and sockets. Called at every process start."""
+        """Create the simulated node's protocol logic and sockets. Called each time its process starts."""
         raise NotImplementedError
 
     def ended(self) -> None:

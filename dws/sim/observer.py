@@ -1,4 +1,4 @@
-"""Hooks for observing a simulated cluster, which an oracle overrides to check invariants.
+"""Hooks for observing a simulated cluster. The simulator's invariant checker overrides them.
 
 Each hook is called when its event happens, before any consequence of that event. Hooks must not change the
 simulation, use its random generators or schedule events: a run is identical with any observer.
@@ -34,8 +34,8 @@ FAILED, UNKNOWN, CRASHED = "failed", "unknown", "crashed"
 class ClientCall(Struct, eq=False):
     """The record of one call by a simulated client, from its start to its outcome.
 
-    `began` and `ended` are in virtual seconds. `since` is the index of the oldest catalog state that the call
-    may see: the last one that the balancer knew to be durable when the call began.
+    `began` and `ended` are in virtual seconds. `since` is the position in the commit history of the oldest
+    state that the call may see: the last one that the balancer knew to be durable when the call began.
     """
 
     client: str
@@ -115,21 +115,19 @@ class SimObserver:
         """Called when the balancer queues a catalog change for writing to disk, before it is durable."""
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Called when catalog changes become durable, before the simulator's ground truth includes them."""
+        """Called when page catalog changes reach the disk, before the simulator adds them to its history."""
 
     def server_committed(self, server: Any, ops: list[PageStoreOp], results: list[OpResult]) -> None:
         """Called when operations on a server's disk are durable or were refused (see each result's code)."""
 
     def let_through(self, server: Any, frame: bytes) -> None:
-        """Called when a web server accepts a copy or delete job, having checked that it is not stale."""
+        """Called when a web server accepts a job from the balancer to copy or delete pages."""
 
     def request(
         self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
     ) -> None:
-        """Called when a node sends a request. `asker` identifies the node's operation, if it has several.
-
-        An override may leave out both `body` and `asker`.
-        """
+        """Called when a simulated node sends a request. `asker` identifies the transfer or call that sent it,
+        if the node runs several. An override may leave out both `body` and `asker`."""
 
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:
         """Called when a node replies to a request that it received at `endpoint` over connection `peer`."""
@@ -141,7 +139,8 @@ class SimObserver:
         """Called when a client call ends, even by a client crash. `call.outcome` holds the result."""
 
     def check(self) -> None:
-        """Check the state that the last event touched, and raise BrokenInvariant on a violation."""
+        """Check the invariants that the last simulated event could affect. Raise BrokenInvariant on failure.
+        """
 
     def check_all(self) -> None:
         """Check all invariants. Called every thousand events and at the end of the run."""

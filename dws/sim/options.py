@@ -92,7 +92,7 @@ class Options(Struct, frozen=True, kw_only=True):
     hwm: int = 1000
     """The high-water mark (queue limit) of all sockets except heartbeat sockets."""
     log_max: int = 1000
-    """The number of recent changes that a web server keeps in its change log for incremental sync."""
+    """How many recent disk changes a web server remembers, so the balancer can fetch only the changes."""
     ports_change: bool = False
     """If True, a web server listens on different ports after each restart."""
     large: float = 0.02
@@ -114,7 +114,7 @@ class Options(Struct, frozen=True, kw_only=True):
     apps: int = 0
     """The number of app processes. They are drained, killed and partitioned like web servers."""
     holders: int = 0
-    """The number of simulated gateways that cache page locations under a lease. 0 disables leases."""
+    """The number of simulated gateways that cache page locations for a time that the balancer grants."""
     callers: int = 0
     """The number of extra concurrent callers that share the first client, which batches their requests."""
     spans: bool = False

@@ -1,4 +1,4 @@
-"""The simulator's oracle, which observes every event and checks the invariants listed in `rules.RULES`.
+"""The simulator's invariant checker ("oracle"). It observes every event and checks `rules.RULES`.
 
 Most invariants are checked at the event that could break them, looking only at the state that the event
 touched. Cluster-wide invariants are checked every thousand events and at the end. The oracle relies on the
@@ -75,22 +75,23 @@ class Oracle(SimObserver):
         self._durable: set[int] = set()
         self._submitted = 0
         self._last_on: dict[str, int] = {}
-        """For each page, the sequence number of the last write to it that the balancer queued."""
+        """For each page, the position of its latest write among all writes that the balancer has queued."""
         self._died: dict[ClientCall, int] = {}
         """For each call whose client died, how many catalog changes the balancer had queued by then."""
         self._dropped: set[tuple[str, int]] = set()
         self._until: dict[ClientCall, int] = {}
-        """For each finished client call, the number of catalog states that existed when the call ended."""
+        """For each finished client call, the length of the page catalog's history when the call ended."""
         self._newest: dict[tuple[str, str], int] = {}
-        """The newest version that each client with stale reads has seen of each page. Maps (client, page) to
-        the index of the catalog state in which that version first appeared."""
+        """The newest page versions seen by clients that allow stale reads, to check that reads never go back.
+        Maps (client, page) to the position in the commit history at which that version first appeared."""
         self._index_of: dict[ClientCall, int] = {}
-        """For each committed put or removal, the index of the catalog state that it produced."""
+        """For each committed put or removal, its position in the page catalog's history of commits."""
         self._open: dict[ClientCall, None] = {}
         self._requests: set[int] = set()
         self._replied: set[tuple[str, str, int, int]] = set()
         self._passed: dict[ServerNode, tuple[tuple[int, int], int]] = {}
-        """Each web server's last accepted job, as ((balancer epoch, server incarnation), job number)."""
+        """The last copy or delete job that each web server accepted, to check that jobs run in order. Each
+        value is ((balancer's start count, id of the server's current start), job number)."""
         self._transfers: dict[str, None] = {}
         self._hello: Hello
         """The last registration request that the balancer received from a web server."""
@@ -117,7 +118,8 @@ class Oracle(SimObserver):
                 self._epochs[catalog.cluster] = catalog.epoch
 
     def crashed(self, node: Any) -> None:
-        """Forget which versions the node has seen, because a restarted client has no history."""
+        """Forget which page versions a crashed client has read, because it restarts with no memory of them.
+        """
         self._newest = {key: index for key, index in self._newest.items() if key[0] != node.name}
 
     def handed(self, decision: Decision) -> None:
@@ -359,7 +361,7 @@ class Oracle(SimObserver):
             require(failed, "conflict", text)
 
     def _states_during(self, call: ClientCall) -> list[dict[str, int]]:
-        """Return the catalog states that a call may have observed between its start and now.
+        """Return each state of the page catalog (name → version) that a client call may have seen so far.
 
         A write is invisible until durable, and the old version may be served until the balancer learns that.
         """
@@ -489,7 +491,7 @@ class DuplicateReadChecker:
         self._requests: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
         """The id and time of the last read request for each (node, operation, endpoint, request body)."""
         self._replies: dict[int, tuple[Way, int]] = {}
-        """Request id → the connection that carries the reply, and the reply's sequence number on it."""
+        """Request id → the connection that carries the reply, and the reply's position in its queue."""
 
     def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
         """Record a read request. Raise BrokenInvariant if it repeats one whose reply is in flight."""

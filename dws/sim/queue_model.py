@@ -117,7 +117,7 @@ class ServerQueues:
         return len(done), sum(done)
 
     def _tick_on(self) -> None:
-        """Run the periodic load update, as the production Balancer does on each tick."""
+        """Update the balancer's estimates of server load periodically, as a real balancer does."""
         self._loads.settle(self.clock.now)
         self.clock.after(TICK_S, self._tick_on)
 

@@ -35,7 +35,7 @@ _TIMEOUT_S: Final = 600.0
 
 
 class ScaleStage(Struct):
-    """The result of one stage of a scale run. `virtual_s` is the virtual time that the stage took."""
+    """The result of one stage of `dws sim scale`. `virtual_s` is the simulated time that the stage took."""
 
     name: str
     virtual_s: float

@@ -34,7 +34,9 @@ class SharedCatalogDisk(CatalogDisk):
                 self._coming[each.batch] = RememberedBatch(each.version, self.clock() + each.keep_s)
 
     def write_steps(self, steps: Sequence[LogStep]) -> None:
-        """Begin writing log entries from etcd to this disk. If the disk is full, raise and change nothing."""
+        """Begin writing page catalog changes, read from the balancers' shared log in etcd, to this simulated
+        disk. They become durable when `sync` is called. If the disk is full, raise Full and change nothing.
+        """
         if self.full:
             raise Full("cannot write to the catalog: the disk is full")
         self._steps = list(steps)
@@ -56,14 +58,14 @@ class SharedCatalogDisk(CatalogDisk):
         self._renew()
 
     def crash(self) -> list[Decision]:
-        """Simulate a crash while log entries are being applied: either all or none of them become durable."""
+        """Simulate a balancer crash during a disk write: all or none of its catalog changes survive."""
         if self.rng.random() < 0.5:
             self.sync()
         self._steps, self._coming = [], {}
         return []
 
     def take(self, other: "SharedCatalogDisk") -> None:
-        """Replace this catalog with a copy of the durable state of `other`."""
+        """Overwrite this simulated disk's page catalog with a copy from another balancer's disk."""
         copied = copy(other.backup())
         own = {"rng": self.rng, "clock": self.clock, "full": self.full}
         self.__dict__.update(copied.__dict__ | own)

@@ -111,7 +111,7 @@ class Items:
 
 
 class _Connections:
-    """The etcd connections of one worker pool, for one run of a balancer process."""
+    """The simulated etcd connections of one worker pool in a balancer. A restart discards them."""
 
     def __init__(self, life: int) -> None:
         self.life = life

@@ -19,7 +19,7 @@ _STARTS_MAX: Final = 5_000
 
 
 class Topology:
-    """The hosts, ports and places of simulated servers and clients, which are numbered from 1."""
+    """The hosts, ports and failure domains of simulated servers and clients, which are numbered from 1."""
 
     def __init__(self, seed: int, options: Options) -> None:
         self._rng = Random(f"topology {seed}")

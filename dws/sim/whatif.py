@@ -150,7 +150,7 @@ class Study(Struct, frozen=True, kw_only=True):
 
 
 class PolicyResult(Struct):
-    """The results for one policy. Utilization values above 1 mean that a server is overloaded."""
+    """The simulated results of one load-balancing policy. A utilization above 1 means overload."""
 
     policy: str
     max_over_mean: float
@@ -255,7 +255,7 @@ def _outcome(
 
 
 def _measured_from(demand: RequestSchedule) -> float:
-    """Return the virtual time at which the warm-up ends."""
+    """Return the simulated time at which the warm-up requests end and measurement begins."""
     return demand.times[int(len(demand) * _WARM_UP)]
 
 

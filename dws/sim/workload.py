@@ -108,7 +108,7 @@ class Workload:
                 self._think(client)
 
     def parts(self, decision: Decision) -> list[tuple[Decision, ClientCall]]:
-        """Split a commit by the client calls batched into it. Return (that call's changes, call) pairs."""
+        """Split a commit that combines several client calls into (that call's page changes, call) pairs."""
         if decision.batch in self.calls:
             return [(decision, self.calls[decision.batch])]
         calls = [self._call_of[caller] for caller in self._world.program.batches.get(decision.batch, ())]
@@ -290,8 +290,7 @@ class Workload:
         self._run(client, call, Request(client.directory, deadline, Resume(server, number)), _do_nothing)
 
     def _think(self, client: ClientNode) -> None:
-        """Schedule the next call on the shared client. Most calls start simultaneously, so they get batched.
-        """
+        """Schedule a call on the client that several callers share. Most calls coincide, to test batching."""
         rng, beat_s = self._rng_callers, 2 * self._world.options.think_s
         wait_s = rng.random() * beat_s if rng.random() < 0.4 else beat_s - self._world.now % beat_s
         client.host.after(wait_s, self._share)
@@ -321,7 +320,7 @@ class Workload:
         program.arm()
 
     def _leave(self, caller: Caller, call: ClientCall) -> None:
-        """Cancel one call on the shared client. The invariant checks treat it as if its client had died."""
+        """Cancel a call on the client that several callers share. Checks treat it like a client crash."""
         if call in self.open:
             self._world.program.leave(caller)
             self._end(call, CRASHED, "the caller cancelled the call")
