@@ -35,7 +35,7 @@ Exit codes:
 )
 @click.argument("what", metavar="SEED|FILE")
 @click.option("--trace", is_flag=True, help="Print every message and event of a seed's run.")
-@click.option("--events", metavar="N[-N]", help="Print these events of a recording, with their effects.")
+@click.option("--events", metavar="N[-N]", help="Print these recorded events and the node's outputs.")
 @run_options
 def replay(what: str, trace: bool, events: str | None, **overrides: Any) -> int:
     """Replay a simulation seed or a node's recording, reproducing exactly the same events."""

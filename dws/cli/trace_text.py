@@ -130,7 +130,7 @@ def describe(message: Any, names: Mapping[int, str]) -> str:
             pages = [f"{_cut(name)} {format_version(version)}" for name, version in message.pages]
             return f"digest mismatch in {_some(pages)}: the server should verify its copy"
         case messages.Ping():
-            return "get the balancer's current epoch"
+            return "get the balancer's start counter (epoch)"
         case messages.Relay():
             request = messages.decode_client_request(message.request)
             return f"forward to the leader: {describe(request, names)}"

@@ -192,7 +192,7 @@ class ReleaseStore:
     async def _show(self, step: Show) -> SiteState:
         release = (await self._state())[0].kept_release(step.number)
         if not release.manifest and await self._ordinary_pages(release.made_at) is None:
-            reason = f"it consists of pages under {self._site}/ that are deleted"
+            reason = f"its pages, stored under {self._site}/ by `dws put`, were deleted"
             raise Refused(f"cannot activate release {release.number}: {reason}")
         show = SiteState.rolled_back if step.is_rollback else SiteState.showing
         now = time.time()

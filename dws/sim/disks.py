@@ -196,7 +196,7 @@ class PageDisk:
             case SetAside():
                 return self._set_aside(op)
         if (op.incarnation, op.epoch) != (self.identity.incarnation, self.identity.start_epoch):
-            return OpResult(code="stale", text="the server incarnation or balancer epoch is outdated")
+            return OpResult(code="stale", text="the write predates a restart of the server or the balancer")
         result = self._store(op) if isinstance(op, StoreBatch) else self._drop(op)
         if not result.code:
             self.identity = replace(self.identity, decision=max(op.decision, self.identity.decision))
@@ -383,7 +383,7 @@ class CatalogDisk:
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Begin writing catalog changes. Raise if the disk is full or the balancer has restarted since."""
         if epoch != self.epoch:
-            raise Stale(f"cannot write with epoch {epoch}: the catalog is at epoch {self.epoch}")
+            raise Stale(f"cannot write: the catalog was reopened (start counter {self.epoch}, not {epoch})")
         if self.full:
             raise Full("cannot write to the catalog: the disk is full")
         self._unsynced = (list(decisions), epoch)
@@ -396,7 +396,7 @@ class CatalogDisk:
 
     def decide(self, decision: Decision) -> None:
         """Apply one committed change (pages put or removed, or a server added or removed) to the catalog."""
-        assert decision.number == self.decision + 1, "decision numbers must be consecutive"
+        assert decision.number == self.decision + 1, "catalog changes must be numbered consecutively"
         self.decision = decision.number
         self.decisions.append(decision)
         self.pages |= {record.name: record for record in decision.puts}

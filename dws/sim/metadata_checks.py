@@ -63,7 +63,7 @@ class MetadataChecks:
                 continue
             previous, applied = self._last_seen.get(known.number, ((0, 0), 0))
             now = (self._world.catalog.epoch, known.incarnation)
-            text = f"the balancer went back from run {previous[1]} of {known.name} to the older run {now[1]}"
+            text = f"the balancer forgot that {known.name} restarted: start id {previous[1]}, then {now[1]}"
             require(now[0] != previous[0] or now[1] >= previous[1], "incarnation", text)
             change = machine.sync.applied(known.number)
             text = f"the balancer applied disk change {change} of {known.name} out of order, after {applied}"

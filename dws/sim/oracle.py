@@ -113,7 +113,7 @@ class Oracle(SimObserver):
             if not self._is_catalog_old and isinstance(node.machine, Balancer):
                 catalog = world.catalog
                 before = self._epochs.get(catalog.cluster, 0)
-                text = f"the balancer started epoch {catalog.epoch} after epoch {before}"
+                text = f"the balancer's start counter (epoch) did not rise: {before}, then {catalog.epoch}"
                 require(catalog.epoch > before, "epoch-reused", text)
                 self._epochs[catalog.cluster] = catalog.epoch
 
@@ -174,7 +174,7 @@ class Oracle(SimObserver):
         require(not changes or call.outcome not in (CONFLICT, FAILED, MISSING), "told-failed", text)
         self._claim_version(decision.version, decision.batch)
         epoch = epoch_of(decision.version)
-        text = f"a write begun in balancer epoch {epoch} was committed in another, {world.catalog.epoch}"
+        text = f"a write was committed across a balancer restart (epoch {epoch} to {world.catalog.epoch})"
         require(epoch == world.catalog.epoch, "earlier-epoch", text)
         for name, expected in call.conditions.items():
             text = f"{name} was at version {truth.get(name, 0)} at commit, but the write required {expected}"
@@ -220,8 +220,9 @@ class Oracle(SimObserver):
                 require(message.version in self._durable, "acknowledged", text)
             case Reserved(primary=primary) if primary is not None:
                 epoch = epoch_of(message.version)
-                text = f"new version {message.version} is not from balancer epoch {self._world.catalog.epoch}"
-                require(epoch == self._world.catalog.epoch, "version-reused", text)
+                current = self._world.catalog.epoch
+                text = f"new page version {message.version} lacks the balancer's start counter, {current}"
+                require(epoch == current, "version-reused", text)
             case Applied() | Welcome():
                 self._metadata.check_server_views()
 
@@ -296,7 +297,7 @@ class Oracle(SimObserver):
     def let_through(self, server: ServerNode, frame: bytes) -> None:
         _, _, _, realm, epoch, incarnation, number = HEADER.unpack_from(frame)
         identity = server.disk.identity
-        text = f"{server.server_name} accepted job {number}, sent for another run of it or of the balancer"
+        text = f"{server.server_name} accepted job {number} from before it or the balancer restarted"
         # A new epoch reaches the disk just before the server learns of it. Until then the job's nonce
         # decides.
         epochs = identity.start_epoch, server.machine.epoch

@@ -100,7 +100,7 @@ def test_releases_outlast_puts_and_removals_and_come_back_from_a_backup(dws: Dws
     assert json.loads(dws("deploy two --to /blog --preview --json").stdout)["sent_files"] == 1
     assert "visitors do not see" in dws("put two --to /blog --delete -y").stderr
     assert "release 1 consists of `dws put` pages" in dws("rm -r -y /blog").stderr
-    assert "that are deleted" in dws("rollback /blog", 1).stderr
+    assert "by `dws put`, were deleted" in dws("rollback /blog", 1).stderr
     dws("rm /blog/_dws-releases/state", 2)
     dws("put one --to /blog/_dws-releases", 2)
     dws("backup saved")
