@@ -29,61 +29,62 @@ class Config(Struct, frozen=True, kw_only=True):
     extra copy survives one more failure and costs one more write."""
 
     policy: str = "least-load"
-    """How a replica is chosen for a read: least-load, round-robin, random or two-choices."""
+    """How the balancer picks a replica for a read: least-load, round-robin, random or two-choices."""
 
     private: tuple[str, ...] = ()
-    """Prefixes, such as /internal/, whose pages require a token over HTTP. /_dws/ protects the dashboard,
-    status and metrics. The balancer passes the list to all HTTP processes. Requires a cluster with keys."""
+    """Prefixes, such as /internal/, whose pages require an access token over HTTP. /_dws/ protects the
+    dashboard, status and metrics. The balancer distributes the list. Requires authentication keys."""
 
     lease_s: float = LEASE_MAX_S
-    """How long an HTTP process may serve from its cache on one lease, and so how long a hung process can
-    delay a put. With 0, every request asks the balancer and no put waits for a distant gateway."""
+    """How long a gateway or web server may trust its cached page locations without hearing from the balancer.
+    Puts wait until these caches are invalidated, so a hung process can delay a put this long. With 0, every
+    request asks the balancer and no put waits for a distant gateway."""
 
     # Places and hot pages
 
     near_s: float = 0.05
-    """How much more queued work a nearby server may have before a read goes one level farther away. Set it to
-    about the round trip between regions. A higher value keeps reads local but slower; 0 ignores places."""
+    """How strongly reads prefer a nearby replica. Each of the reader's failure domains (region, room) that a
+    server is outside of counts as this many seconds of extra queueing on that server. Set it to about the
+    round trip between regions. A higher value keeps reads local under load; 0 ignores distance."""
 
     spread_bytes_s: int = 32 * MIB
-    """The rate of copies that spread pages over places or add replicas of hot pages. A lower rate leaves more
-    bandwidth between regions for uploads."""
+    """The rate limit for background copying that spreads replicas over failure domains or adds replicas of
+    heavily read pages. A lower rate leaves more bandwidth between regions for uploads."""
 
     copies_max: int = 4
-    """The maximum number of copies of a hot page. 1 turns off extra copies for hot pages."""
+    """The maximum number of copies of a hot (heavily read) page. 1 turns off such extra copies."""
 
     hot_visits: int = 3_000
-    """The visits per statistics period, over all servers, that make a page hot; half as many keep it hot. A
-    download counts as one visit regardless of its size, so use a lower value for large files."""
+    """The visits per period_s, over all servers, that make a page hot, so that it gets extra copies; half as
+    many keep it hot. A download of any size counts as one visit, so use a lower value for large files."""
 
     hot_keep_s: float = 600.0
-    """How long a page stays hot after its visits drop, or up to eight times as long if it was hot before. A
-    longer time causes less copying, but holds the space that other hot pages could use."""
+    """How long a heavily read page keeps its extra copies after its visits drop; up to eight times as long if
+    it had them before. A longer time causes less copying, but holds space that other pages could use."""
 
     hot_bytes: int = 4 * GIB
-    """The total size of the extra copies of hot pages. A page that does not fit gets no extra copies."""
+    """The size limit for all extra copies of heavily read pages. A page that does not fit gets none."""
 
     # Failure detection
 
     beat_s: float = 0.25
-    """The heartbeat interval. A shorter one reveals load and hangs sooner; each heartbeat costs a server and
-    the balancer about 20 µs."""
+    """The interval between a web server's heartbeats to the balancer. A shorter one reveals load and hangs
+    sooner; each heartbeat costs the server and the balancer about 20 µs."""
 
     suspect_s: float = 0.75
-    """The silence after which a server gets no reads that another replica can serve. It must be at least 2 ×
-    beat_s, so that one late heartbeat does not make a server suspect."""
+    """After this long without a heartbeat, a web server is suspect: it gets no reads that another replica can
+    serve. It must be at least 2 × beat_s, so that one late heartbeat does not make a server suspect."""
 
     down_dead_s: float = 3.0
     """How long a server's connection may be down before the server counts as dead. Puts that wait for this
     server go elsewhere only after that time."""
 
     dead_s: float = 15.0
-    """The silence after which a connected server counts as dead. A shorter time repairs a hung server's pages
-    sooner, but may mistake a long pause for a failure."""
+    """After this long without a heartbeat, a web server that is still connected counts as dead. A shorter
+    time replaces a hung server's copies sooner, but may mistake a long pause for a failure."""
 
     probe_fractions: tuple[float, ...] = (1 / 3, 2 / 3)
-    """The points in each statistics period, as fractions, at which a server's response time is always probed.
-    """
+    """When the balancer always measures each web server's response time, as fractions of period_s."""
 
     probe_s: float = 2.0
     """The longest interval between two probes of a server's response time."""
@@ -94,41 +95,43 @@ class Config(Struct, frozen=True, kw_only=True):
     # Writes
 
     stage_idle_s: float = 30.0
-    """The primary server drops an upload that makes no progress for this long."""
+    """The web server that receives an upload discards it after this long without progress."""
 
     garbage_s: float = 60.0
     """How long a replaced or removed version stays on disk, so that reads in progress can finish. A longer
     time uses more disk space when pages are overwritten often."""
 
     batch_memory_s: float = 600.0
-    """How long after a batch's deadline a client can still query its outcome."""
+    """How long after a write's deadline a client can still ask the balancer whether it was committed."""
 
     job_window: int = 8
-    """The maximum number of copy and drop jobs in flight to one server."""
+    """The maximum number of jobs (copy or delete pages) that the balancer has in flight to one web server."""
 
     job_reissue_s: float = 10.0
-    """How long the balancer waits for a job's result before it sends the job again. It should exceed the time
-    to copy the largest batch; a copy that is still running ignores the duplicate."""
-
-    behind_s: float = 1.0
-    """How long a server's change reports may stall behind its heartbeats before the balancer compares the
-    server's manifest with its own replica map."""
-
-    rebuild_quiet_s: float = 10.0
-    """`--rebuild` finishes when all known servers have been read and no new one has appeared for this long.
-    Pages that only a later server holds are kept and reported, but are not served until they are put again.
+    """How long the balancer waits for a web server to finish a copy or delete job before it resends the job.
+    It should exceed the time to copy the largest batch; a copy that is still running ignores the duplicate.
     """
 
+    behind_s: float = 1.0
+    """How long the balancer waits for a missing report of stored or deleted pages that a web server's
+    heartbeats have announced. It then compares the server's page list with its own records."""
+
+    rebuild_quiet_s: float = 10.0
+    """`--rebuild`, which recovers lost metadata from the web servers, finishes when all known servers have
+    been read and no new one has appeared for this long. Pages that only a later server holds are kept and
+    reported, but are not served until they are put again."""
+
     rebuild_absent_s: float = 30.0
-    """How long `--rebuild` waits for a server that stops sending its manifest before it skips the server. It
-    should exceed the time of a restart; a server that has failed permanently delays the rebuild this long."""
+    """How long a metadata rebuild (`--rebuild`) waits for a web server that stops sending its page list,
+    before skipping it. It should exceed a restart; a permanently failed server delays the rebuild this long.
+    """
 
     open_batches_max: int = 10_000
-    """The maximum number of batches that are reserved but not yet decided. Further puts are told to retry."""
+    """The maximum number of write batches in progress at the balancer. Further puts are asked to retry."""
 
     open_batches_bytes: int = 256 * MIB
-    """The approximate memory limit for open batches on the balancer. Further puts are told to retry. The
-    minimum of 2 MiB fits one batch with the longest names."""
+    """The approximate limit on the balancer's memory for write batches in progress. Further puts are asked to
+    retry. The minimum of 2 MiB fits one batch with the longest names."""
 
     # Repair
 
@@ -142,16 +145,16 @@ class Config(Struct, frozen=True, kw_only=True):
     leaves more disk and network bandwidth for readers."""
 
     repair_job_bytes: int = 2 * MIB
-    """The size of one repair job, unless a single page is larger. Larger jobs need fewer fsyncs; smaller ones
-    block the source server's event loop for less time."""
+    """How much data one repair job copies to replace lost replicas, unless a single page is larger. Larger
+    jobs need fewer fsyncs; smaller ones block the source server's event loop for less time."""
 
     repair_jobs: int = 1
     """The maximum number of repair jobs in flight to one server, and from one server. More jobs hide the
     latency between distant servers, at the readers' expense."""
 
     sick_s: float = 3.0
-    """A server becomes suspect, despite its heartbeats, when a disk operation takes this long. It should
-    exceed the slowest fsync of a healthy disk."""
+    """When a disk operation takes this long, the web server counts as suspect and reads avoid it, despite its
+    heartbeats. It should exceed the slowest fsync of a healthy disk."""
 
     # Integrity
 
@@ -161,12 +164,12 @@ class Config(Struct, frozen=True, kw_only=True):
     """
 
     scrub_every_s: float = 86_400.0
-    """The minimum interval between the starts of two scrubs. A page is lost if all its copies are corrupted
-    within one interval."""
+    """The minimum interval between the starts of two scrubs (checksum passes over a web server's pages). A
+    page is lost if all its copies are corrupted within one interval."""
 
     verify_bytes_s: int = 64 * MIB
-    """The read rate for verifying pages on request or after a corruption report. A higher rate drops surplus
-    copies and replaces corrupt ones sooner."""
+    """The rate at which a web server rereads pages to check their digests, when the balancer asks or a reader
+    reports corruption. A higher rate drops surplus copies and replaces corrupt ones sooner."""
 
     disk_check_s: float = 5.0
     """The interval of a server's disk self-test, a small write and read that costs one fsync. An idle disk
@@ -177,35 +180,35 @@ class Config(Struct, frozen=True, kw_only=True):
     """
 
     walk_s: float = 5.0
-    """The time limit for the store's consistency check after an unclean shutdown, which reads about 200,000
-    records per second. The scrubber checks the rest later. A longer limit finds more but delays startup."""
+    """The time limit for a web server's check of its stored data after an unclean shutdown, at about 200,000
+    records per second. The background scrub checks the rest. A longer limit finds more but delays startup."""
 
     # A web server's resources
 
     quota_bytes: int = 1024 * GIB
-    """The most that one web server stores. Free disk space is a limit too."""
+    """The maximum number of bytes that one web server stores. Free disk space is a limit too."""
 
     free_reserve: float = 0.05
     """The share of the disk that uploads leave free. A server accepts a batch only if free − reserve × (free
     + stored) is at least the batch's size."""
 
     staged_memory_bytes: int = 128 * MIB
-    """A server's memory limit for small pages that are staged for upload. It must fit two batches, so that
-    one slow upload cannot block the others."""
+    """A web server's memory limit for small pages that are uploaded but not yet committed. It must fit two
+    batches, so that one slow upload cannot block the others."""
 
     staged_memory_peer_bytes: int = 64 * MIB
-    """The share of staged_memory_bytes that one peer may use."""
+    """A web server's memory limit for the uploaded but uncommitted small pages of one client."""
 
     write_queue_bytes: int = 32 * MIB
-    """The limit for data queued for a server's writer thread, per class of work. With the chunks in flight,
-    it determines the server's memory use. A lower limit reduces the throughput for large pages."""
+    """The limit for uploaded data that waits for a web server's disk writer thread. With the chunks in
+    flight, it determines the server's memory use. A lower limit reduces the throughput for large pages."""
 
     copy_credit_bytes: int = 8 * MIB
     """How much of one server-to-server copy may wait for the disk. A higher limit keeps the source sending
     while the disk is busy, and uses more memory."""
 
     copies_at_once: int = 4
-    """The number of copy jobs that a server runs concurrently. The others wait."""
+    """The number of jobs that copy pages from other servers that a web server runs at once. Others wait."""
 
     # The weights for choosing a server for new pages
 
@@ -219,11 +222,11 @@ class Config(Struct, frozen=True, kw_only=True):
     # Fairness of the balancer's event loop
 
     round_clients: int = 64
-    """Client requests per turn of the balancer's event loop. Each can delay a heartbeat by about 20 µs."""
+    """Client requests that the balancer handles per loop iteration. Each can delay a heartbeat by 20 µs."""
     round_servers: int = 256
-    """Messages from web servers per turn of the balancer's event loop."""
+    """The maximum number of web server messages that the balancer handles per event loop iteration."""
     round_beats: int = 1024
-    """Heartbeats per turn of the balancer's event loop."""
+    """The maximum number of heartbeats that the balancer handles per event loop iteration."""
 
     def __post_init__(self) -> None:
         for prefix in self.private:

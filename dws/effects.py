@@ -26,10 +26,11 @@ class Log(Effect):
 
 
 class Purpose(Struct, frozen=True, gc=False, array_like=True, tag=True):
-    """Base class of the tags that identify an I/O request and come back with its result to select a handler.
+    """Base class of the labels that a state machine attaches to its I/O requests. The label comes back with
+    the result and selects the handler.
 
-    Each subclass is defined next to the code that uses it. Event recordings store a hash of all I/O requests,
-    so a tag is encoded with its class name and all its fields must be encodable.
+    Each subclass is defined next to the code that uses it. Debug recordings store a hash of all I/O requests,
+    so a label is encoded with its class name and all its fields must be encodable.
     """
 
 

@@ -8,7 +8,7 @@ from typing import Final
 
 
 class DwsError(Exception):
-    """Base class of all dws exceptions."""
+    """Base class of all dws exceptions. `code` identifies the error in replies on the wire."""
 
     code = "failed"
 
@@ -44,7 +44,7 @@ class Unavailable(DwsError):
 
 
 class TryAgain(DwsError):
-    """A temporary failure. The client retries automatically until its deadline."""
+    """A node is temporarily unable to serve the request. The client retries until its deadline."""
 
     code = "try-again"
 
@@ -86,7 +86,7 @@ class IntegrityError(DwsError):
 
 
 class Stale(DwsError):
-    """The request refers to an earlier run (epoch or incarnation) of a node that has since restarted."""
+    """The request was meant for a balancer or web server process that has since restarted."""
 
     code = "stale"
 
@@ -110,7 +110,7 @@ class WrongVersion(DwsError):
 
 
 class BehindCatalog(DwsError):
-    """A balancer's catalog is out of date: the cluster has already seen later changes."""
+    """A balancer's catalog (its database of pages) is out of date: the cluster has seen later changes."""
 
     code = "behind"
 
@@ -172,6 +172,6 @@ BY_CODE: Final[dict[str, type[DwsError]]] = {
 
 
 def from_code(code: str, text: str) -> DwsError:
-    """Return the exception for an Error reply. An unknown code becomes a DwsError that quotes the code."""
+    """Return the exception for a node's error reply. An unknown code becomes a DwsError that quotes it."""
     kind = BY_CODE.get(code)
     return kind(text) if kind else DwsError(f"{code}: {text}")

@@ -111,11 +111,11 @@ class _Message(Struct, array_like=True, gc=False):
 
 
 class Record(_Message):
-    """The metadata of one version of a page, as stored both in the catalog and on web servers.
+    """The metadata of one version of a page, as stored in the balancer's catalog and on web servers.
 
-    `copies` is the requested replica count (0 for the cluster default). The catalog's value is authoritative,
-    and a web server's value is read only during a rebuild. For `expires`, only the catalog's value is valid,
-    because a later put can change the expiry without creating a new version.
+    `copies` is the requested replica count (0 for the cluster default). A web server's value is read only to
+    rebuild a lost catalog. For `expires`, only the balancer's value is valid, because a later put can change
+    the expiry without creating a new version.
     """
 
     name: Name
@@ -143,8 +143,8 @@ class Dropped(_Message):
 
 
 class ServerRef(_Message):
-    """The address and incarnation (process run) of a web server. `endpoint` is its ROUTER socket. `http` is
-    its `http://HOST:PORT` URL, or "" if it serves no HTTP. `level` is its protocol feature level."""
+    """How to reach a web server. `endpoint` is its ZeroMQ socket, and `http` its `http://HOST:PORT` URL or
+    "". `incarnation` changes at each restart, and `level` says which protocol features it supports."""
 
     number: ServerNo
     name: Name
@@ -156,11 +156,11 @@ class ServerRef(_Message):
 
 
 class Error(_Message, tag="error"):
-    """The reply to any failed request. `code` is a key of dws.errors.BY_CODE.
+    """The reply that a node sends when a request fails. `code` names the exception (see dws.errors.BY_CODE).
 
-    A standby balancer replies `try-again` and sets `leader` to the leader's client endpoint, or to "" if no
-    leader is known or the leader did not reply to a Relay. `text` is truncated to TEXT_MAX on construction,
-    because it may quote page names that are as long as that limit.
+    Only the leading balancer serves clients. A standby balancer replies with the code `try-again` and sets
+    `leader` to the leader's endpoint, or to "" if it knows no leader or forwarded the request and got no
+    reply. `text` is truncated to TEXT_MAX, because it may quote page names that are as long as that limit.
     """
 
     code: Text
@@ -177,7 +177,8 @@ class Error(_Message, tag="error"):
 
 
 class Mark(_Message):
-    """A version of the balancer's state: its run id, and its counts of catalog and server state changes."""
+    """A point in the balancer's history, used to tell whether cached page locations are current. `start`
+    identifies the balancer's start; `decision` counts page changes, and `states` server state changes."""
 
     start: U64
     decision: Count
@@ -185,10 +186,10 @@ class Mark(_Message):
 
 
 class Hold(_Message, tag="hold"):
-    """A long-poll request for a cache lease: the right to cache lookups until notified of a change.
+    """A long-poll request to the balancer for a lease: the right to cache page locations until they change.
 
     The balancer replies as soon as pages change, or after a short wait. A `lease_s` of 0 releases the lease.
-    `serial` increases with each request. `heard` acknowledges the previous reply by repeating its `told`.
+    `serial` increases with each request. `heard` acknowledges the changes listed in the previous reply.
     """
 
     holder: Id
@@ -198,10 +199,10 @@ class Hold(_Message, tag="hold"):
 
 
 class Held(_Message, tag="held"):
-    """The balancer's grant of a cache lease, valid for `lease_s` seconds from when the request was sent.
+    """The balancer's permission to cache page locations for `lease_s` seconds from when it was requested.
 
-    `told` is the current catalog version. During the lease, later changes stay invisible until the client
-    acknowledges them. `names` lists the pages changed since its last acknowledgement, or is None if unknown.
+    During that time, writes stay invisible until the client acknowledges them. `names` lists the pages
+    changed since its last acknowledgement (None if unknown), and `told` is the position to acknowledge next.
     """
 
     told: Mark
@@ -221,10 +222,10 @@ class Locate(_Message, tag="locate"):
 
 
 class Located(_Message, tag="located"):
-    """The reply to Locate, with one entry in `pages` per requested name.
+    """The balancer's reply to a page lookup, with one entry in `pages` per requested name.
 
-    An entry is `[version, size, digest, list_digest, [server numbers, best first]]`, or None if the page does
-    not exist. If an entry lists no servers, `later` gives the reason.
+    An entry is `[version, size, digest, digest of the chunk digests, [server numbers, best first]]`, or None
+    if the page does not exist. If an entry lists no servers, `later` gives the reason.
     """
 
     epoch: Epoch
@@ -265,10 +266,10 @@ class PutPage(_Message):
 
 
 class Reserve(_Message, tag="reserve"):
-    """A request to assign a version and web servers to a batch of pages, before the upload.
+    """A client's request that the balancer assign a version and web servers to the pages it will upload.
 
-    Repeating it with the same batch id returns the same version, and a new primary if the old one is in
-    `avoid`. `direct` means that the client will upload a small batch to the backup servers itself.
+    Repeating it with the same batch id returns the same version, and a new primary (receiving server) if the
+    old one is in `avoid`. `direct` means that the client will upload a small batch to every replica itself.
     """
 
     batch: Id
@@ -284,14 +285,14 @@ class Reserve(_Message, tag="reserve"):
 
 
 class Reserved(_Message, tag="reserved"):
-    """The reply to Reserve, with the batch's version and the servers to upload to.
+    """The balancer's reply to a request to start an upload: the pages' version and the servers to upload to.
 
     Attributes:
         skip: Indexes of pages that need no upload, because the current version has the same digest.
-        backups: Servers to upload to besides the primary. Empty if they will copy the batch from the primary.
-        knows_ends: False from an older balancer, which has ignored `keep_s` and `expires`.
+        backups: Servers to upload to besides `primary`. Empty if they will copy the batch from `primary`.
+        knows_ends: False from an older balancer, which has ignored the requested page expiry.
         absent: Indexes of pages that do not currently exist, or None if this is not reported.
-        level: The balancer's feature level (limits.LEVEL).
+        level: Which protocol features the balancer supports (see limits.LEVEL).
     """
 
     epoch: Epoch
@@ -337,12 +338,12 @@ class RemovePage(_Message):
 
 
 class Outcome(_Message, tag="outcome"):
-    """The status of a batch: `open`, `visible` (committed), `conflict` or `never` (failed for good).
+    """The balancer's report on a write: `open`, `visible` (committed), `conflict` or `never` (failed).
 
     Attributes:
-        lost: True if the primary died, so the client must reserve the batch again.
+        lost: True if the server receiving the upload died, so the client must ask for another.
         names: The conflicting pages or, for a removal, the pages that did not exist.
-        asked: If not 0, the batch waits for an Await with this number as proof that the client is alive.
+        asked: If not 0, the client must send this number back, to prove it is alive, before the commit.
         copying: True while a healthy server is making another replica.
     """
 
@@ -552,7 +553,7 @@ class SilentPair(_Message):
 
 
 class RecentChoice(_Message):
-    """A sampled routing decision. `candidates` lists the page's live servers with their download loads."""
+    """A sample of the balancer's choice of server for a read. `candidates` lists live servers and loads."""
 
     age_s: float
     name: Name
@@ -677,7 +678,7 @@ class Rebalance(_Message, tag="rebalance"):
 
 
 class Rebalancing(_Message, tag="rebalancing"):
-    """The reply to Rebalance, with the current progress."""
+    """The balancer's reply to a request to start or stop evening out stored data, with the progress."""
 
     status: RebalanceStatus
 
@@ -695,10 +696,10 @@ class Pong(_Message, tag="pong"):
 
 
 class Relay(_Message, tag="relay"):
-    """A request that a standby balancer forward a client's request to a leader that the client cannot reach.
+    """A client's request to a standby balancer: "forward this to the leading balancer, which I cannot reach".
 
-    `request` is any other encoded client request, and `within_s` is the client's timeout. The reply is the
-    leader's reply, or an Error with an empty `leader` if there is no leader.
+    `request` is the encoded request to forward, and `within_s` is the client's timeout. The client gets the
+    leader's reply or, if there is no leader, an error reply whose `leader` field is empty.
     """
 
     request: bytes
@@ -709,8 +710,8 @@ class Relay(_Message, tag="relay"):
 
 
 class Hello(_Message, tag="hello"):
-    """A web server's registration request, with its ids, its endpoints and the last cluster state it saw.
-    `level` is its protocol feature level. At level 0, a server accepts uploads only in whole 1 MiB chunks."""
+    """A web server's request to register with the balancer: its ids, endpoints and last known cluster state.
+    `level` says which protocol features it supports; at 0, it accepts uploads only in whole 1 MiB chunks."""
 
     server: Id
     name: Name
@@ -732,8 +733,9 @@ class Hello(_Message, tag="hello"):
 
 
 class Welcome(_Message, tag="welcome"):
-    """The balancer's reply to a web server's registration. It assigns the server's `number`, and gives the
-    balancer's run (`epoch`, `nonce`) and latest catalog change (`decision`), which the server must store."""
+    """The balancer's reply to a web server's registration, which assigns the server's `number`. The server
+    must store `epoch` and `nonce`, which identify this start of the balancer, and `decision`, the number of
+    the balancer's latest metadata change."""
 
     cluster: Id
     epoch: Epoch
@@ -760,21 +762,22 @@ class Stored(_Message, tag="stored"):
 
 
 class Applied(_Message, tag="applied"):
-    """The balancer's acknowledgement of a web server's store changes up to `number`. -1 means that the
-    balancer is resynchronizing with this server, which should retry later."""
+    """The balancer's acknowledgement of a web server's reports of stored and deleted pages, up to change
+    `number`. -1 means that the balancer is rereading the server's page list; the server should retry later.
+    """
 
     number: Annotated[int, Meta(ge=-1)]
 
 
 class ReadCatalog(_Message, tag="read-catalog"):
-    """A balancer's request for a chunk of a catalog snapshot. `copy` is its id, or empty to start one."""
+    """A request for a chunk of a snapshot of the balancer's page database. An empty `copy` id starts one."""
 
     copy: OptionalId
     offset: Count
 
 
 class CatalogData(_Message, tag="catalog-data"):
-    """The reply to ReadCatalog. The data frame holds the snapshot's bytes from the requested offset."""
+    """A chunk of a snapshot of the balancer's page database. The bytes follow in a separate frame."""
 
     copy: Id
     size: Count
@@ -799,7 +802,7 @@ class RelayReply(_Message, tag="relay-reply"):
 
 
 class CopyFailed(_Message, tag="copy-failed"):
-    """A web server's report that a Copy job failed. The balancer then picks another target or source."""
+    """A web server's report that it failed to copy pages. The balancer picks another target or source."""
 
     incarnation: U64
     batch: Id
@@ -824,8 +827,8 @@ class Fetch(_Message, tag="fetch"):
 
 
 class Fetched(_Message, tag="fetched"):
-    """The reply to Fetch, with the length of each page in the data frame, in request order. -1 (NOT_HELD)
-    marks a page that this server lacks, and -2 (NO_ROOM) a page that did not fit in the reply."""
+    """A web server's reply to a read of several small pages: each page's length in the data frame, in request
+    order. -1 (NOT_HELD) marks a page that the server lacks, and -2 (NO_ROOM) one that did not fit."""
 
     sizes: list[int]
 
@@ -844,7 +847,7 @@ class Read(_Message, tag="read"):
 
 
 class ReadData(_Message, tag="data"):
-    """The reply to Read. The data frame holds the page's bytes starting at `offset`."""
+    """A web server's reply to a byte range read. The bytes from `offset` follow in a separate frame."""
 
     offset: Size
     size: Size
@@ -858,7 +861,8 @@ class Digests(_Message, tag="digests"):
 
 
 class DigestList(_Message, tag="digest-list"):
-    """The reply to Digests. The data frame has `chunks` digests of 32 bytes, or none for a one-chunk page."""
+    """A page's per-chunk digests. The next frame has `chunks` of 32 bytes each, or none for a single chunk.
+    """
 
     chunks: Count
 
@@ -870,7 +874,7 @@ class StagePart(_Message):
 
 
 class Stage(_Message, tag="stage"):
-    """An upload of page data to a batch's primary server. The data frame holds the parts, concatenated."""
+    """Page data uploaded to a web server, to be committed later. The next frame holds all `parts`, joined."""
 
     batch: Id
     version: Version
@@ -941,7 +945,7 @@ class Commit(_Message, tag="commit"):
     """A request that a web server verify a batch's uploaded pages and store them durably in one transaction.
 
     With `with_bytes`, the data frame holds all pages, concatenated, so no earlier upload is needed. `copies`
-    is the requested replica count. The server stores it so that a rebuild of a lost catalog can recover it.
+    is the requested replica count, which the server stores in case the balancer's metadata is lost.
     """
 
     batch: Id
@@ -967,7 +971,7 @@ class Unstaged(_Message, tag="unstaged"):
 
 
 class Sums(_Message, tag="sums"):
-    """The balancer's request for checksums of a web server's page list, and its latest change number."""
+    """The balancer's request for checksums of a web server's page list, to compare with its own records."""
 
     incarnation: U64
 
@@ -995,15 +999,15 @@ class ManifestPage(_Message, tag="manifest-page"):
 
 
 class Changes(_Message, tag="changes"):
-    """A standby balancer's request for a web server's store changes after change number `since`."""
+    """A balancer's request for the pages that a web server stored or deleted after its change `since`."""
 
     incarnation: U64
     since: Count
 
 
 class ChangesAre(_Message, tag="changes-are"):
-    """The reply to Changes. `number` is the server's latest change number. If `number` exceeds `since` but
-    `changes` is empty, the server's change log no longer goes back that far."""
+    """A web server's numbered log of pages stored and deleted after a requested change. `number` is its
+    latest change. If that is newer but `changes` is empty, the log no longer goes back that far."""
 
     number: Count
     changes: Annotated[list[Change], Meta(max_length=256)]
@@ -1044,7 +1048,7 @@ class Doubt(_Message, tag="doubt"):
 
 
 class NodeStats(_Message, tag="node-stats"):
-    """A request for a node's counters and most visited pages in the current and last statistics period."""
+    """A request for a node's counters, and its most visited pages in the last two 30 s (default) periods."""
 
     top: Annotated[int, Meta(ge=0, le=1000)]
 
@@ -1061,8 +1065,8 @@ class NodeStatsAre(_Message, tag="node-stats-are"):
 
 
 class Visits(_Message, tag="visits"):
-    """A report from a web server's HTTP process of the traffic served since its last acknowledged report.
-    `number` increases with each report during one run of the process, so a duplicate is counted only once."""
+    """A report to a web server, from the process that serves HTTP for it, of the traffic since the last
+    acknowledged report. `number` increases with each report, so that a duplicate is counted only once."""
 
     endpoint: Id
     number: Count
@@ -1079,7 +1083,7 @@ class Visits(_Message, tag="visits"):
 
 
 class Counted(_Message, tag="counted"):
-    """The reply to a traffic report. `number` is the web server's number, or -1 until it registers."""
+    """A web server's acknowledgement of an HTTP traffic report. `number` is its id, or -1 if unregistered."""
 
     number: Annotated[int, Meta(ge=-1, le=65_535)]
     epoch: Epoch
@@ -1089,10 +1093,11 @@ class Counted(_Message, tag="counted"):
 
 
 class Copy(_Message, tag="copy"):
-    """A job to fetch records from `source`, verify them and store them in one transaction.
+    """The balancer's order that a web server fetch pages from `source`, verify them and store them
+    atomically.
 
-    If `job` is 0, the records are one complete uploaded batch. Otherwise `job` is the number of a repair job,
-    and the records are committed pages that may have different versions.
+    If `job` is 0, `records` describes one complete uploaded batch. Otherwise `job` is the number of a repair
+    job, and the records are committed pages that may have different versions.
     """
 
     start_nonce: U64
@@ -1104,7 +1109,7 @@ class Copy(_Message, tag="copy"):
 
 
 class Drop(_Message, tag="drop"):
-    """A job to delete records in one transaction: garbage that is not in the catalog, or excess replicas."""
+    """The balancer's order that a web server atomically delete obsolete page versions or excess replicas."""
 
     start_nonce: U64
     decision: Count
@@ -1115,15 +1120,15 @@ class Drop(_Message, tag="drop"):
 
 
 class AppHello(_Message, tag="app-hello"):
-    """An app process's registration, which it sends to every balancer once a second.
+    """The registration of a process that hosts a WSGI or ASGI app, sent to every balancer once a second.
 
     Attributes:
         app: The application, as `MODULE:NAME`.
         name: The display name, shared by all processes that one command started.
         room: The maximum number of concurrent requests.
         since: The process's start time, on its host's clock.
-        draining: True if a balancer has notified the process that it is being drained.
-        ending: True if the process is shutting down. A drain of its name ends with the process.
+        draining: True if a balancer has notified the process that it will get no new requests.
+        ending: True if the process is shutting down, which also ends an operator's drain of its name.
     """
 
     peer: Id
@@ -1139,8 +1144,8 @@ class AppHello(_Message, tag="app-hello"):
 
 
 class AppWelcome(_Message, tag="app-welcome"):
-    """The reply to AppHello. If `draining` is True, the app process receives no new requests. `text` gives
-    any other reason why the process receives no requests."""
+    """The balancer's reply to an app process's registration. If `draining` is True, the process receives no
+    new requests. `text` gives any other reason why the process receives no requests."""
 
     draining: bool
     text: Text = ""
@@ -1176,10 +1181,11 @@ class AppRef(_Message):
 
 
 class AppsAre(_Message, tag="apps-are"):
-    """The reply to Apps. `apps` is None if the sender's cached list is still current.
+    """The balancer's list of the processes that host web apps. `apps` is None if the caller's copy is
+    current.
 
     `settled` is False if the balancer has just started and may not know all processes yet. `reserved` lists
-    the prefixes whose pages stay hidden even while no app runs there. It is None from an older balancer.
+    the app URL prefixes whose pages stay hidden even while no app runs there (None from an older balancer).
     """
 
     table: U64
@@ -1189,7 +1195,7 @@ class AppsAre(_Message, tag="apps-are"):
 
 
 class AppRequest(_Message, tag="app-request"):
-    """An HTTP request that is forwarded to an app, with the first part of its body.
+    """An HTTP request that a gateway or web server forwards to a hosted app, with the start of its body.
 
     Attributes:
         call: The request id, used in all later messages about it. It is never reused on a connection.
@@ -1197,7 +1203,7 @@ class AppRequest(_Message, tag="app-request"):
         path: The percent-decoded path below the app's prefix.
         size: The body size, or -1 if unknown.
         more: True if more of the body follows.
-        hold: True if the app must not start the request until it receives AppGo.
+        hold: True if the app must acknowledge the request, and start it only when the sender confirms.
         raw_path: `root` and `path` as received, without decoding, or "" if not given.
         websocket: True for a WebSocket upgrade. After a 101 response, both bodies carry the raw connection.
     """
@@ -1220,7 +1226,7 @@ class AppRequest(_Message, tag="app-request"):
 
 
 class AppGo(_Message, tag="app-go"):
-    """An instruction to an app to start an HTTP request that it was holding. Side effects may follow."""
+    """Permission for an app to start an HTTP request that it has acknowledged. Side effects may follow."""
 
     call: U64
 
@@ -1258,7 +1264,7 @@ class AppRefused(_Message, tag="app-refused"):
 
 
 class AppHead(_Message, tag="app-head"):
-    """The status, headers and first data of an app's response. If `more` is set, AppNext gets the rest."""
+    """The status, headers and first data of an app's HTTP response. `more` is True if more data follows."""
 
     call: U64
     status: Annotated[int, Meta(ge=100, le=999)]
@@ -1281,15 +1287,15 @@ class AppPart(_Message, tag="app-part"):
 
 
 class AppTalk(_Message, tag="app-talk"):
-    """A batch of all pending messages from an HTTP process to an app process. The app replies with AppTold as
-    soon as it has something to send, and always within 0.2 s."""
+    """A batch of all pending messages from a gateway or web server to an app process. It is a long poll: the
+    app replies as soon as it has something to send, and always within 0.2 s."""
 
     items: list[AppRequest | AppGo | AppBody | AppNext | AppLeave]
 
 
 class AppTold(_Message, tag="app-told"):
-    """The reply to AppTalk: a batch of all pending messages from an app process to an HTTP process. `busy` is
-    the app's current load from other callers, as a number of requests."""
+    """An app process's reply to a long poll by a gateway or web server, with all pending messages for that
+    caller. `busy` is the number of requests that the app is handling for other callers."""
 
     items: list[AppHeld | AppRefused | AppHead | AppTaken | AppPart]
     busy: Count

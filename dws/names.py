@@ -89,7 +89,7 @@ def site_of(name: str) -> str:
 
 
 def site_name_error(name: str) -> str | None:
-    """Return the reason why visitors may not use `name`, or None. Internal pages count as invalid here."""
+    """Return why HTTP visitors may not request `name`, or None. Internal pages count as invalid here."""
     if is_in_releases(name):
         return f"is inside {RELEASES_FOLDER}, which is reserved"
     return f"{RESERVED_PREFIX} is reserved" if name.startswith(_INTERNAL_PREFIXES) else name_error(name)
@@ -157,7 +157,7 @@ def page_key(name: str) -> bytes:
 
 
 def bucket_of(version: int) -> int:
-    """Return which of the 256 checksum buckets of a web server's page list a page version belongs to.
+    """Return the bucket of a page version. A web server's page list has 256 buckets, each with a checksum.
 
     It is the version's lowest byte, so a batch's pages are written together and batches rotate through all.
     """
@@ -192,12 +192,12 @@ def epoch_of(version: int) -> int:
 
 
 def format_version(version: int) -> str:
-    """Format a version for display as `epoch.counter`."""
+    """Format a page version as `epoch.counter`, such as 3.17. The epoch grows with each balancer start."""
     return f"{version >> COUNTER_BITS}.{version & _COUNTER_MASK}"
 
 
 def parse_version(text: str) -> int:
-    """Parse a version in the form `epoch.counter`. Raise ValueError if it is invalid."""
+    """Parse a page version written as two numbers, such as 3.17. Raise ValueError if it is invalid."""
     epoch, dot, counter = text.partition(".")
     if not (dot and epoch.isascii() and epoch.isdigit() and counter.isascii() and counter.isdigit()):
         raise ValueError(f"version {text!r} is not of the form EPOCH.COUNTER, such as 3.17")

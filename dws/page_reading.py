@@ -92,7 +92,7 @@ class PageReading:
         self._pieces.lost()
 
     def came(self, read: Read, data: Chunk, source: int) -> None:
-        """Process the data of a Read reply. Raises WrongBytes if the data is corrupt."""
+        """Process one received byte range of the page. Raises WrongBytes if the data is corrupt."""
         if len(data) != read.length:
             raise WrongBytes(f"received {len(data)} bytes instead of {read.length} for {read.name}", source)
         whole = self._pieces.came(read.offset, data, source)

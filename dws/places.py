@@ -28,18 +28,18 @@ def parse_place(text: str) -> str:
 
 
 def full_place(configured: str, endpoint: str) -> str:
-    """Return a web server's full topology label: its configured label, if any, followed by its host."""
+    """Return a web server's location path: its configured part (`north/room-2`), if any, then its host."""
     host = host_name(endpoint.partition("://")[2])
     return configured if configured.rpartition("/")[2] == host else f"{configured}/{host}".removeprefix("/")
 
 
 def is_configured(whole: str) -> bool:
-    """Return True if a web server's full topology label has a configured part, and not just the host."""
+    """Return True if a web server's location path, such as `north/host-1`, has more than just the host."""
     return "/" in whole
 
 
 def nearness(one: str, other: str) -> int:
-    """Return the number of leading path components that two topology labels have in common."""
+    """Return how many leading parts two location paths, such as `north/room-2`, have in common."""
     count = 0
     for mine, theirs in zip(one.split("/"), other.split("/"), strict=False):
         if not mine or mine != theirs:

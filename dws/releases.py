@@ -109,7 +109,7 @@ def _part_index(path: str, parts: int) -> int:
 class Release(Struct, frozen=True, omit_defaults=True):
     number: int
     manifest: bytes
-    """The digest of the release's file list. Empty if the release stands for pages put without a deploy."""
+    """The digest of the release's file list. Empty if it represents the site before its first deploy."""
     secret: str
     """The token in the release's preview URL. It also lets a retried deploy detect that it succeeded."""
     made_at: float
@@ -117,7 +117,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
     files: int = 0
     size_bytes: int = 0
     shown_at: float = 0.0
-    """The time at which the release last became active, or 0 for a preview."""
+    """When the release last became the one that visitors see, or 0 if it has only been a preview."""
     grace_until: float = 0.0
     """Until this time, pages already open in browsers can still load files from this release."""
     previous: int = 0
@@ -127,9 +127,9 @@ class Release(Struct, frozen=True, omit_defaults=True):
 
 
 class SiteState(Struct, frozen=True):
-    """A site's releases, ordered by number. `shown` is the number of the active release.
+    """A site's releases (deployed versions), ordered by number. `shown` is the number of the active one.
 
-    `shown` is 0 while there are only previews. Visitors then see the site as if it had no releases.
+    `shown` is 0 while there are only unpublished previews. Visitors then see the site as if it had none.
     """
 
     format: int = FORMAT
@@ -139,8 +139,8 @@ class SiteState(Struct, frozen=True):
     keep: int = 10
     grace_s: float = 3 * 86_400.0
     replaced_version: int = 0
-    """The newest page version when the first deploy replaced the site's directly uploaded pages. Pages with a
-    higher version were never visible to visitors, so they are not served to open browser tabs."""
+    """The highest page version at the time of the site's first deploy. Browser tabs opened before that deploy
+    may still load directly uploaded pages up to this version; later ones were never visible to visitors."""
 
     @property
     def current(self) -> Release | None:
@@ -179,7 +179,7 @@ class SiteState(Struct, frozen=True):
         return replace(self, releases=tuple(cut))
 
     def deployed(self, release: Release, now: float, *, is_preview: bool = False) -> Self:
-        """Return the state after a deploy. A retry, or a deploy of the active content, adds no release."""
+        """Return the site's release list after a deploy. A retry, or unchanged content, adds no release."""
         is_same = not is_preview and self.current is not None and self.current.manifest == release.manifest
         if is_same or self.with_secret(release.secret):
             return self.pruned(now)
@@ -187,7 +187,7 @@ class SiteState(Struct, frozen=True):
         return (state if is_preview else state.showing(state.last_number, now)).pruned(now)
 
     def adding(self, release: Release) -> Self:
-        """Return a copy with `release` added as a preview under the next release number."""
+        """Return a copy with `release` added under the next release number, but not yet published."""
         number = self.last_number + 1
         return replace(self, releases=(*self.releases, replace(release, number=number)), last_number=number)
 
@@ -195,7 +195,7 @@ class SiteState(Struct, frozen=True):
         return self._switched(replace(self.kept_release(number), previous=self.shown), now)
 
     def rolled_back(self, number: int | None, now: float) -> Self:
-        """Return the state after a rollback to release `number`, or to the previous release if None."""
+        """Return the site's release list after a rollback to `number`, or to the previous release if None."""
         if number is None:
             number = self.current.previous if self.current else 0
             if not number:
@@ -206,8 +206,8 @@ class SiteState(Struct, frozen=True):
         return self._switched(release, now)
 
     def restored(self, saved: "SiteState", now: float) -> Self:
-        """Return this state with the release that was active in backup `saved` active again. Existing
-        releases are kept, and no release number is reused."""
+        """Return a copy that reactivates the release that was active in the backup `saved`. Existing releases
+        are kept, and no release number is reused."""
         if (was := saved.current) is None:
             return self
         state = self if self.with_secret(was.secret) else self.adding(was)
@@ -247,7 +247,7 @@ class SiteState(Struct, frozen=True):
 
 
 def _grace_end(grace_s: float, now: float) -> float:
-    """Return until when a replaced release stays readable. For 0 s it is 0, which no clock skew extends."""
+    """Return until when a replaced release stays readable, or 0 if not at all (safe under clock skew)."""
     return now + grace_s if grace_s else 0.0
 
 

@@ -26,7 +26,7 @@ def is_temporary(name: str) -> bool:
 
 
 def expiry_after_rebuild(record: Record) -> int:
-    """Return a page's expiry time after a lost catalog is rebuilt, or 0 if the page never expires.
+    """Return a page's expiry time (0: never) when the balancer's lost metadata is rebuilt from web servers.
 
     The expiry stored on the web server is ignored. It may be out of date, and would then delete a page that
     was extended or made permanent. Deploy locks expire at once: a running deploy takes its lock again.

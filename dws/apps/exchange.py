@@ -48,7 +48,7 @@ class AppExchange:
         self.broken = ""
         """Why the app aborted its response, or "" if it did not. Data buffered earlier is still sent."""
         self.is_draining = False
-        """True if this WebSocket should close because its app worker is being drained or stopped."""
+        """True if this WebSocket should close because its app worker is being taken out of service."""
         self.moved_at = 0.0
         """The monotonic time at which request or response data was last transferred, or 0 if never."""
         self._changed = changed

@@ -1,7 +1,7 @@
 """The socket loop of an app worker, which serves requests from gateways and web servers ("HTTP processes").
 
 Guarantees
-  - A request marked `hold` is acknowledged (AppHeld) and starts only when its sender confirms it (AppGo).
+  - A request marked `hold` is acknowledged first, and starts only when its sender then confirms it.
     Without the acknowledgement, the sender may try another worker, even for a non-idempotent request.
   - Every request gets a response or is aborted within its timeout. If the app blocks all threads for longer,
     the process exits and master.py starts another.
@@ -198,7 +198,7 @@ class AppNode:
         self._dirty: set[_Proxy] = set()
         """The gateways and web servers for which this worker may have unsent response messages."""
         self._poll_due_at = inf
-        """The earliest time at which a long poll must get a reply, if only to show the worker is alive."""
+        """The earliest deadline for an empty reply to a gateway's long poll, to show this worker is alive."""
         self._open: dict[tuple[_Proxy, int], _AppCall] = {}
         self._websockets: set[_AppCall] = set()
         """The requests that became WebSockets. They do not count against the limit on open requests."""
@@ -358,7 +358,8 @@ class AppNode:
         return 0
 
     def _forward(self, exchange: _AppCall) -> None:
-        """Queue a request's response data and body acknowledgements for the process that forwarded it."""
+        """Queue a request's response data and body acknowledgements for the gateway or server that sent it.
+        """
         proxy, call = exchange.proxy, exchange.request.call
         if exchange.unacked and (exchange.wants_body or exchange.ended):
             self._ack_body(exchange)

@@ -28,7 +28,7 @@ _RELAYED_PING: Final = Relay(encode(Ping()), PING_S)
 
 
 class LeaderTracker:
-    """Tracks which balancer is the leader, and stores the leader's epoch (term number) in `directory`."""
+    """Tracks which of several balancers is the leader, and stores its election term in `directory`."""
 
     def __init__(self, endpoints: Sequence[str], directory: Directory) -> None:
         self.endpoint = endpoints[0]
@@ -36,7 +36,7 @@ class LeaderTracker:
         self.relay = ""
         """The balancer that forwards requests to the leader, or "" if the leader is reachable directly."""
         self.others_stand_by = False
-        """True if a standby balancer has replied since `endpoint` was chosen."""
+        """True if a standby (non-leading) balancer has replied since the client chose its presumed leader."""
         self.why_leaderless = ""
         """The latest explanation from a standby balancer of why there is no leader."""
         self._endpoints = list(endpoints)
@@ -44,7 +44,7 @@ class LeaderTracker:
         self._reported_leader = ""
         """The leader according to a standby balancer. It may be missing from the configured endpoints."""
         self._leader_by_standby: dict[str, str] = {}
-        """Maps each standby balancer that could forward requests to the leader that it reported."""
+        """Maps each standby balancer that could forward our requests to the leader that it named."""
         self._has_timed_out = False
         self._is_guess = False
         """True if the client is trying the next configured balancer, which has not claimed leadership."""
@@ -94,10 +94,11 @@ class LeaderTracker:
         self._has_timed_out = True
 
     def answered(self, endpoint: str, answer: Any, look: Ping | Relay | None = None) -> bool:
-        """Update the presumed leader from the reply to a probe, or from an Error with leader information.
+        """Update which balancer is presumed to lead, from the reply to a ping or an error that names a
+        leader.
 
         Return True if the client switched balancers, in which case all pending requests must be resent. A
-        switch after an Error returns False, because each failed request is retried after its `retry_s`.
+        switch after an error returns False, because each failed request is retried after its `retry_s`.
         """
         if type(look) is Relay:
             return self._on_relayed_reply(endpoint, answer)
@@ -109,7 +110,7 @@ class LeaderTracker:
         return False
 
     def _on_relayed_reply(self, endpoint: str, answer: Any) -> bool:
-        """Handle a Ping reply that a standby forwarded. Return True if requests now go via that standby."""
+        """Handle the leader's ping reply, forwarded by a standby balancer. Return True if we now use it."""
         leader = self._leader_by_standby.get(endpoint)
         if type(answer) is not Pong or leader is None or not self._has_pinged or self._is_stale(answer.epoch):
             return False
@@ -118,7 +119,8 @@ class LeaderTracker:
         return True
 
     def _is_stale(self, epoch: int) -> bool:
-        """Return True if `epoch` is that of a former leader, which does not know that it was replaced."""
+        """Return True if `epoch` (an election term) is that of a replaced leader that still claims to lead.
+        """
         return epoch < self._directory.epoch and not self._has_timed_out
 
     def _on_leader_reply(self, endpoint: str, epoch: int) -> bool:

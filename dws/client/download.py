@@ -58,7 +58,7 @@ class LocatePages(Operation):
         super().__init__(directory, deadline)
         self._names = names
         self._round = 0
-        """Incremented with each lookup, so that replies to requests of an earlier round can be ignored."""
+        """Counts the page lookups, so that replies to reads based on an earlier lookup can be ignored."""
         self._last_error = ""
         self._silent: dict[int, None] = {}  # servers that did not reply
         self._lookup = LookupStart(0, 0.0)
@@ -182,13 +182,13 @@ class ReadPages(LocatePages):
         super().__init__(directory, deadline, names)
         self._patience_s = 0.0
         self.received_bytes = 0
-        """Bytes received since the last lookup. A retry counts as progress only once it gets further."""
+        """Bytes received in this read attempt. A retry counts as progress only if it exceeds earlier ones."""
         self._most_bytes = 0
         self._got: dict[str, bytes] = {}
         self._large: list[Page] = []
         self._sources: dict[int, _ServerQueue] = {}
         self._fetching: dict[int, tuple[int, list[Page]]] = {}
-        """Maps the serial number of each in-flight Fetch request to its server and pages."""
+        """Maps the id of each in-flight request for whole pages to its web server and those pages."""
         self._serial = 0
         self._readings: dict[str, tuple[Page, PageReading]] = {}
         self.sources: dict[int, int] = {}
@@ -239,7 +239,7 @@ class ReadPages(LocatePages):
         return sends
 
     def _request_whole_pages(self, server: int, source: _ServerQueue, now: float) -> Send:
-        """Return one Fetch request for as many of the server's queued pages as fit in a reply."""
+        """Return one read request for as many of a web server's queued pages as fit in a reply."""
         share, pages = source.share, source.pages
         piece_bytes = share.line.piece_bytes
         group = [pages.popleft()]

@@ -49,16 +49,16 @@ class Lease:
         self._absent: OrderedDict[str, None] = OrderedDict()
         self._heard: Mark | None = None
         self._changed: OrderedDict[str, int] = OrderedDict()
-        """The number of each page's last known change, oldest first. Earlier lookup replies are stale."""
+        """Maps a page to the balancer's number for its last change. Older lookup replies are not cached."""
         self._others_changed = 0
-        """For pages not in `_changed`: lookup replies from before this change number count as stale."""
+        """A lookup reply older than this change number is not cached, for pages with no recorded change."""
         self.until = -inf
         self._read_at = -inf
         self._retry_at = -inf
         self._sent_at: float | None = None
-        """The send time of the lease request in flight, if there is one."""
+        """When the pending request to renew or end the cache's lease was sent, or None if none is pending."""
         self._is_wanted = False
-        """True if the last lease request took or renewed the lease, False if it released the lease."""
+        """True if the last request to the balancer asked for a cache lease, False if it gave the lease up."""
 
     def find(self, names: Sequence[str], now: float) -> list[PageLocation | None] | None:
         """Return the cached location of each page (None if missing), or None if a lookup is needed."""
@@ -96,7 +96,8 @@ class Lease:
             self._absent.pop(name, None)
 
     def poll(self, now: float) -> Hold | None:
-        """Return the lease request to send now, if any. It confirms invalidations, which writers await."""
+        """Return the cache lease request to send now, if any. It confirms invalidations, unblocking writers.
+        """
         if self._sent_at is not None or now < self._retry_at:
             return None
         hold = self._hold(LEASE_MAX_S) if now < self._read_at + IDLE_S else self.release()
@@ -105,12 +106,13 @@ class Lease:
         return hold
 
     def release(self) -> Hold | None:
-        """End the lease. Return a request, if needed, that stops writers from waiting for this process."""
+        """End the cache's lease. Return a request, if needed, so that writers stop waiting for this process.
+        """
         self.until = self._read_at = -inf
         return self._hold(0.0) if self._is_wanted else None
 
     def answered(self, answer: object, now: float) -> None:
-        """Process the result of the last lease request: a reply, an error, or None if it timed out."""
+        """Process the balancer's response to a cache lease request: a reply, an error, or None on timeout."""
         sent_at, self._sent_at = self._sent_at, None
         assert sent_at is not None, "no lease request is in flight"
         if isinstance(answer, Held):

@@ -33,14 +33,14 @@ _OVERHEAD_BYTES: Final = 600
 
 
 class LookupStart(NamedTuple):
-    """When a page lookup started: as a value of the cache's event counter, and in seconds."""
+    """When a page lookup started: as a logical clock value (`moment`), and in seconds."""
 
     moment: int
     at_s: float
 
 
 class _Location(Struct, gc=False):
-    """A cached page location. `found` is None if unusable, and `heard` is the event number of the reply."""
+    """A cached page location. `found` is None if unusable; `heard` is the logical time of the reply."""
 
     found: PageLocation | None
     asked: LookupStart
@@ -61,11 +61,13 @@ class Locations:
         self._bytes = 0
         self._moment = 0
         self._forgot = 0
-        """The number of the last event that may concern an uncached page. Older lookups may be stale."""
+        """The last logical time at which an uncached page may have changed. Older lookups may be stale."""
         self._failed: dict[int, int] = {}
-        """Maps each server to the event number of its last failed read. Older lookups skip that server."""
+        """The logical time of each server's last failed read. Locations cached before then skip the server.
+        """
         self.nearness: Mapping[int, int] = {}
-        """How close each server is to the reader (higher is closer). Empty if its location is not set."""
+        """Maps a server to its closeness to the reader (higher is closer). Empty if the reader has no
+        location."""
 
     def find(self, names: Sequence[str], now: float) -> list[PageLocation] | None:
         """Return the cached locations of all these pages, or None if they must all be looked up."""

@@ -32,7 +32,8 @@ _PENALTY_MAX_S: Final = 60.0
 
 
 class Send(Struct, gc=False):
-    """A request to send to web server number `server` (0: the balancer). `tag` comes back with the reply."""
+    """A request for the I/O layer to send to web server `server` (0: the balancer). `tag` identifies its
+    reply."""
 
     server: int
     message: Any
@@ -47,11 +48,11 @@ class _Penalty(Struct):
 
 
 class Directory:
-    """One client's view of the cluster: the leader's epoch, the web servers, and which failed recently.
+    """One client's view of the cluster: the leader's election term, the web servers, and recent failures.
 
     Args:
         max_stale_s: How stale a read may be. With 0, a read sees all writes that finished before it began.
-        place: The client's location, as returned by `parse_place`.
+        place: The client's location, such as "north/room-2", as returned by `parse_place`.
     """
 
     def __init__(self, max_stale_s: float = 0.0, place: str = "") -> None:
@@ -165,7 +166,7 @@ class Operation:
         self._asked_balancer = False
         """True while a request to the balancer is in flight."""
         self._why_leaderless = ""
-        """The text of the last balancer reply, if that reply said that there is no leader."""
+        """The balancer's explanation if its last reply said that no balancer is the leader, otherwise ""."""
 
     def start(self, now: float) -> list[Send]:
         raise NotImplementedError
@@ -181,7 +182,7 @@ class Operation:
         return 0.0
 
     def release_links(self) -> None:
-        """Give back this operation's share of each send window, once it stops waiting for replies."""
+        """Return this transfer's share of each server's flow-control window, once it awaits no replies."""
 
     def resume(self, now: float) -> list[Send]:
         """Continue the operation after a pause, and return the requests to send."""

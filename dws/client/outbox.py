@@ -1,4 +1,4 @@
-"""Splits the pages of one upload attempt into data messages (Stage), and tracks which must be resent."""
+"""Splits the pages of one upload attempt into data messages, and tracks which must be resent."""
 
 from collections import deque
 from typing import Any, Protocol
@@ -85,7 +85,7 @@ class Outbox:
 
     @property
     def made(self) -> int:
-        """The number of messages created so far, not counting resends."""
+        """The number of data messages created for this upload so far, not counting resends."""
         return self._serial
 
     def described(self) -> list[tuple[int, PutItem, int, bytes]]:
@@ -101,7 +101,7 @@ class Outbox:
         return self.spans.digests.get(index, self._items[index].digest)
 
     def next_messages(self, share: Share) -> list[tuple[int, list[StagePart], bytes]]:
-        """Return (serial, page ranges, data) of each message to send now, and charge the send window."""
+        """Return (id, page ranges, data) of each upload message that fits in the flow-control window now."""
         messages = []
         self.started = True
         self.is_starved = False

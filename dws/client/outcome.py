@@ -28,11 +28,11 @@ class BatchOperation(Operation):
     """The base class of atomic writes of a batch of pages, which the balancer either commits or rejects.
 
     The batch can take effect until `deadline`. `patience_s` is the longest time without progress, which ends
-    a stalled upload long before its deadline. Each request's `tag` is (request kind, attempt number, ...).
+    a stalled upload long before its deadline. Each request is labeled (request kind, attempt number, ...).
     """
 
     places_at_once = False
-    """True if the write can start without first pinging the balancer, as a delayed start is harmless."""
+    """True if this kind of write needs no initial ping, because a late first request changes nothing."""
 
     def __init__(
         self, directory: Directory, deadline: float, new_id: Callable[[], bytes], patience_s: float = inf
@@ -43,17 +43,18 @@ class BatchOperation(Operation):
         self._new_id = new_id
         self._batch = new_id()
         self._attempt = 0
-        """Incremented with each batch id, so that replies about an earlier batch can be ignored."""
+        """Counts this write's retries under a new batch id, so that replies to earlier ones can be ignored.
+        """
         self._epoch = 0
         self._decision = 0
-        """The sequence number of the last change to any page, as of the start of this batch."""
+        """How many changes the balancer had made to its page metadata when this write began."""
         self._may_be_decided = False
         self._stored = 0
-        """The number of stored copies in the balancer's last reply."""
+        """How many copies of this write's pages were stored, according to the balancer's last reply."""
         self._asked = 0
         """The id of the balancer's last "is this write still wanted?" query. Sending it back means yes."""
         self._awaiting = 0
-        """The number of the attempt whose outcome is being requested, or 0. Prevents duplicate requests."""
+        """The attempt for which an "is it committed?" request is in flight, or 0. Prevents duplicates."""
         self._last_error = ""
         self._abort_error: DwsError | None = None
         self.is_wanted: Callable[[], bool] = lambda: True
@@ -156,7 +157,7 @@ class BatchOperation(Operation):
         return self.take(tag, message, now)
 
     def _is_progress(self, answer: Any) -> bool:
-        """Return True if the reply resets the idle timeout: it is no error, and replication advances."""
+        """Return True if a reply shows that the write is advancing, which restarts its idle timeout."""
         if isinstance(answer, Outcome) and answer.state == "open":
             more = answer.stored > self._stored
             self._stored = answer.stored

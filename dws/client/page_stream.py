@@ -57,7 +57,7 @@ class StreamPage(LocatePages):
         self._ignored: set[int] = set()
         """Replicas that sent corrupt data. Their further replies are ignored."""
         self._suspects: set[int] = set()
-        """Replicas that ever sent corrupt data. Only their verified chunks reset the idle timeout."""
+        """Servers that ever sent corrupt data. Their data counts as progress only after it is verified."""
 
     @property
     def is_asked(self) -> bool:

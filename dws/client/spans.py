@@ -18,14 +18,14 @@ class SpanSource:
 
     @property
     def origin(self) -> tuple[str, int] | None:
-        """The (name, version) of the source page if this may be a full copy, which can reuse its file."""
+        """The (name, version) of the source page if the new page may be identical and can share its file."""
         first = self.spans[0]
         may_share = len(self.spans) == 1 and not first.start and first.end > INLINE_MAX_BYTES
         return (first.name, first.version) if may_share else None
 
 
 class SpanOutbox:
-    """Splits an upload's server-side copies into requests. `sources` maps a page's index to its ranges."""
+    """Splits the byte ranges that a server must copy into new pages (`sources`, by index) into requests."""
 
     def __init__(self, sources: Mapping[int, SpanSource]) -> None:
         self.bytes_done = 0

@@ -102,7 +102,7 @@ class PutBatch(BatchOperation):
         self._committed = False
         self._direct = direct and not self._span_sources
         self._with_bytes = False
-        """True if the Commit request in flight carries the page data."""
+        """True if the in-flight request to commit the upload also carries the page data."""
         self._unacknowledged: dict[int, float] = {}
         """Maps each server that was sent the batch directly, and has not replied yet, to the send time."""
         self._seen = 0

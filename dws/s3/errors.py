@@ -45,7 +45,7 @@ _CODE_BY_CLUSTER_ERROR: Final[dict[type[errors.DwsError], str]] = {
 
 
 class S3Error(Exception):
-    """An S3 error response with an AWS error code, such as NoSuchKey, and optional extra headers."""
+    """An S3 error response with an AWS error code, such as NoSuchKey, and optional additional headers."""
 
     def __init__(self, code: str, message: str = "", headers: Sequence[tuple[str, str]] = ()) -> None:
         super().__init__(message or code)

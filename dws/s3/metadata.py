@@ -1,6 +1,6 @@
-"""Conversion between S3 object metadata and a page's `extra` (user metadata).
+"""Conversion between S3 object metadata and the key-value pairs that dws stores with a page (`extra`).
 
-`extra` stores header names and values, and the ETag. A page that was not written through S3 may have any
+The pairs hold header names and values, and the ETag. A page that was not written through S3 may have any
 entries, so only those that are safe as object headers are returned.
 """
 
@@ -20,8 +20,8 @@ from dws.sdk.content_types import bare_type
 
 ETAG: Final = "etag"
 METADATA_MAX_BYTES: Final = 2_560
-"""The size limit of an S3 object's metadata names and values. It is below a page's limit on user metadata, to
-leave space for the object key that a multipart upload stores there."""
+"""The size limit of an S3 object's metadata names and values. It is below dws's limit on metadata per page,
+because a multipart upload must also store the object key there."""
 
 _USER_PREFIX: Final = "x-amz-meta-"
 _STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")

@@ -40,7 +40,8 @@ class CachedObject(Struct, frozen=True):
 
 
 class ObjectCache:
-    """An S3 object metadata cache, kept consistent by read leases from the balancer at `balancer`."""
+    """A cache of S3 object metadata. It stays current because the balancer reports changes before they apply.
+    """
 
     def __init__(self, storage: Storage, calls: LeaderCalls, balancer: str) -> None:
         self._storage = storage
@@ -71,7 +72,8 @@ class ObjectCache:
         return cached
 
     def release(self) -> None:
-        """Give up the cache's read lease at shutdown, so that writers need not wait for it to expire."""
+        """Tell the balancer at shutdown that this cache is gone, so that writes stop waiting to invalidate
+        it."""
         self._leases.release()
 
 

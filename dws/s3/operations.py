@@ -94,7 +94,7 @@ class Operations:
         self._reader = ObjectReader(self._storage.client, self._cache, runner)
 
     def ending(self) -> None:
-        """Give up the metadata cache's read lease as soon as shutdown begins, so writers do not wait."""
+        """Stop using the metadata cache when shutdown begins, so that writes do not wait to invalidate it."""
         self._cache.release()
 
     async def handle(self, request: S3Request) -> None:

@@ -89,7 +89,7 @@ class Storage:
             after, more = listing.last, listing.more
 
     async def condition(self, request: S3Request, name: str) -> int:
-        """Check an S3 write's precondition headers, such as If-Match. See `version_for` for the result."""
+        """Check an S3 write's headers such as If-Match. Return the version it must replace, or ANY."""
         return await self.version_for(name, WriteCondition(*map(request.headers.get, DELETE_CONDITIONS)))
 
     async def version_for(self, name: str, condition: WriteCondition) -> int:

@@ -104,7 +104,7 @@ class ClientState:
 
     @property
     def relay(self) -> str:
-        """The endpoint of the balancer that relays requests to an unreachable leader, or "" if none."""
+        """The standby balancer that forwards this client's requests to a leader it cannot reach, or ""."""
         return self._runner.balancers.relay
 
 
@@ -473,7 +473,8 @@ class ClientCalls(ClientState):
         return listing
 
     async def _next_listing(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
-        """Return the listing results that follow `before` (None: the first results), or None at the end."""
+        """Return the batch of listing results after the batch `before` (None: the first), or None at the end.
+        """
         if before is None:
             return await self.listing(prefix)
         return await self.listing(prefix, after=before.last) if before.more else None
@@ -512,7 +513,7 @@ class ClientCalls(ClientState):
         return await self._maintain(Pause(server, number, for_s))
 
     async def resume(self, server: str, number: int = 0) -> messages.Maintained:
-        """Cancel the drain or pause of a server. Raises Refused if the balancer rejects the request."""
+        """Return a server to normal service after `drain` or `pause`. Raises Refused if that is rejected."""
         return await self._maintain(Resume(server, number))
 
     async def forget(self, server: str, number: int = 0, *, force: bool = False) -> messages.Maintained:
@@ -554,7 +555,8 @@ class ClientCalls(ClientState):
         return stats
 
     async def ping(self) -> int:
-        """Check that the balancer replies. Return its epoch, which grows with each restart or failover."""
+        """Check that the balancer replies. Return a number that grows with each of its restarts or failovers.
+        """
         epoch: int = (await self._call(Ping())).epoch
         return epoch
 

@@ -51,7 +51,7 @@ class Caller:
     error: DwsError | None = None
     finished = False
     operation: "SharedOperation[Any] | None" = None
-    """The operation that serves this call, or None while the call is queued."""
+    """The network read or write that serves this call, or None while the call is queued."""
 
     def __init__(
         self, pending: Callers, names: list[str], patience_s: float, now: float, on_done: OnDone,
@@ -102,7 +102,7 @@ class SharedOperation(Operation, Generic[AnyCaller]):
         for caller in callers:
             caller.move_to(self)
         self._next_timeout_at = -inf
-        """No caller times out before this time."""
+        """The earliest time at which any of the calls that share this read or write can time out."""
 
     def end_of(self, caller: AnyCaller) -> float:
         """Return the time at which the caller times out. This time never moves earlier."""

@@ -117,7 +117,7 @@ class Coalescer:
         self._maybe_cached: list[ReadCaller] = []
         self._write_queue = WriteQueue()
         self._puts: dict[tuple[int, float], PutBatcher[PutCaller]] = {}
-        """One batcher per replica count and time to live, because all pages of a batch share both."""
+        """The queues of small writes, by (replica count, time to live): all pages of a batch share both."""
 
     def get(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
         """Queue a read of up to LOCATE_MAX_NAMES distinct pages as one consistent snapshot."""
@@ -129,7 +129,7 @@ class Coalescer:
         return reader
 
     def stat(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
-        """Queue a stat of up to LOCATE_MAX_NAMES pages. The result has a PageStat or None for each."""
+        """Queue a metadata lookup of up to LOCATE_MAX_NAMES pages. Its result is None for a missing page."""
         reader = self._reader(names, timeout_s, now, on_done)
         self._stats.offer(reader)
         return reader
@@ -168,7 +168,7 @@ class Coalescer:
         self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
 
     def leave(self, caller: Caller) -> Operation | None:
-        """Cancel a call silently. If no other call shares its operation, return that, to be stopped."""
+        """Cancel a call without notifying it. Return its read or write for stopping, if no call needs it."""
         operation = caller.operation
         if not caller.finished:
             caller.leave()
@@ -190,7 +190,7 @@ class Coalescer:
         return wake_at
 
     def due(self, now: float) -> list[Operation]:
-        """Return the operations that should start now."""
+        """Combine the queued calls that are due into shared reads and writes, and return those to start."""
         if self._directory.locations is not None:
             self._start_cached_reads(self._directory.locations, now)
         due: list[Operation] = [operation for operation in self._ready if operation.callers]

@@ -35,7 +35,7 @@ _RETRY_MIN_S: Final = 0.1
 
 
 class PutCaller(Caller):
-    """A pending put call. Its result is a BatchResult."""
+    """A pending `put` call whose pages may be written in one batch with those of other calls."""
 
     items: list[PutItem]
     is_wanted: Callable[[], bool] | None

@@ -1,4 +1,4 @@
-"""Serves the reads of several callers with one Locate request, and one Fetch request per server.
+"""Serves the reads of several callers with one lookup at the balancer, and one request per web server.
 
 Each caller gets its pages from a single lookup, as soon as its own pages have arrived. A missing page fails
 only the callers that requested it. Callers whose page has no working replica move to a separate operation, so
@@ -54,7 +54,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         super().__init__(directory, max([reader.deadline for reader in readers]), [])
         self.serve(readers)
         self.is_looking = True
-        """True until the page lookup is answered. Only reads in this phase count as lookups in flight."""
+        """True while this read waits for the balancer to say which servers store its pages."""
         self._patience_s = max([reader.patience_s for reader in readers])
         self._progress_at = -inf
         self._begin = begin
@@ -163,7 +163,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         return super()._fail_over(server, [page for page in pages if page.name not in lost], now, why)
 
     def _split_off(self, readers: list[ReadCaller]) -> "SharedRead":
-        """Move these readers to a new operation and return it. Return `self` if they are the only ones."""
+        """Move these callers to a separate read and return it, or return `self` if there are no others."""
         if len(readers) == len(self.callers):
             return self
         for reader in readers:
@@ -187,7 +187,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
 
 
 class SharedStat(SharedOperation[ReadCaller], SimpleRequest):
-    """One Stat request for several callers. Each caller gets a PageStat or None for each of its names."""
+    """Looks up page metadata for several callers in one request. A missing page yields None."""
 
     is_looking = True
 

@@ -1,4 +1,5 @@
-"""Counters for HTTP processes: page requests to report to a web server, and a gateway's response times."""
+"""HTTP traffic counters: requests per page, which are reported to a web server, and gateway response times.
+"""
 
 from bisect import bisect_left
 from collections import deque
@@ -40,7 +41,8 @@ class VisitCounter:
         return not (self.served or self.failed or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
-        """Count requests for a page and the bytes sent. `demand` is how many count towards extra replicas."""
+        """Count requests for a page and bytes sent. `demand` of them help decide if it needs more replicas.
+        """
         self.served += visits
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)

@@ -304,7 +304,8 @@ class DashboardModel:
         }
 
     def hot(self) -> list[dict[str, Any]]:
-        """Return the most requested pages of the last two statistics periods, summed over all servers.
+        """Return the most requested pages of the last two counting periods (30 s each by default),
+        cluster-wide.
 
         Pages whose traffic earns them extra replicas come first, with current and target copy counts.
         """

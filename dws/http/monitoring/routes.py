@@ -67,7 +67,7 @@ class StatsSnapshot(Struct):
 
 
 class MonitoringRoutes:
-    """The handler of the status, metrics and dashboard URLs. Private pages and apps are left out."""
+    """The handler of the status, metrics and dashboard URLs. It hides pages and apps that need a token."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Sending HTTP request counts to a web server once a second. Its load statistics count each request once."""
+"""Reports HTTP request counts to a web server once a second, for its load statistics, without duplicates."""
 
 import logging
 import secrets

@@ -51,13 +51,15 @@ Work = Operation | Caller
 
 
 class _Waiters:
-    """The blocked callers. A separate object, so that operations hold no reference to the whole client."""
+    """The callers that wait for a read or write. Kept apart so that operations do not reference the client.
+    """
 
     def __init__(self) -> None:
         self._of: dict[Work, tuple[Callable[[], bool], Callable[[], None]]] = {}
 
     def add(self, works: Collection[Work], is_over: Callable[[], bool], wake: Callable[[], None]) -> None:
-        """Register `wake`, to be called each time one of the operations advances and `is_over()` is True."""
+        """Register `wake`, to be called whenever one of these reads or writes advances and `is_over()` is
+        True."""
         for work in works:
             self._of[work] = is_over, wake
 
@@ -93,7 +95,8 @@ class Dispatcher(ABC):
         self._count = partial(_count, self.served, directory)
         self.coalescer = Coalescer(directory, self.new_id, self._count)
         self._has_coalesced = False
-        """True once any call was queued for batching with other calls. Until then, that queue is ignored."""
+        """True once any call was queued to be batched with others. Until then, the queue need not be checked.
+        """
         self._on_silence = on_silence
         self._key = key
         self._pid = os.getpid()
@@ -108,7 +111,8 @@ class Dispatcher(ABC):
         """When to check whether the lack of replies means a rejected key or a new leader."""
         self._silence_checked_at = 0.0
         self._key_check_at = 0.0
-        """The earliest time of the next check whether the cluster rejects this client's key."""
+        """The earliest time at which to test again whether the cluster rejects this client's authentication
+        key."""
         self._silence_limit_s = SILENT_S if balancers.others else _REFUSED_LATER_S
         """How long the client waits without any reply before it checks for the cause."""
 
@@ -130,7 +134,7 @@ class Dispatcher(ABC):
 
     @abstractmethod
     async def during(self, operation: Operation, step: Awaitable[None]) -> None:
-        """Await `step`, which may be cancelled as soon as `operation` finishes."""
+        """Await `step`. It may be cancelled as soon as the read or write `operation` finishes."""
 
     @abstractmethod
     def close(self) -> None:
@@ -210,7 +214,7 @@ class Dispatcher(ABC):
             self._reschedule()
 
     def nudge(self, operation: Operation) -> None:
-        """Resume an operation after its caller has supplied or consumed data."""
+        """Resume an upload or download that was waiting for its caller to supply or consume data."""
         with self.lock:
             if operation in self._running:
                 self._advance(operation, ())

@@ -33,7 +33,7 @@ class LeaderDiscovery(LeaderTracker):
         return self.probes()
 
     def told(self, endpoint: str, answer: Any, look: Ping | Relay | None, now: float) -> str:
-        """Process a balancer's reply. If the client switches balancers, return the old endpoint, or ""."""
+        """Update the known leader from a balancer's reply. Return the old endpoint if it changed, else ""."""
         if type(answer) is Error and answer.leader == "":
             self.set_endpoints(self.addresses.look_up(now))
         silent = self.asked

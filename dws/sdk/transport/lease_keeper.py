@@ -1,4 +1,4 @@
-"""Keeps an HTTP process's cache of page locations current, by renewing a lease at the balancer.
+"""Keeps a gateway's or web server's cache of page locations current, by renewing a lease at the balancer.
 
 The lease is held only while the process has visitors. Invalidations are confirmed at once, as writers wait.
 """

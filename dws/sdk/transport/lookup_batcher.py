@@ -1,4 +1,4 @@
-"""Batches an HTTP process's page lookups into few balancer requests, and caches the cluster status.
+"""Batches the page lookups of HTTP requests into few balancer requests, and caches the cluster status.
 
 The balancer balances load by choosing a server at each lookup. So a reply is reused only while the balancer
 promises to report changes (a read lease), or if the operator allows stale reads.
