@@ -222,7 +222,7 @@ class Config(Struct, frozen=True, kw_only=True):
     # Fairness of the balancer's event loop
 
     round_clients: int = 64
-    """Client requests that the balancer handles per loop iteration. Each can delay a heartbeat by 20 µs."""
+    """Client requests per iteration of the balancer's loop. Each can delay a heartbeat by about 20 µs."""
     round_servers: int = 256
     """The maximum number of web server messages that the balancer handles per event loop iteration."""
     round_beats: int = 1024

@@ -861,8 +861,7 @@ class Digests(_Message, tag="digests"):
 
 
 class DigestList(_Message, tag="digest-list"):
-    """A page's per-chunk digests. The next frame has `chunks` of 32 bytes each, or none for a single chunk.
-    """
+    """A reply whose data frame has a 32-byte digest per chunk of a page, or none for a one-chunk page."""
 
     chunks: Count
 
@@ -1048,7 +1047,7 @@ class Doubt(_Message, tag="doubt"):
 
 
 class NodeStats(_Message, tag="node-stats"):
-    """A request for a node's counters, and its most visited pages in the last two 30 s (default) periods."""
+    """A request for a node's counters, and its most visited pages in this and the last Config.period_s."""
 
     top: Annotated[int, Meta(ge=0, le=1000)]
 

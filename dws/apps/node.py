@@ -358,8 +358,7 @@ class AppNode:
         return 0
 
     def _forward(self, exchange: _AppCall) -> None:
-        """Queue a request's response data and body acknowledgements for the gateway or server that sent it.
-        """
+        """Queue response data and upload acknowledgements for a request's gateway or web server."""
         proxy, call = exchange.proxy, exchange.request.call
         if exchange.unacked and (exchange.wants_body or exchange.ended):
             self._ack_body(exchange)

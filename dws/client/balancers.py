@@ -119,8 +119,7 @@ class LeaderTracker:
         return True
 
     def _is_stale(self, epoch: int) -> bool:
-        """Return True if `epoch` (an election term) is that of a replaced leader that still claims to lead.
-        """
+        """Return True if `epoch` (an election term) belongs to a leader that has since been replaced."""
         return epoch < self._directory.epoch and not self._has_timed_out
 
     def _on_leader_reply(self, endpoint: str, epoch: int) -> bool:

@@ -96,8 +96,7 @@ class Lease:
             self._absent.pop(name, None)
 
     def poll(self, now: float) -> Hold | None:
-        """Return the cache lease request to send now, if any. It confirms invalidations, unblocking writers.
-        """
+        """Return the cache lease request to send now, if any. It unblocks writes that await this cache."""
         if self._sent_at is not None or now < self._retry_at:
             return None
         hold = self._hold(LEASE_MAX_S) if now < self._read_at + IDLE_S else self.release()
@@ -106,8 +105,7 @@ class Lease:
         return hold
 
     def release(self) -> Hold | None:
-        """End the cache's lease. Return a request, if needed, so that writers stop waiting for this process.
-        """
+        """End the cache's lease. Return a request, if needed, so that writes stop waiting for this cache."""
         self.until = self._read_at = -inf
         return self._hold(0.0) if self._is_wanted else None
 

@@ -63,8 +63,7 @@ class Locations:
         self._forgot = 0
         """The last logical time at which an uncached page may have changed. Older lookups may be stale."""
         self._failed: dict[int, int] = {}
-        """The logical time of each server's last failed read. Locations cached before then skip the server.
-        """
+        """The logical time of each server's last failed read. Locations cached earlier skip that server."""
         self.nearness: Mapping[int, int] = {}
         """Maps a server to its closeness to the reader (higher is closer). Empty if the reader has no
         location."""

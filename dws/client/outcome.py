@@ -43,8 +43,7 @@ class BatchOperation(Operation):
         self._new_id = new_id
         self._batch = new_id()
         self._attempt = 0
-        """Counts this write's retries under a new batch id, so that replies to earlier ones can be ignored.
-        """
+        """Counts this write's retries under a new batch id, so that outdated replies can be ignored."""
         self._epoch = 0
         self._decision = 0
         """How many changes the balancer had made to its page metadata when this write began."""

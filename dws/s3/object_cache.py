@@ -40,8 +40,7 @@ class CachedObject(Struct, frozen=True):
 
 
 class ObjectCache:
-    """A cache of S3 object metadata. It stays current because the balancer reports changes before they apply.
-    """
+    """A cache of S3 object metadata, kept current by the balancer reporting changes before they apply."""
 
     def __init__(self, storage: Storage, calls: LeaderCalls, balancer: str) -> None:
         self._storage = storage

@@ -473,8 +473,7 @@ class ClientCalls(ClientState):
         return listing
 
     async def _next_listing(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
-        """Return the batch of listing results after the batch `before` (None: the first), or None at the end.
-        """
+        """Return the next part of a listing, or None at its end. `before` is the previous part, if any."""
         if before is None:
             return await self.listing(prefix)
         return await self.listing(prefix, after=before.last) if before.more else None
@@ -555,8 +554,7 @@ class ClientCalls(ClientState):
         return stats
 
     async def ping(self) -> int:
-        """Check that the balancer replies. Return a number that grows with each of its restarts or failovers.
-        """
+        """Check that the balancer replies. Return a number that grows with each restart or failover."""
         epoch: int = (await self._call(Ping())).epoch
         return epoch
 

@@ -1,5 +1,4 @@
-"""HTTP traffic counters: requests per page, which are reported to a web server, and gateway response times.
-"""
+"""HTTP traffic counters: requests per page, for reports to a web server, and gateway response times."""
 
 from bisect import bisect_left
 from collections import deque
@@ -41,8 +40,7 @@ class VisitCounter:
         return not (self.served or self.failed or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
-        """Count requests for a page and bytes sent. `demand` of them help decide if it needs more replicas.
-        """
+        """Count requests for a page and bytes sent. `demand` of the requests can earn it more replicas."""
         self.served += visits
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)

@@ -304,8 +304,7 @@ class DashboardModel:
         }
 
     def hot(self) -> list[dict[str, Any]]:
-        """Return the most requested pages of the last two counting periods (30 s each by default),
-        cluster-wide.
+        """Return the most requested pages on all servers in the current and previous Config.period_s.
 
         Pages whose traffic earns them extra replicas come first, with current and target copy counts.
         """

@@ -51,8 +51,7 @@ Work = Operation | Caller
 
 
 class _Waiters:
-    """The callers that wait for a read or write. Kept apart so that operations do not reference the client.
-    """
+    """The callers that wait for a read or write. Separate, so operations need not reference the client."""
 
     def __init__(self) -> None:
         self._of: dict[Work, tuple[Callable[[], bool], Callable[[], None]]] = {}
@@ -95,8 +94,7 @@ class Dispatcher(ABC):
         self._count = partial(_count, self.served, directory)
         self.coalescer = Coalescer(directory, self.new_id, self._count)
         self._has_coalesced = False
-        """True once any call was queued to be batched with others. Until then, the queue need not be checked.
-        """
+        """True once any call was queued to be batched with others. Until then, that queue is not checked."""
         self._on_silence = on_silence
         self._key = key
         self._pid = os.getpid()

@@ -181,8 +181,7 @@ class Runner(Dispatcher):
                 self._hand_over()
 
     def _should_yield_polling(self) -> bool:
-        """Return True if the main thread should let another thread poll: Ctrl-C in a poll could lose replies.
-        """
+        """Return True if the main thread should let another thread poll, as Ctrl-C could lose replies."""
         return bool(self._followers) and threading.current_thread() is threading.main_thread()
 
     def _hand_over(self) -> None:
