@@ -67,13 +67,12 @@ class LocatePages(Operation):
 
     def start(self, now: float) -> list[Send]:
         self._round += 1
-        locations = self.directory.locations
-        if locations is not None:
-            found = self._cached_locations(now) if self._round == 1 else None
-            self._is_from_cache = found is not None
-            if found is not None:
-                return self.located(self._pages(found), now)
-            self._lookup = locations.begin(now)
+        found = self._cached_locations(now) if self._round == 1 else None
+        self._is_from_cache = found is not None
+        if found is not None:
+            return self.located(self._pages(found), now)
+        if self.directory.locations is not None:
+            self._lookup = self.directory.locations.begin(now)
         avoid = self.directory.avoid(now)
         request = Locate(self._names, self.directory.table, avoid, self.directory.place)
         return [self.to_balancer(request, ("located", self._round), names=len(self._names))]
@@ -405,6 +404,10 @@ class ReadPages(LocatePages):
 def not_found(names: list[str]) -> NotFound:
     more = f" and {len(names) - 5} more" if len(names) > 5 else ""
     return NotFound(f"no such page: {', '.join(names[:5])}{more}")
+
+
+def replaced(name: str) -> Unavailable:
+    return Unavailable(f"{name} was replaced while it was read")
 
 
 def no_live_copy(name: str, later: Later) -> Unavailable:

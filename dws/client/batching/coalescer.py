@@ -19,7 +19,8 @@ from dws.client.batching.put_batcher import SMALL_MAX_BYTES, PutBatcher
 from dws.client.batching.shared_put import PutCaller, SharedPut
 from dws.client.batching.shared_read import OnServed, ReadCaller, SharedRead, SharedStat
 from dws.client.batching.write_queue import WriteQueue
-from dws.client.locations import Locations, PageLocation
+from dws.client.download import Page
+from dws.client.locations import HOLDERS, Locations, PageLocation
 from dws.client.operation import Directory, Operation
 from dws.client.outbox import PutItem
 from dws.errors import DwsError
@@ -115,6 +116,7 @@ class Coalescer:
         self._reads = _LookupQueue(self._read)
         self._stats = _LookupQueue(partial(SharedStat, directory))
         self._maybe_cached: list[ReadCaller] = []
+        self._located: list[tuple[ReadCaller, Page]] = []
         self._write_queue = WriteQueue()
         self._puts: dict[tuple[int, float], PutBatcher[PutCaller]] = {}
         """The queues of small writes, by (replica count, time to live): all pages of a batch share both."""
@@ -126,6 +128,16 @@ class Coalescer:
             self._reads.offer(reader)
         else:
             self._maybe_cached.append(reader)
+        return reader
+
+    def get_located(self, page: Page, timeout_s: float, now: float, on_done: OnDone) -> Caller:
+        """Queue a read of a page that the caller has looked up. It fails if the page's content has changed.
+
+        The page is looked up again only if none of its replicas delivers it.
+        """
+        reader = ReadCaller(self._callers, [page.name], timeout_s, now, on_done)
+        reader.digest = page.digest
+        self._located.append((reader, page))
         return reader
 
     def stat(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
@@ -181,7 +193,7 @@ class Coalescer:
 
     def wake_at(self) -> float:
         """Return the earliest time at which a queued call should be started."""
-        if self._ready or self._maybe_cached:
+        if self._ready or self._maybe_cached or self._located:
             return 0.0
         wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._write_queue.wake_at())
         for batcher in self._puts.values():
@@ -193,6 +205,8 @@ class Coalescer:
         """Combine the queued calls that are due into shared reads and writes, and return those to start."""
         if self._directory.locations is not None:
             self._start_cached_reads(self._directory.locations, now)
+        if self._located:
+            self._start_located_reads()
         due: list[Operation] = [operation for operation in self._ready if operation.callers]
         self._ready.clear()
         due += self._reads.take(now)
@@ -226,3 +240,21 @@ class Coalescer:
         self._maybe_cached.clear()
         if readers:
             self._ready.append(self._read(readers, remembered=remembered))
+
+    def _start_located_reads(self) -> None:
+        """Start one shared read of the pages that their callers have looked up."""
+        readers: list[ReadCaller] = []
+        located: dict[str, PageLocation] = {}
+        for reader, page in self._located:
+            if reader.finished:
+                continue
+            location = page.version, page.size, page.digest, page.list_digest, page.holders
+            # One operation reads one version of each page, and all its names must fit in one lookup.
+            fits = page.holders and len(located) < LOCATE_MAX_NAMES
+            if fits and located.setdefault(page.name, location)[:HOLDERS] == location[:HOLDERS]:
+                readers.append(reader)
+            else:
+                self._reads.offer(reader)
+        self._located.clear()
+        if readers:
+            self._ready.append(self._read(readers, remembered=located))

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any
 
 from dws.client.batching.caller import Caller, SharedOperation
-from dws.client.download import NOT_IN_SYNC, Page, ReadPages, no_live_copy, not_found
+from dws.client.download import NOT_IN_SYNC, Page, ReadPages, no_live_copy, not_found, replaced
 from dws.client.locations import PageLocation
 from dws.client.operation import Directory, Send, SimpleRequest
 from dws.errors import BadRequest
@@ -28,6 +28,8 @@ class ReadCaller(Caller):
 
     why = ""
     """The last error for one of this caller's pages."""
+    digest = b""
+    """If set, the caller reads one page and accepts only the content with this digest."""
     small: dict[str, bytes]
     large: list[Page]
 
@@ -97,6 +99,8 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
 
     def located(self, pages: list[Page], now: float) -> list[Send]:
         self._last_error = ""
+        if not self._is_from_cache:
+            pages = self._without_replaced(pages)
         wanted_by = self._wanted_by = {name: [] for name in self._names}
         for reader in self.callers:
             reader.small, reader.large = {}, []
@@ -110,6 +114,18 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
             reader.finish((reader.small, reader.large))
         # Read small pages first, so that they do not wait behind another caller's megabytes.
         return super().located(sorted(pages, key=attrgetter("size")), now)
+
+    def _without_replaced(self, pages: list[Page]) -> list[Page]:
+        """Fail the callers that want content which a page no longer has. Return the pages still wanted."""
+        exact = [reader for reader in self.callers if reader.digest]
+        if not exact:
+            return pages
+        digests = {page.name: page.digest for page in pages}
+        for reader in exact:
+            if digests[reader.names[0]] != reader.digest:
+                reader.fail(replaced(reader.names[0]))
+        wanted = set(names_of(self.callers))
+        return [page for page in pages if page.name in wanted]
 
     def _advance(self, now: float) -> list[Send]:
         self._deliver_pages()
