@@ -7,7 +7,7 @@ all that a `dws token --deploy` token allows. No state is kept, so any process c
 
 import re
 from collections.abc import AsyncIterator
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -16,6 +16,7 @@ from dws.deploy.store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
 from dws.errors import BadName, BadRequest, DwsError, IntegrityError, OverBound, Refused
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
+from dws.httpd.exchange import Exchange
 from dws.httpd.headers import NO_STORE, TEXT_HEADERS
 from dws.limits import MIB
 from dws.names import checked_site
@@ -38,14 +39,14 @@ class DeployHandler:
         self._requests = SharedBudget(_REQUESTS_MAX, busy)
         self._collected_bytes = SharedBudget(64 * MIB, busy)
 
-    async def handle(self, scope: Any, proto: Any, path: str) -> None:
-        reader = BodyReader(proto, -1, BodyLimits())
+    async def handle(self, request: Exchange, path: str) -> None:
+        reader = BodyReader(request, -1, BodyLimits())
         try:
             site = checked_site(path.removeprefix(DEPLOY))
             # A step whose client has disconnected must not undo a release that was made since.
-            store = ReleaseStore(self._client, site, is_wanted=proto.is_awaited)
+            store = ReleaseStore(self._client, site, is_wanted=request.is_awaited)
             with Claim(self._requests, 1):
-                result = await self._run_step(store, scope, reader)
+                result = await self._run_step(store, request, reader)
         except BodyFailed as error:
             status, code, text = error.status, DwsError.code, error.text
         except DwsError as error:
@@ -53,15 +54,15 @@ class DeployHandler:
             await reader.drain()
         else:
             headers = [NO_STORE, ("content-type", "application/vnd.msgpack")]
-            proto.response_bytes(200, headers, msgspec.msgpack.encode(result))
+            request.response_bytes(200, headers, msgspec.msgpack.encode(result))
             return
-        proto.response_str(status, [*TEXT_HEADERS, (ERROR_FIELD, code)], f"{text}\n")
+        request.response_str(status, [*TEXT_HEADERS, (ERROR_FIELD, code)], f"{text}\n")
 
-    async def _run_step(self, store: ReleaseStore, scope: Any, reader: BodyReader) -> StepResult:
-        if scope.method == "PUT":
-            if not re.fullmatch("[0-9a-f]{64}", scope.query_string):
+    async def _run_step(self, store: ReleaseStore, request: Exchange, reader: BodyReader) -> StepResult:
+        if request.method == "PUT":
+            if not re.fullmatch("[0-9a-f]{64}", request.query_string):
                 raise BadRequest("the query string must be the file's BLAKE3 digest in hex")
-            await store.store_large(bytes.fromhex(scope.query_string), SizedStream(_chunks(reader), -1))
+            await store.store_large(bytes.fromhex(request.query_string), SizedStream(_chunks(reader), -1))
             while await reader.next():
                 # the file is already stored, but the client reads no response until it has sent the body
                 pass

@@ -15,7 +15,7 @@ import logging
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
 
 from blake3 import blake3
@@ -42,6 +42,8 @@ from dws.http.auth.permission import HttpError, Permission
 from dws.http.content.conditional import etag_matches_page, etags_of, parse_http_date
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader, too_large
 from dws.httpd.budget import Claim, SharedBudget
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import HeaderFields
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
 from dws.names import is_content_type, site_name_error
@@ -125,22 +127,22 @@ class UploadHandler:
         for body in self._bodies:
             body.interrupt(BodyFailed(503, self._ending_text))
 
-    async def handle(self, scope: Any, proto: Any, name: str = "") -> None:
+    async def handle(self, request: Exchange, name: str = "") -> None:
         """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path."""
-        reader = BodyReader(proto, -1, self._bounds.body)
+        reader = BodyReader(request, -1, self._bounds.body)
         challenges: tuple[tuple[str, str], ...] = ()
         self._bodies.add(reader)
         try:
             if self._is_ending:
                 raise TryAgain(self._ending_text)
-            self._permission.check_write(scope, name or scope.path)
-            head = _read_head(scope, name or scope.path, self._bounds.body)
+            self._permission.check_write(request, name or request.path)
+            head = _read_head(request, name or request.path, self._bounds.body)
             reader.length = head.length
             try:
-                if scope.method == "DELETE":
-                    await self._remove(head, proto)
+                if request.method == "DELETE":
+                    await self._remove(head, request)
                 else:
-                    await self._put(head, reader, proto)
+                    await self._put(head, reader, request)
             except Conflict:
                 raise _precondition_failed(head.name) from None
             return
@@ -155,9 +157,9 @@ class UploadHandler:
             status, text = 500, "internal server error; see the server log"
         finally:
             self._bodies.discard(reader)
-        if status != 408 and (reader.is_begun or "expect" not in scope.headers):
+        if status != 408 and (reader.is_begun or "expect" not in request.headers):
             await reader.drain()
-        _send_error(proto, status, text, challenges)
+        _send_error(request, status, text, challenges)
 
     async def _visible(self, name: str) -> Record | None:
         with Claim(self._calls, 1):
@@ -167,7 +169,7 @@ class UploadHandler:
     async def _condition(self, head: _UploadRequest) -> int:
         return _condition(head, await self._visible(head.name)) if head.is_conditional else ANY
 
-    async def _remove(self, head: _UploadRequest, proto: Any) -> None:
+    async def _remove(self, head: _UploadRequest, request: Exchange) -> None:
         condition = await self._condition(head)
         missing = HttpError(404, f"no such page: {head.name}")
         if condition == ABSENT:
@@ -178,13 +180,13 @@ class UploadHandler:
                 [head.name],
                 conditions={head.name: condition},
                 timeout_s=_PUT_TIMEOUT_S,
-                is_wanted=proto.is_awaited,
+                is_wanted=request.is_awaited,
             )
         if not result.removed:
             raise missing
-        proto.response_empty(204, [("cache-control", "no-store")])
+        request.response_empty(204, [("cache-control", "no-store")])
 
-    async def _put(self, head: _UploadRequest, reader: BodyReader, proto: Any) -> None:
+    async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
         condition = await self._condition(head)
         hasher = blake3()
         # Claim memory as bytes arrive, so that a large Content-Length alone cannot starve other requests.
@@ -192,22 +194,22 @@ class UploadHandler:
             first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))
             hasher.update(first)
             if len(first) <= CHUNK_BYTES:
-                copies, is_new = await self._store(head, first, condition, proto)
+                copies, is_new = await self._store(head, first, condition, request)
             else:
                 async with self._stream_slot():
                     stream = SizedStream(_chunks(first, reader, hasher), head.length)
-                    copies, is_new = await self._store(head, stream, condition, proto)
+                    copies, is_new = await self._store(head, stream, condition, request)
         headers = [("cache-control", "no-store"), ("etag", f'"{hasher.hexdigest()}"')]
         headers.append(("content-location", head.url))
         if not is_new:
-            proto.response_empty(204, headers)
+            request.response_empty(204, headers)
             return
         headers += [("location", head.url), *_TEXT_HEADERS]
         text = f"stored {head.name}: {reader.received:,} bytes on {copies} servers\n"
-        proto.response_str(201, headers, text)
+        request.response_str(201, headers, text)
 
     async def _store(
-        self, head: _UploadRequest, body: bytes | SizedStream, condition: int, proto: Any
+        self, head: _UploadRequest, body: bytes | SizedStream, condition: int, request: Exchange
     ) -> tuple[int, bool]:
         """Store a page durably. Return the number of copies, and True if the page is new."""
         is_new = condition == ABSENT
@@ -221,7 +223,7 @@ class UploadHandler:
                 conditions=None if condition == ANY else {head.name: condition},
                 content_types={head.name: head.content_type},
                 timeout_s=_PUT_TIMEOUT_S,
-                is_wanted=proto.is_awaited,
+                is_wanted=request.is_awaited,
             )
         if condition == ANY and result.new is not None:
             is_new, self._skip_stat_until = bool(result.new), time.monotonic() + _SKIP_STAT_S
@@ -251,20 +253,20 @@ async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIter
 _TEXT_HEADERS: Final = [("content-type", "text/plain; charset=utf-8"), ("x-content-type-options", "nosniff")]
 
 
-def _send_error(proto: Any, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:
+def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:
     headers = [("cache-control", "no-store"), *_TEXT_HEADERS, *more]
     if status == 503:
         headers.append(("retry-after", _RETRY_AFTER_S))
-    proto.response_str(status, headers, text + "\n")
+    request.response_str(status, headers, text + "\n")
 
 
 def _precondition_failed(name: str) -> HttpError:
     return HttpError(412, f"precondition failed for {name}; nothing was changed")
 
 
-def _read_head(scope: Any, name: str, bounds: BodyLimits) -> _UploadRequest:
+def _read_head(request: Exchange, name: str, bounds: BodyLimits) -> _UploadRequest:
     """Validate the page name and headers of a write. Raises HttpError if they are invalid."""
-    headers = scope.headers
+    headers = request.headers
     if len(name.encode()) > NAME_MAX_BYTES:
         raise HttpError(414, f"page name too long (limit: {NAME_MAX_BYTES:,} bytes)")
     if name.endswith("/"):
@@ -277,7 +279,7 @@ def _read_head(scope: Any, name: str, bounds: BodyLimits) -> _UploadRequest:
         raise HttpError(400, f"page name {name[:80]!r}: {problem}")
     head = _UploadRequest(
         name,
-        quote(scope.path),
+        quote(request.path),
         if_match=headers.get("if-match"),
         if_none_match=headers.get("if-none-match"),
         if_unmodified_since=headers.get("if-unmodified-since", ""),
@@ -285,12 +287,12 @@ def _read_head(scope: Any, name: str, bounds: BodyLimits) -> _UploadRequest:
     if head.if_none_match is not None and not etags_of(head.if_none_match):
         # Such a header would allow every write, which the client cannot have intended.
         raise HttpError(400, "If-None-Match is empty or malformed; send * or a quoted ETag")
-    if scope.method != "DELETE":
+    if request.method != "DELETE":
         _read_put_head(head, headers, bounds)
     return head
 
 
-def _read_put_head(head: _UploadRequest, headers: Any, bounds: BodyLimits) -> None:
+def _read_put_head(head: _UploadRequest, headers: HeaderFields, bounds: BodyLimits) -> None:
     if "content-range" in headers:
         raise HttpError(400, "partial uploads are not supported; omit Content-Range and send the whole page")
     encoding = headers.get("content-encoding", "identity").strip().lower()

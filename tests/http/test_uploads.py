@@ -45,7 +45,7 @@ class App:
         self.uploads = UploadHandler(client, "web-1", UploadBounds(body=body, **bounds))
     def ending(self): self.uploads.ending()
     def __rsgi_del__(self, loop): self.runner.close()
-    async def __rsgi__(self, scope, proto): await self.uploads.handle(scope, proto)
+    async def __rsgi__(self, scope, proto): await self.uploads.handle(scope)
 
 run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True))
 """
@@ -357,7 +357,7 @@ def test_empty_and_repeated_preconditions_are_not_dropped(
 def test_a_conditional_delete_spares_a_page_stored_after_its_check() -> None:
     client = AsyncMock(**{"stat.return_value": [None]})
     request = Mock(method="DELETE", path="/new", headers={"if-none-match": "*", "expect": "100-continue"})
-    asyncio.run(UploadHandler(client, "web-1").handle(request, request))
+    asyncio.run(UploadHandler(client, "web-1").handle(request))
     assert request.response_str.call_args.args[0] == 404
     client.remove.assert_not_called()
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dws.errors import BadRequest, DwsError, Unreachable
 from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
@@ -25,10 +25,11 @@ from dws.http.app_proxy.websocket_tunnel import Tunnel
 from dws.http.content import builtin_pages
 from dws.http.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
+from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone, send_stream
-from dws.limits import KIB, NAME_MAX_BYTES
+from dws.limits import KIB
 from dws.messages import (
     AppBody,
     AppGo,
@@ -69,7 +70,6 @@ _WATCHED_AFTER_S: Final = 1.0
 _STREAMS_MAX: Final = 512
 #: Concurrent WebSockets; more get 503. Most are idle and buffer nothing.
 _TUNNELS_MAX: Final = 4096
-_ROUTES_MAX: Final = 8192
 #: The grace period for responses in progress at shutdown.
 _SHUTDOWN_GRACE_S: Final = 5.0
 #: Only a stalled request body times out here. The app decides how large a body may be.
@@ -93,6 +93,16 @@ class _App:
         return bool(self.processes) or now - self.gone_at < _APP_EXPIRY_S
 
 
+class AppRoute(NamedTuple):
+    """The app that handles a URL path, and the path split at the app's prefix."""
+
+    app: _App
+    root: str
+    """The app's prefix in the client's URL, without the trailing slash."""
+    path: str
+    """The rest of the URL path."""
+
+
 class _AppCall:
     """The state of one request to an app.
 
@@ -101,15 +111,15 @@ class _AppCall:
     """
 
     __slots__ = (
-        "answered", "app", "began", "body", "is_answered", "process", "proto", "request", "unacked",
+        "answered", "app", "began", "body", "exchange", "is_answered", "process", "request", "unacked",
         "waiting", "watch", "window_open",
     )  # fmt: skip
 
     def __init__(
-        self, app: _App, proto: Any, request: AppRequest, answered: "asyncio.Future[None] | None"
+        self, app: _App, exchange: Exchange, request: AppRequest, answered: "asyncio.Future[None] | None"
     ) -> None:
         self.app = app
-        self.proto = proto
+        self.exchange = exchange
         self.request = request
         self.answered = answered
         self.body: BodyReader | None = None
@@ -139,18 +149,19 @@ class _AppCall:
 class AppRouter:
     """A router that forwards HTTP requests to app processes.
 
-    It calls `added` when an app takes over a prefix, and `reserve` with the running apps' prefixes that are
-    not reserved yet. `own_origins` and `proxies` determine the scheme and client address that apps see.
+    It calls `reserve` with the running apps' prefixes that are not reserved yet. `own_origins` and `proxies`
+    determine the scheme and client address that apps see.
     """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, own_origins: frozenset[str],
-        added: Callable[[], None], reserve: Callable[[Collection[str]], None] = lambda prefixes: None,
+        reserve: Callable[[Collection[str]], None] = lambda prefixes: None,
         proxies: TrustedProxies | None = None,
     ) -> None:  # fmt: skip
         self.are_known = False
         """True once the balancer has listed the apps. Until then no page is served: an app may own it."""
-        self._added = added
+        self.generation = 0
+        """Increases whenever a prefix is added or removed. Routes from an earlier generation are stale."""
         self._reserve = reserve
         self._reserved: frozenset[str] = frozenset()
         self._serving: set[str] = set()
@@ -160,9 +171,10 @@ class AppRouter:
         self._own_origins = own_origins
         self._proxies = proxies
         self._apps: dict[str, _App] = {}
+        self._prefixes: list[str] = []
+        """The keys of `_apps`, longest first."""
         self._table = 0
         self._is_refreshing = False
-        self._routes: dict[tuple[str, str], tuple[_App, str, str] | None] = {}
         self._visits: dict[int, _AppCall] = {}
         """The requests in progress at app processes, keyed by the request ID used in app messages."""
         self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
@@ -170,7 +182,7 @@ class AppRouter:
         self._streams = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._on_item: dict[type[Any], Callable[[_AppCall, Any], None]] = {
+        self._on_item: dict[type, Callable[[_AppCall, Any], None]] = {
             AppHead: self._on_head,
             AppHeld: self._on_held,
             AppRefused: self._on_refused,
@@ -198,7 +210,7 @@ class AppRouter:
         for app in list(self._apps.values()):
             if not app.is_expected(now) and app.prefix not in self._reserved:
                 del self._apps[app.prefix]
-                self._routes.clear()
+                self._on_prefixes_changed()
                 # Fail the requests that wait for this app. They would otherwise never get a response.
                 self._apply(app, app.pool.tick(now + _QUEUE_TIMEOUT_S))
         if not self._is_refreshing:
@@ -208,7 +220,7 @@ class AppRouter:
             except Unreachable as error:
                 self._on_app_list(error)
 
-    def _on_app_list(self, answer: Any) -> None:
+    def _on_app_list(self, answer: object) -> None:
         self._is_refreshing = False
         self._update(answer)
 
@@ -257,9 +269,12 @@ class AppRouter:
     def _app_at(self, prefix: str) -> _App:
         if prefix not in self._apps:
             self._apps[prefix] = _App(prefix)
-            self._added()
-            self._routes.clear()
+            self._on_prefixes_changed()
         return self._apps[prefix]
+
+    def _on_prefixes_changed(self) -> None:
+        self._prefixes = sorted(self._apps, key=len, reverse=True)
+        self.generation += 1
 
     def _connect(self, app: _App, endpoint: str) -> AppConnection:
         process = app.processes[endpoint] = AppConnection(
@@ -268,50 +283,35 @@ class AppRouter:
         )  # fmt: skip
         return process
 
-    def route(self, site: str, path: str) -> tuple[_App, str, str] | None:
-        """Return (app, its prefix in the URL, rest of the path), or None if `path` is below no app's prefix.
+    def route(self, site: str, path: str) -> AppRoute | None:
+        """Return the route to the app with the longest prefix of `path`, or None if no prefix matches.
 
         `site` is the prefix of the requested site, and `path` must have no dot segments. An app at the site's
         root is not matched here, because pages take precedence over it: see `root_route`.
         """
-        if (key := (site, path)) in self._routes:
-            return self._routes[key]
-        name, found = site + path, None
-        for prefix in sorted(self._apps, key=len, reverse=True):
-            if len(prefix) > len(site) + 1 and (name + "/").startswith(prefix):
+        directory = f"{site}{path}/"
+        for prefix in self._prefixes:
+            if directory.startswith(prefix) and len(prefix) > len(site) + 1:
                 root = prefix[len(site) : -1]
-                found = self._apps[prefix], root, path[len(root) :]
-                break
-        if len(self._routes) >= _ROUTES_MAX:
-            self._routes.clear()
-        if len(name) <= NAME_MAX_BYTES:
-            self._routes[key] = found
-        return found
+                return AppRoute(self._apps[prefix], root, path[len(root) :])
+        return None
 
-    def root_route(self, site: str, path: str) -> tuple[_App, str, str] | None:
+    def root_route(self, site: str, path: str) -> AppRoute | None:
         """Return the route to the app at the site's root, or None if there is no such app."""
         app = self._apps.get(f"{site}/")
-        return (app, "", path) if app is not None and app.is_expected(monotonic()) else None
+        return AppRoute(app, "", path) if app is not None and app.is_expected(monotonic()) else None
 
-    async def answer(self, scope: Any, proto: Any, route: tuple[_App, str, str]) -> None:
+    async def answer(self, request: Exchange, route: AppRoute) -> None:
         """Forward a request to its app and wait until the response has been sent to the client."""
         answered = self._loop.create_future()
-        self.serve(scope, proto, route, answered)
+        self.serve(request, route, answered)
         # The HTTP server sends 500 if this coroutine returns before the response exists.
         await answered
 
-    def serve(
-        self,
-        scope: Any,
-        proto: Any,
-        route: tuple[_App, str, str],
-        answered: "asyncio.Future[None] | None" = None,
-    ) -> None:
+    def serve(self, request: Exchange, route: AppRoute, answered: asyncio.Future[None] | None = None) -> None:
         """Start to forward a request. The future `answered` is completed when the response is finished."""
-        app, root, path = route
-        visit = _AppCall(
-            app, proto, app_request(scope, root, path, self._own_origins, self._proxies), answered
-        )
+        message = app_request(request, route.root, route.path, self._own_origins, self._proxies)
+        visit = _AppCall(route.app, request, message, answered)
         if is_retryable(visit.request):
             self._submit(visit)
         else:
@@ -319,11 +319,11 @@ class AppRouter:
 
     async def _with_body(self, visit: _AppCall) -> None:
         request = visit.request
-        visit.body = body = BodyReader(visit.proto, request.size, _BODY_LIMITS)
+        visit.body = body = BodyReader(visit.exchange, request.size, _BODY_LIMITS)
         try:
             request.data = await self._read_first_part(body)
         except BodyFailed as error:
-            visit.proto.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
+            visit.exchange.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
             visit.settle()
             return
         request.more = not body.is_complete
@@ -433,11 +433,11 @@ class AppRouter:
         self._end(visit)
         if head.data:
             headers = filter_response_headers(head.headers, keeps_length=False)
-            visit.proto.response_bytes(head.status, headers, head.data)
+            visit.exchange.response_bytes(head.status, headers, head.data)
         else:
             # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
             keeps_length = visit.request.method == "HEAD" or head.status == 304
-            visit.proto.response_empty(
+            visit.exchange.response_empty(
                 head.status, filter_response_headers(head.headers, keeps_length=keeps_length)
             )
         visit.settle()
@@ -481,10 +481,10 @@ class AppRouter:
             text = "the process of the app at %s was lost while handling this request"
             _log.warning("%s %s: " + text, method, path, visit.app.prefix)
             body = builtin_pages.page("Bad gateway", "<p>The app stopped responding during this request.</p>")
-            visit.proto.response_str(502, PAGE_HEADERS, body)
+            visit.exchange.response_str(502, PAGE_HEADERS, body)
         else:
             why = "has too many requests" if reason == FULL else "is not running"
-            visit.proto.response_str(
+            visit.exchange.response_str(
                 503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(f"The app {why}.")
             )
         visit.settle()
@@ -509,7 +509,7 @@ class AppRouter:
                 self._leave(visit)
                 if not visit.is_answered:
                     visit.is_answered = True
-                    visit.proto.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
+                    visit.exchange.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
                     visit.settle()
 
     def _request_part(self, visit: _AppCall) -> None:
@@ -543,9 +543,9 @@ class AppRouter:
         try:
             if self._streams > _STREAMS_MAX:
                 text = builtin_pages.unavailable("This server is streaming too many app responses at once.")
-                visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
+                visit.exchange.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
             else:
-                await send_stream(visit.proto, head.status, headers, head.data, next_part)
+                await send_stream(visit.exchange, head.status, headers, head.data, next_part)
         except ClientGone:
             _log.debug("the client disconnected from the app at %s", visit.app.prefix)
         except DwsError as error:
@@ -565,11 +565,11 @@ class AppRouter:
             text = builtin_pages.unavailable(
                 f"This server has reached its limit of {_TUNNELS_MAX:,} open WebSockets."
             )
-            visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
+            visit.exchange.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
             visit.settle()
             return
         assert visit.process is not None
-        tunnel = Tunnel(visit.proto, visit.process, head)
+        tunnel = Tunnel(visit.exchange, visit.process, head)
         self._end(visit)
         tunnel.process.in_flight += 1
         task = self._begin_task(tunnel.run())
@@ -590,7 +590,7 @@ class AppRouter:
 
     async def _watch(self, visit: _AppCall) -> None:
         """Wait for the client to disconnect, then notify the app."""
-        await visit.proto.client_disconnect()
+        await visit.exchange.client_disconnect()
         visit.watch = None
         if visit.process is not None:
             visit.is_answered = True
@@ -604,7 +604,7 @@ class AppRouter:
         if process is not None:
             process.enqueue(AppLeave(call))
 
-    def _begin_task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def _begin_task(self, work: Coroutine[object, None, None]) -> "asyncio.Task[None]":
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._done)

@@ -4,8 +4,9 @@ Headers are handled as RFC 9110 requires of a proxy, and the app receives the cl
 """
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
+from dws.httpd.exchange import Exchange
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.messages import AppRequest
 
@@ -24,7 +25,11 @@ _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 def app_request(
-    scope: Any, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None = None
+    request: Exchange,
+    root: str,
+    path: str,
+    own_origins: frozenset[str],
+    proxies: TrustedProxies | None = None,
 ) -> AppRequest:
     """Build the message that forwards an HTTP request to an app. The router sets its request ID later.
 
@@ -36,7 +41,7 @@ def app_request(
     host = connection = ""
     size = 0
     kept = []
-    for field in scope.headers.items():
+    for field in request.headers.items():
         name = field[0]
         if name not in _HOP_BY_HOP:
             kept.append(field)
@@ -50,39 +55,41 @@ def app_request(
             size = -1
     if connection and connection not in _PLAIN_OPTIONS:
         kept = _end_to_end(kept, connection)
-    scheme = scope.scheme
+    scheme = request.scheme
     if own_origins and scheme == "http" and f"https://{host}" in own_origins:
         scheme = "https"
-    client = _client_behind(proxies, scope) if proxies else scope.client
+    client = _client_behind(proxies, request) if proxies else request.client
     host_part = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
     kept += (_VIA, ("forwarded", f'for="{client}"{host_part};proto={scheme}'))
-    request = AppRequest(0, scope.method, scheme, host, client, root, path, scope.query_string, kept, size)
+    message = AppRequest(
+        0, request.method, scheme, host, client, root, path, request.query_string, kept, size
+    )
     # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
-    if "/../" not in f"{scope.path}/":
-        request.raw_path = scope.raw_path
+    if "/../" not in f"{request.path}/":
+        message.raw_path = request.raw_path
     if connection and connection not in _PLAIN_OPTIONS and not size:
-        request.websocket = is_websocket_upgrade(scope)
-    return request
+        message.websocket = is_websocket_upgrade(request)
+    return message
 
 
-def _client_behind(proxies: TrustedProxies, scope: Any) -> str:
+def _client_behind(proxies: TrustedProxies, request: Exchange) -> str:
     """Return the original client's `address:port`. The port is 0 if it came through a reverse proxy."""
-    client: str = scope.client
+    client = request.client
     peer = client.rpartition(":")[0]
-    visitor = proxies.visitor(peer, scope.headers)
+    visitor = proxies.visitor(peer, request.headers)
     host = f"[{visitor}]" if ":" in visitor else visitor
     return client if host == peer else f"{host}:0"
 
 
-def is_websocket_upgrade(scope: Any) -> bool:
+def is_websocket_upgrade(request: Exchange) -> bool:
     """Return True for a WebSocket handshake (RFC 6455, 4.2.1). The app process checks key and version."""
     options = {
         (name, option.strip().lower())
-        for name, value in scope.headers.items()
+        for name, value in request.headers.items()
         if name in ("connection", "upgrade")
         for option in value.split(",")
     }
-    return options >= _WEBSOCKET and scope.method == "GET" and scope.http_version == "1.1"
+    return options >= _WEBSOCKET and request.method == "GET" and request.http_version == "1.1"
 
 
 def is_retryable(request: AppRequest) -> bool:

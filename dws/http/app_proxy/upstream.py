@@ -7,13 +7,15 @@ request. The app process can only send replies, so one message always awaits a r
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from dws import messages
 from dws.errors import Unreachable
 from dws.limits import MIB
-from dws.messages import AppTalk, AppTold
+from dws.messages import AppBody, AppGo, AppLeave, AppNext, AppRequest, AppTalk, AppTold
 from dws.sdk.transport.asyncio_rpc import LoopCalls
+
+AppItem = AppRequest | AppGo | AppBody | AppNext | AppLeave
 
 #: Flow control window: the request body bytes that may be sent before the app has consumed them.
 WINDOW_BYTES: Final = MIB
@@ -42,14 +44,14 @@ class AppConnection:
         self._calls = calls
         self._on_reply = on_reply
         self._on_failure = on_failure
-        self._items: list[Any] = []
+        self._items: list[AppItem] = []
         self._bytes = 0
         self._is_scheduled = False
         self._needs_probe = False
         self._outstanding = 0
         self._is_closed = False
 
-    def enqueue(self, item: Any) -> None:
+    def enqueue(self, item: AppItem) -> None:
         """Queue a request or control message for the app, to be sent with the current batch."""
         self._items.append(item)
         if len(self._items) < _BATCH_MAX_ITEMS:
@@ -57,7 +59,7 @@ class AppConnection:
         else:
             self._send()
 
-    def enqueue_data(self, item: Any) -> None:
+    def enqueue_data(self, item: AppRequest | AppBody) -> None:
         """Queue a message with request body bytes for the app, and send the batch at once if it is full."""
         self._bytes += len(item.data)
         self.enqueue(item)
@@ -96,7 +98,7 @@ class AppConnection:
         except Unreachable as error:
             self._loop.call_soon(self._on_failure, str(error))
 
-    def _replied(self, body: "memoryview | None", _: Any) -> None:
+    def _replied(self, body: "memoryview | None", _: object) -> None:
         self._outstanding -= 1
         if self._is_closed:
             return

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from time import monotonic
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -82,7 +81,11 @@ class Calls:
 class Visitor:
     """The server's side of a request."""
 
-    def __init__(self, body: bytes = b"") -> None:
+    scheme, client, query_string, path, raw_path = "http", "192.0.2.7:5001", "", "/shop/", "/shop/"
+
+    def __init__(self, method: str = "GET", body: bytes = b"") -> None:
+        self.method = method
+        self.headers = {"host": "example.org", "content-length": str(len(body))}
         self.answers: list[tuple[int, bytes | str]] = []
         self.is_received = True
         self._parts = [body] if body else []
@@ -108,20 +111,10 @@ class Visitor:
         return self._parts.pop(0)
 
 
-def scope(method: str = "GET", body: bytes = b"") -> Any:
-    fields = [("host", "example.org"), ("content-length", str(len(body)))]
-    return SimpleNamespace(
-        headers=SimpleNamespace(items=lambda: fields), method=method, scheme="http",
-        client="192.0.2.7:5001", query_string="", path="/shop/", raw_path="/shop/",
-    )  # fmt: skip
-
-
 def play(test: Callable[[AppRouter, Calls], Awaitable[None]], *endpoints: str, room: int = 8) -> None:
     async def main() -> None:
         calls: Any = Calls()
-        front = AppRouter(
-            asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None
-        )
+        front = AppRouter(asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset())
         refs = [AppRef("/shop/", "shop:app", "shop", endpoint, room, False) for endpoint in endpoints]
         calls.table = AppsAre(1, refs)
         front.tick(0.0)
@@ -133,10 +126,10 @@ def play(test: Callable[[AppRouter, Calls], Awaitable[None]], *endpoints: str, r
 
 
 def ask(front: AppRouter, method: str = "GET", body: bytes = b"") -> Visitor:
-    visitor = Visitor(body)
+    visitor = Visitor(method, body)
     route = front.route("", "/shop/cart")
     assert route is not None
-    front.serve(scope(method, body), visitor, route)
+    front.serve(visitor, route)
     return visitor
 
 
@@ -196,7 +189,7 @@ def test_running_apps_get_their_prefixes_reserved(reserved: Any, requested: list
     calls: Any = Calls()
     refs = [AppRef(at, "a:a", "a", ONE, 8, at == "/drained/") for at in ("/", "/shop/", "/drained/")]
     calls.table, seen = AppsAre(1, refs, reserved=reserved), []
-    AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None, seen.append).tick(0.0)
+    AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), seen.append).tick(0.0)
     assert seen == requested
 
 
@@ -204,7 +197,7 @@ def test_running_apps_get_their_prefixes_reserved(reserved: Any, requested: list
 def test_a_silent_balancer_leaves_the_apps_unknown(answer: Any, are_known: bool) -> None:
     calls: Any = Calls()
     calls.table = answer
-    front = AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None)
+    front = AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset())
     front.tick(0.0)
     assert front.are_known == are_known
 
@@ -345,3 +338,23 @@ def test_an_app_whose_only_process_left_a_message_unanswered_is_remembered() -> 
         assert isinstance(again, AppRequest) and again.call != old
 
     play(test, ONE)
+
+
+def test_generation_changes_when_a_prefix_is_added_or_removed() -> None:
+    calls: Any = Calls()
+    router = AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset())
+
+    def reserve(*prefixes: str) -> int:
+        calls.table = AppsAre(1, [], reserved=list(prefixes))
+        router.tick(0.0)  # learns the prefixes
+        router.tick(0.0)  # removes released ones
+        return router.generation
+
+    first = reserve("/shop/")
+    assert first > 0 and reserve("/shop/") == first
+    assert router.route("", "/shop/admin/a")[1:] == ("/shop", "/admin/a")
+    second = reserve("/shop/", "/shop/admin/")
+    assert second > first
+    assert router.route("", "/shop/admin/a")[1:] == ("/shop/admin", "/a")
+    assert reserve("/shop/admin/") > second
+    assert router.route("", "/shop/a") is None
