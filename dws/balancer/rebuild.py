@@ -230,7 +230,7 @@ class Rebuild:
             text += f"{timeout_s:.0f} s without a response"
         if not awaited and not self._read():
             missing = ", ".join([*self._skipped(), *self._never_connected()]) or "web servers"
-            text = f"no server could be read; waiting for {missing}: start them"
+            text = f"no web server has sent its list of pages yet; waiting for {missing}: start them"
         elif self._never_connected():
             text += f"; not connected: {', '.join(self._never_connected())}"
         return [Log("info", f"{text}. Ctrl-C cancels the rebuild without changing anything")]

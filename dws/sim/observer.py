@@ -121,7 +121,7 @@ class SimObserver:
         """Called when operations on a server's disk are durable or were refused (see each result's code)."""
 
     def let_through(self, server: Any, frame: bytes) -> None:
-        """Called when a web server accepts a job from the balancer to copy or delete pages."""
+        """Record that a web server has accepted a job from the balancer to copy or delete pages."""
 
     def request(
         self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None

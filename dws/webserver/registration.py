@@ -46,8 +46,8 @@ class Endpoints(Struct, frozen=True):
 
 
 class Greeting(Purpose, frozen=True):
-    """Identifies a web server's registration request, by the last balancer startup that the server knew of
-    when it sent the request: that startup's number (`epoch`) and random id (`nonce`)."""
+    """The label of a web server's request to register with the balancer. It notes which balancer start (by
+    its number, `epoch`, and its random id, `nonce`) the server knew of, to compare it with the reply."""
 
     epoch: int
     nonce: int

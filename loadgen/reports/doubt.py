@@ -72,8 +72,8 @@ def _busy_processes(report: RunRecord) -> list[tuple[By, str]]:
     return [
         (
             "generator",
-            f"{said}, and a Python process cannot use more than one. Raise --clients, on a machine with "
-            "enough cores.",
+            f"{said}, and a Python process cannot use more than one core. Raise --clients, on a machine "
+            "with enough cores.",
         )
     ]
 

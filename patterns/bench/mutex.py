@@ -78,7 +78,7 @@ def over_sockets(sizes: Iterable[int], seconds: float) -> None:
     print(f"\nReal sockets (ipc), one process per member, medians of {ROUNDS} runs of {seconds:g} s each.")
     host_load = f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f} at the start"
     print(f"Each member releases the lock as soon as it gets it. Host: {host_load}.")
-    print("\n| load | n | algorithm | messages per entry (theory) | wait, ms | entries/s |")
+    print("\n| contention | members | algorithm | messages per lock (theory) | wait, ms | locks/s |")
     print("| --- | ---: | --- | ---: | ---: | ---: |")
     for load in (ALL, ALONE):
         for size in sizes:

@@ -171,7 +171,8 @@ def test_one_that_was_left_out_and_answers_again_before_the_end_is_read() -> Non
     site.hello("web-2", record("/a", 9))
     site.wait(3 * CONFIG.rebuild_absent_s)
     assert site.result is None, "never a catalog made of nothing"
-    assert site.told("info", "no server could be read") and len(site.told("warning", "skipped")) == 2
+    assert site.told("info", "no web server has sent its list of pages")
+    assert len(site.told("warning", "skipped")) == 2
     site.silent.clear()
     site.wait(CONFIG.rebuild_quiet_s + 6.0)
     assert site.versions() == {"/a": make_version(7, 9)}
