@@ -117,3 +117,8 @@ LEVEL: Final = 2
 EXTRA_LEVEL: Final = 2
 #: The lowest feature level that supports Assemble.
 SPANS_LEVEL: Final = 2
+
+#: The default and the minimum memory budget for the cache of one HTTP or S3 process. Below the minimum, a
+#: large `_headers` file or a download's read-ahead would not fit.
+CACHE_BYTES: Final = 256 * MIB
+CACHE_MIN_BYTES: Final = 32 * MIB

@@ -219,6 +219,7 @@ class Locate(_Message, tag="locate"):
     table: U64 = 0
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
     place: Place = ""  # the reader's location
+    with_records: bool = False
 
 
 class Located(_Message, tag="located"):
@@ -239,6 +240,8 @@ class Located(_Message, tag="located"):
     # The prefixes of private pages, for nodes that serve HTTP. Sent together with `servers`.
     private: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] = []
     shown: Mark | None = None  # the balancer's position at this lookup; set only while cache leases exist
+    # The metadata of each page that exists, in order. Empty unless the request set `with_records`.
+    records: Annotated[list[Record], Meta(max_length=LOCATE_MAX_NAMES)] = []
 
 
 class Later(_Message):

@@ -37,6 +37,14 @@ _BACKOFF_MAX_S: Final = 1.0
 NOT_IN_SYNC: Final = "the servers that may store the page are not in sync with the balancer yet"
 
 
+class Replaced(Unavailable):
+    """The page version that a caller wanted has been replaced or removed since the caller looked it up."""
+
+
+def replaced(name: str) -> Replaced:
+    return Replaced(f"{name} was replaced while it was read")
+
+
 class Page(Struct, gc=False):
     """One version of a page: its size, its digests, and the numbers of its servers, best first."""
 
@@ -404,10 +412,6 @@ class ReadPages(LocatePages):
 def not_found(names: list[str]) -> NotFound:
     more = f" and {len(names) - 5} more" if len(names) > 5 else ""
     return NotFound(f"no such page: {', '.join(names[:5])}{more}")
-
-
-def replaced(name: str) -> Unavailable:
-    return Unavailable(f"{name} was replaced while it was read")
 
 
 def no_live_copy(name: str, later: Later) -> Unavailable:

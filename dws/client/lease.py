@@ -1,25 +1,25 @@
 """The client side of a read lease: the balancer's promise to report page changes before they take effect.
 
-While the lease lasts, cached locations are current, and so is the cached fact that a page does not exist.
-This requires a clock that keeps running during suspend, and is at most 10 % slower than the balancer's.
+While the lease lasts, an earlier lookup stays current until the balancer reports a change to one of its
+names, including a name that had no page. This is how every cached lookup of an HTTP process is invalidated.
+It requires a clock that keeps running during suspend, and is at most 10 % slower than the balancer's.
 
-    hold = lease.poll(now)          # after each `answered`, and when `find` returns None; send the result
+    hold = lease.poll(now)          # after each `answered`, and when `covers` is False; send the result
     lease.answered(answer, now)     # once for each lease request (Hold) that `poll` returned
-    lease.learn(names, located, now)
 
 Changes to the balancer's catalog of pages are numbered, and a lookup reply carries the last number that it
-includes. A page is not cached if a later change to it is known, whether pending or already applied.
+includes. A lookup is outdated if a later change to one of its names is known, whether pending or applied.
 """
 
 from collections import OrderedDict
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from dws.client.locations import Locations, PageLocation
+from dws.client.lookup import Lookup
 from dws.errors import BadRequest, DwsError, NotAllowed
 from dws.limits import LEASE_MAX_S
-from dws.messages import Error, Held, Hold, Located, Mark
+from dws.messages import Error, Held, Hold, Mark
 
 #: A later reply could only grant a lease that has already expired.
 HOLD_TIMEOUT_S: Final = LEASE_MAX_S
@@ -27,26 +27,22 @@ HOLD_TIMEOUT_S: Final = LEASE_MAX_S
 _USED_SHARE: Final = 0.9
 #: The lease is released after this long without a read.
 IDLE_S: Final = 10.0
-#: How long a location is cached. Replicas move, and hot pages gain replicas, without any invalidation.
-LOCATION_S: Final = 5.0
 #: The retry backoff after a failure, and after a permanent refusal.
 _RETRY_S: Final = 0.5
 _REFUSED_RETRY_S: Final = 60.0
-#: The maximum number of missing pages, and of changed pages, that are tracked. The oldest are evicted first.
+#: The maximum number of changed pages that are tracked. The oldest are evicted first.
 NAMES_MAX: Final = 10_000
 
 
 class Lease:
-    """A cache of page locations that the balancer keeps current, by sending invalidations, for a set time.
+    """A record of the page changes that the balancer has reported, which is complete for a set time.
 
     `holder` identifies this process to the balancer: 16 random bytes, new at each start.
     """
 
     def __init__(self, holder: bytes) -> None:
-        self.locations = Locations(LOCATION_S)
         self._holder = holder
         self._serial = 0
-        self._absent: OrderedDict[str, None] = OrderedDict()
         self._heard: Mark | None = None
         self._changed: OrderedDict[str, int] = OrderedDict()
         """Maps a page to the balancer's number for its last change. Older lookup replies are not cached."""
@@ -60,40 +56,25 @@ class Lease:
         self._is_wanted = False
         """True if the last request to the balancer asked for a cache lease, False if it gave the lease up."""
 
-    def find(self, names: Sequence[str], now: float) -> list[PageLocation | None] | None:
-        """Return the cached location of each page (None if missing), or None if a lookup is needed."""
+    def covers(self, lookups: Sequence[Lookup], now: float) -> bool:
+        """Return True if the balancer would still give the same page versions for these earlier lookups."""
         self._read_at = now
-        if now >= self.until:
-            return None
-        pages: list[PageLocation | None] = []
-        for name in names:
-            if name in self._absent:
-                pages.append(None)
-            elif found := self.locations.find((name,), now):
-                pages += found
-            else:
-                return None
-        return pages
-
-    def learn(self, names: Sequence[str], located: Located, now: float) -> None:
-        """Cache the pages of a lookup reply, unless they are outdated. The reply may be arbitrarily late."""
-        shown, heard = located.shown, self._heard
-        if shown is None or heard is None or (shown.start, shown.states) != (heard.start, heard.states):
-            return
-        for name, page in zip(names, located.pages, strict=True):
-            if shown.decision < self._changed.get(name, self._others_changed):
+        heard = self._heard
+        if now >= self.until or heard is None:
+            return False
+        for lookup in lookups:
+            shown = lookup.shown
+            if shown is heard:
                 continue
-            if page is None:
-                self._absent[name] = None
-            else:
-                self.locations.learn((name,), (page,), self.locations.begin(now))
-        while len(self._absent) > NAMES_MAX:
-            self._absent.popitem(last=False)
-
-    def forget(self, names: Collection[str]) -> None:
-        self.locations.forget(names)
-        for name in names:
-            self._absent.pop(name, None)
+            if shown is None or shown.start != heard.start or shown.states != heard.states:
+                return False
+            if shown.decision < heard.decision:
+                for name in lookup.names:
+                    if shown.decision < self._changed.get(name, self._others_changed):
+                        return False
+            # No change up to `heard` concerns this lookup, so the next check can start from there.
+            lookup.shown = heard
+        return True
 
     def poll(self, now: float) -> Hold | None:
         """Return the cache lease request to send now, if any. It unblocks writes that await this cache."""
@@ -128,14 +109,12 @@ class Lease:
         return Hold(self._holder, self._serial, self._heard, lease_s)
 
     def _apply_invalidations(self, held: Held) -> None:
-        self._heard = held.told
+        if held.told != self._heard:
+            self._heard = held.told
         if held.names is None:
-            self.locations.clear()
-            self._absent.clear()
             self._changed.clear()
             self._others_changed = held.told.decision
             return
-        self.forget(held.names)
         for name in held.names:
             self._changed[name] = held.told.decision
             self._changed.move_to_end(name)

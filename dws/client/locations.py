@@ -40,9 +40,13 @@ class LookupStart(NamedTuple):
 
 
 class _Location(Struct, gc=False):
-    """A cached page location. `found` is None if unusable; `heard` is the logical time of the reply."""
+    """A cached page location. `found` is None if unusable; `heard` is the logical time of the reply.
+
+    `version` is 0 for a missing page, and None if overlapping lookups disagreed.
+    """
 
     found: PageLocation | None
+    version: int | None
     asked: LookupStart
     heard: int
     reads: int = 0
@@ -80,29 +84,24 @@ class Locations:
                 return None
             heard = location.heard
             version, size, digest, list_digest, holders = location.found
-            holders = self._rotate_replicas(location, holders)
+            if self._failed:
+                asked = location.asked.moment
+                holders = [holder for holder in holders if self._failed.get(holder, 0) <= asked]
+            location.reads += 1
+            holders = rotate_replicas(holders, location.reads, self.nearness)
             if not holders:
                 return None
             located.append((version, size, digest, list_digest, holders))
         return located or None
 
-    def _rotate_replicas(self, location: _Location, holders: list[int]) -> list[int]:
-        """Rotate the replicas to spread reads, and drop servers that have failed since the lookup.
-
-        Servers farther away than the balancer's first choice come last. The balancer itself chooses a distant
-        server only if the near ones are busy.
-        """
-        if self._failed:
-            asked = location.asked.moment
-            holders = [holder for holder in holders if self._failed.get(holder, 0) <= asked]
-        location.reads += 1
-        farther = []
-        if (nearness := self.nearness) and holders:
-            least = nearness.get(holders[0], 0)
-            farther = [holder for holder in holders if nearness.get(holder, 0) < least]
-            holders = [holder for holder in holders if holder not in farther]
-        first = location.reads % len(holders) if holders else 0
-        return holders[first:] + holders[:first] + farther
+    def confirms(self, versions: Iterable[tuple[str, int]], now: float, max_age_s: float = inf) -> bool:
+        """Return True if each page had this version (0: none) at its last lookup, which is recent enough."""
+        since_s = now - min(max_age_s, self._max_stale_s)
+        for name, version in versions:
+            location = self._known.get(name)
+            if location is None or location.version != version or location.asked.at_s < since_s:
+                return False
+        return True
 
     def failed(self, server: int) -> None:
         """Record that a server failed a read, so that cached locations skip it."""
@@ -119,11 +118,13 @@ class Locations:
         for name, page in zip(names, pages, strict=True):
             old = self._known.get(name)
             found = page if page is not None and page[HOLDERS] else None
+            version = page[VERSION] if page else 0
             if asked.moment < (self._forgot if old is None else old.heard):
-                if old and old.found and page and old.found[VERSION] == page[VERSION]:
+                if old is not None and old.version == version and (old.found or not found):
                     continue
-                found = None
-            self._keep(name, _Location(found, asked, self._moment))
+                self._keep(name, _Location(None, None, asked, self._moment))
+            else:
+                self._keep(name, _Location(found, version, asked, self._moment))
 
     def saw(self, versions: Mapping[str, int]) -> None:
         """Evict pages whose cached version differs from `versions`, in which 0 means a missing page."""
@@ -164,6 +165,21 @@ class Locations:
     def check(self) -> None:
         assert len(self._known) <= self._pages_max and self._bytes <= self._bytes_max
         assert self._bytes == sum(_size(name, location) for name, location in self._known.items())
+
+
+def rotate_replicas(holders: list[int], turn: int, nearness: Mapping[int, int]) -> list[int]:
+    """Rotate a page's replicas by `turn` positions, to spread reads that reuse one lookup.
+
+    Servers farther away than the balancer's first choice come last. The balancer itself chooses a distant
+    server only if the near ones are busy.
+    """
+    farther = []
+    if nearness and holders:
+        least = nearness.get(holders[0], 0)
+        farther = [holder for holder in holders if nearness.get(holder, 0) < least]
+        holders = [holder for holder in holders if holder not in farther]
+    first = turn % len(holders) if holders else 0
+    return holders[first:] + holders[:first] + farther
 
 
 def _size(name: str, location: _Location) -> int:

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.client.lease import Lease
 from dws.client.locations import Locations
 from dws.errors import DwsError, TimedOut, Unreachable, from_code
 from dws.limits import DIRECT_MAX_BYTES
@@ -59,11 +58,13 @@ class Directory:
         self.place = place
         self.locations = Locations(max_stale_s) if max_stale_s else None
         """The location cache, or None if every read queries the balancer."""
-        self.lease: Lease | None = None
-        """This process's location cache that the balancer keeps current with invalidations, if any."""
         self.epoch = 0
         self.table = 0
         self.servers: dict[int, ServerRef] = {}
+        self.nearness: dict[int, int] = {}
+        """How close each server is to this client (higher is closer). Empty if `place` is not set."""
+        self.private: tuple[str, ...] | None = None
+        """The prefixes of pages that HTTP clients need a token to read, or None before the first lookup."""
         self._penalties: dict[int, _Penalty] = {}
         self._lines: dict[int, Line] = {}
         self._lines_up: dict[int, Line] = {}
@@ -96,12 +97,15 @@ class Directory:
             in_use = {number for number, line in lines if line.users}
             kept = [server for server in self.servers.values() if server.number in in_use]
             self.servers = {server.number: server for server in (*kept, *located.servers)}
-            for locations in self._caches() if self.place else ():
-                locations.nearness = {s.number: nearness(s.place, self.place) for s in located.servers}
-
-    def _caches(self) -> list[Locations]:
-        leased = self.lease.locations if self.lease is not None else None
-        return [each for each in (self.locations, leased) if each is not None]
+            if self.place:
+                self.nearness = {each.number: nearness(each.place, self.place) for each in located.servers}
+            private = tuple(located.private)
+            if self.locations is not None:
+                self.locations.nearness = self.nearness
+                if self.private not in (None, private):
+                    # A stale page may have been removed before its prefix became public.
+                    self.locations.clear()
+            self.private = private
 
     def penalize(self, server: int, now: float) -> None:
         last = self._penalties.get(server)
@@ -111,8 +115,8 @@ class Directory:
             # Only a failure after the penalty has ended doubles it, so concurrent failures count once.
             last.length_s = min(_PENALTY_MAX_S, 2 * last.length_s)
             last.until = now + last.length_s
-        for locations in self._caches():
-            locations.failed(server)
+        if self.locations is not None:
+            self.locations.failed(server)
 
     def changed(self, names: Iterable[str]) -> None:
         """Evict cached locations of pages that this client has written or removed, or has tried to."""

@@ -4,9 +4,8 @@ from collections import deque
 from math import inf
 from typing import Any
 
-from dws.client.download import LocatePages, Page, report_corruption
+from dws.client.download import LocatePages, Page, Replaced, report_corruption
 from dws.client.operation import Directory, Send
-from dws.errors import Unavailable
 from dws.messages import DigestList, ReadData
 from dws.page_reading import PageReading, WrongBytes
 from patterns.line import LATE_S, Share
@@ -74,7 +73,7 @@ class StreamPage(LocatePages):
         if self._reading is not None and self.page is not None and page.version != self.page.version:
             if self._reading.has_begun or self._span is not None:
                 text = "was replaced while it was being read, and no server has the old version"
-                self.fail(Unavailable(f"{page.name} {text}"))
+                self.fail(Replaced(f"{page.name} {text}"))
                 return []
             self._reading, self.digests, self._since_round = None, b"", self._round
         self.page = page

@@ -7,68 +7,61 @@ request:
 - Any method except GET and HEAD counts as a write. A cross-site write is refused, and in a cluster with keys
   a write requires a token for its path: `dws token --write /_dws/NAME`.
 - A read requires a token if the operator has made the path private. A route that must never be public calls
-  `self.permission.check_read(scope, ["/_dws/"], path)` first.
+  `self.permission.check_read(request, ["/_dws/"], path)` first.
 
 Raise HttpError to end a request with an error. Apps get no such write checks, even for cross-site forms.
 """
 
 import asyncio
-import logging
+from contextlib import suppress
 from time import monotonic
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.auth.keyring import Keyring
+from dws.cache import Cache
 from dws.errors import DwsError
 from dws.http.app_proxy.reservations import AppReservations
 from dws.http.app_proxy.router import AppRouter
-from dws.http.app_proxy.translate import is_websocket_upgrade
-from dws.http.auth.permission import HttpError, Permission, send_error
+from dws.http.auth.permission import Permission
 from dws.http.content import builtin_pages
-from dws.http.content.builtin_pages import JSON_HEADERS, PREFLIGHT
-from dws.http.content.urls import (
-    HEALTH,
-    HEALTH_PATHS,
-    VERSIONS,
-    is_normalized,
-    is_reserved,
-    names_read_by,
-    normalize_path,
-)
+from dws.http.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
+from dws.http.content.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_reserved, normalize_path
 from dws.http.deploys import DeployHandler
-from dws.http.static.handler import SiteHandler, send_page
-from dws.http.static.response_cache import ResponseCache
+from dws.http.static.pipeline import READS, Pipeline
 from dws.http.uploads import UploadHandler
 from dws.httpd.access_log import AccessLog
+from dws.httpd.eager import run_eagerly
+from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ALLOW, TEXT_HEADERS
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
+from dws.limits import CACHE_BYTES
 from dws.releases import DEPLOY
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.leader_rpc import LeaderCalls
-from dws.sdk.transport.lease_keeper import lease_clock
-
-_log = logging.getLogger(__name__)
 
 _TICK_S: Final = 1.0
+_WRITES: Final = ("PUT", "DELETE")
 
 
 class Application:
-    """The base class for request handling in gateways and web servers. Subclasses create the page handler
-    (`site`) and add their own routes.
+    """The base class for request handling in gateways and web servers. Subclasses create the
+    `pipeline`, which serves pages and apps, and add their own routes.
 
     Args:
         own_hosts: The host names and origins from which the CSRF check accepts browser writes.
         keyring: The cluster's encryption and token-signing keys, if it has any.
         max_stale_s: The maximum staleness of the pages served.
+        cache_bytes: The memory budget of everything that the process caches.
     """
 
     calls: LeaderCalls
     runner: LoopRunner
-    site: SiteHandler
+    pipeline: Pipeline
 
     def __init__(
         self,
@@ -78,13 +71,14 @@ class Application:
         keyring: Keyring | None = None,
         max_stale_s: float = 0.0,
         place: str = "",
+        cache_bytes: int = CACHE_BYTES,
     ) -> None:
         self.name = name
         self.balancer = balancer
         self.permission = Permission(keyring, own_hosts)
         self.access_log: AccessLog | None = None
         self.proxies = TrustedProxies()
-        self.response_cache = ResponseCache(lease_clock)
+        self.cache = Cache(cache_bytes)
         self._own_hosts = own_hosts
         self._health = msgspec.json.encode({"status": "healthy", "server": name})
         self._keyring = keyring
@@ -111,7 +105,7 @@ class Application:
         """Return the reason why this process cannot serve anything, or "" if it is healthy."""
         return ""
 
-    async def handle_reserved(self, path: str, scope: Any, proto: Any) -> bool:
+    async def handle_reserved(self, path: str, request: Exchange) -> bool:
         """Handle an authorized request for a subclass's route below /_dws/. Return False if none matches."""
         return False
 
@@ -124,17 +118,14 @@ class Application:
         self._deploys = DeployHandler(AsyncClient(self.runner))
         self._reservations = AppReservations(loop, AsyncClient(self.runner))
         self.apps = AppRouter(
-            loop, self.calls, self.balancer, self._own_hosts, self.response_cache.clear,
-            self._reservations.reserve, self.proxies,
-        )  # fmt: skip
+            loop, self.calls, self.balancer, self._own_hosts, self._reservations.reserve, self.proxies
+        )
         self.start(loop)
-        self.site.rest = self._to_root_app
-        self.site.is_hidden = lambda site, path: self.apps.route(site, path) is not None
         self._tick()
 
     def ending(self) -> None:
         """Begin a graceful shutdown. Called before the server waits for responses to finish."""
-        self.site.holding.release()
+        self.pipeline.lease.release()
         self.apps.ending()
         self._uploads.ending()
 
@@ -150,9 +141,15 @@ class Application:
         self.tick(now)
         self.apps.tick(now)
         if self.apps:
-            self.site.learn_private()
+            run_eagerly(self._learn_private())
         self._check_key_mismatch()
         self._timer = self._loop.call_later(_TICK_S, self._tick)
+
+    async def _learn_private(self) -> None:
+        """Keep the list of private prefixes current for requests to apps, which look up no page."""
+        with suppress(DwsError):
+            # A request that needs the list repeats the lookup and reports the error.
+            await self.pipeline.lookups.learn_private()
 
     def _check_key_mismatch(self) -> None:
         if self.calls.expired != self._expired:
@@ -161,111 +158,74 @@ class Application:
         if self._key_mismatches.given_up():
             self.calls.drop(self.calls.balancer)
 
-    def begin(self, scope: Any, proto: Any) -> bool:
-        """Try to handle the request without creating an asyncio task. Return False if it needs one."""
-        if self.response_cache.answer(scope):
+    def begin(self, request: Exchange, _: Exchange) -> bool:
+        """Pass a read of site content to the pipeline, without a task. Return False for other requests."""
+        path = normalize_path(request.path)
+        if request.method in READS and self.apps.are_known and _is_content(path):
+            run_eagerly(self.pipeline.serve(request, path))
             return True
-        if not self.apps.are_known:
-            return False
-        if self.apps:
-            if (route := self.apps.route(self.site.root_of(scope), scope.path)) is not None:
-                # Paths that may be private or are not normalized need the full checks.
-                if self.site.is_open and is_normalized(scope.path):
-                    self.apps.serve(scope, proto, route)
-                    return True
-                return False
-            if scope.path.startswith(VERSIONS):
-                return False
-        return self.site.begin(scope, proto)
+        return False
 
-    async def __rsgi__(self, scope: Any, proto: Any) -> None:
+    async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
         try:
-            await self._route(scope.method, scope, proto)
-        except HttpError as error:
-            send_error(proto, scope.method, error)
+            await self._route(request, normalize_path(request.path))
         except ClientGone:
             raise
-        except DwsError as error:
-            self.site.not_now(proto, error)
-        except Exception:
-            _log.exception("%s %s", scope.method, ascii(scope.path[:200]))
-            proto.response_str(500, TEXT_HEADERS, f"internal server error; see the log of {self.name}\n")
+        except Exception as error:
+            self.pipeline.send_failure(request, error)
 
-    async def _route(self, method: str, scope: Any, proto: Any) -> None:
-        path = normalize_path(scope.path)
-        if not self.apps.are_known and (not is_reserved(path) or path.startswith(VERSIONS)):
+    async def _route(self, request: Exchange, path: str) -> None:
+        method = request.method
+        if _is_content(path) and not self.apps.are_known:
             # Otherwise an app's data could be served, and a PUT to an app would become a page.
             await self.apps.refresh()
-        if not is_reserved(path) and self.apps and await self._to_app(path, scope, proto):
-            return
-        if method == "OPTIONS":
-            proto.response_empty(204, PREFLIGHT)
+        if (method in READS and _is_content(path)) or self._is_for_app(request, path):
+            await self.pipeline.serve(request, path)
+        elif method == "OPTIONS":
+            request.response_empty(204, PREFLIGHT)
         elif is_reserved(path):
-            await self._authorize(path, method, scope)
-            if not await self.handle_reserved(path, scope, proto):
-                await self._shared_route(path, method, scope, proto)
-        elif method in ("GET", "HEAD"):
-            await self.site.answer(scope, proto)
-        elif method in ("PUT", "DELETE"):
-            await self._uploads.handle(scope, proto, self.site.root_of(scope) + path)
-        elif route := self.apps.root_route(site := self.site.root_of(scope), path):
-            # A GET reaches this app through `site.answer`, which makes the same checks.
-            await self.site.check_token_and_password(scope, site + path)
-            await self.apps.answer(scope, proto, route)
+            await self._authorize(request, path)
+            if not await self.handle_reserved(path, request):
+                await self._shared_route(request, path)
+        elif method in _WRITES:
+            await self._uploads.handle(request, self.pipeline.root_of(request) + path)
         else:
-            proto.response_str(405, [*TEXT_HEADERS, ALLOW], f"method {method[:20]} is not allowed\n")
+            request.response_str(405, [*TEXT_HEADERS, ALLOW], f"method {method[:20]} is not allowed\n")
 
-    async def _to_app(self, path: str, scope: Any, proto: Any) -> bool:
-        """Forward the request if `path` is below an app's prefix. Return True if it was forwarded."""
-        site = self.site.root_of(scope)
-        route = self.apps.route(site, path)
-        if route is not None:
-            await self.site.check_token(scope, site + path)
-            self._authorize_websocket(scope, site + path)
-            await self.apps.answer(scope, proto, route)
-        return route is not None
+    def _is_for_app(self, request: Exchange, path: str) -> bool:
+        """Return True if the path is below an app's prefix, or only the app at `/` can handle the method."""
+        if not self.apps or is_reserved(path):
+            return False
+        root, is_for_pages = self.pipeline.root_of(request), request.method in (*_WRITES, "OPTIONS")
+        return bool(self.apps.route(root, path) or (not is_for_pages and self.apps.root_route(root, path)))
 
-    async def _to_root_app(self, scope: Any, proto: Any, path: str) -> bool:
-        """Forward a request that matches no page to the app mounted at `/`. Return False if there is none."""
-        site = self.site.root_of(scope)
-        route = self.apps.root_route(site, path)
-        if route is not None:
-            self._authorize_websocket(scope, site + path)
-            await self.apps.answer(scope, proto, route)
-        return route is not None
-
-    def _authorize_websocket(self, scope: Any, name: str) -> None:
-        """Raise HttpError for a cross-site WebSocket to a private path.
-
-        Browsers let any site open a WebSocket and read from it, and they send the cached password.
-        """
-        if is_websocket_upgrade(scope) and self.site.is_private(name):
-            self.permission.check_origin(scope)
-
-    async def _authorize(self, path: str, method: str, scope: Any) -> None:
+    async def _authorize(self, request: Exchange, path: str) -> None:
         """Raise HttpError unless the request is allowed. Runs before every route below /_dws/."""
         if path not in HEALTH_PATHS:
-            await self.site.check_read(scope, *names_read_by(path))
-        if method not in ("GET", "HEAD"):
-            self.permission.check_write(scope, path)
+            route = await self.pipeline.resolver.reserved(path, self.permission.has_keys)
+            self.pipeline.authorize(request, route)
+        if request.method not in READS:
+            self.permission.check_write(request, path)
 
-    async def _shared_route(self, path: str, method: str, scope: Any, proto: Any) -> None:
-        if method in ("POST", "PUT") and path.startswith(f"{DEPLOY}/") and path.endswith("/"):
-            await self._deploys.handle(scope, proto, path)
-        elif method not in ("GET", "HEAD"):
+    async def _shared_route(self, request: Exchange, path: str) -> None:
+        if request.method in ("POST", "PUT") and path.startswith(f"{DEPLOY}/") and path.endswith("/"):
+            await self._deploys.handle(request, path)
+        elif request.method not in READS:
             allow = ("allow", "GET, HEAD, OPTIONS")
-            proto.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} is read-only\n")
-        elif path.startswith(VERSIONS) and self.apps.route("", names_read_by(path)[-1]) is None:
-            # Pages below an app's prefix are never served directly, because the app may store data there.
-            await self.site.version(scope, proto, path)
+            request.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} is read-only\n")
         elif path == HEALTH and (reason := await self.health_error()):
             body = {"status": "unhealthy", "server": self.name, "reason": reason}
-            proto.response_bytes(503, [*JSON_HEADERS, builtin_pages.RETRY_AFTER], msgspec.json.encode(body))
+            request.response_bytes(503, [*JSON_HEADERS, builtin_pages.RETRY_AFTER], msgspec.json.encode(body))
         elif path in (HEALTH, "/_dws/livez"):
-            proto.response_bytes(200, JSON_HEADERS, self._health)
+            request.response_bytes(200, JSON_HEADERS, self._health)
         elif path != "/_dws/readyz":
-            send_page(proto, method, 404, builtin_pages.not_found(path))
+            request.response_str(404, PAGE_HEADERS, builtin_pages.not_found(path))
         elif reason := await self.readiness_error():
-            proto.response_str(503, [*TEXT_HEADERS, builtin_pages.RETRY_AFTER], f"{reason}\n")
+            request.response_str(503, [*TEXT_HEADERS, builtin_pages.RETRY_AFTER], f"{reason}\n")
         else:
-            proto.response_str(200, TEXT_HEADERS, "ok\n")
+            request.response_str(200, TEXT_HEADERS, "ok\n")
+
+
+def _is_content(path: str) -> bool:
+    """Return True if the path can name a page: it belongs to a site, or is a version URL."""
+    return not is_reserved(path) or path.startswith(VERSIONS)

@@ -17,13 +17,15 @@ from dws.auth.keyring import keyring_of
 from dws.http.application import Application
 from dws.http.auth.csrf import own_hosts
 from dws.http.monitoring.usage_reports import VisitReporter
-from dws.http.static.handler import SiteHandler
 from dws.http.static.local_store import LocalStore
+from dws.http.static.pipeline import Pipeline
+from dws.http.static.routes import PageTarget
 from dws.httpd.access_log import access_log_of
 from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.server import listeners_for, run_http
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.workers import Worker, run_workers
+from dws.limits import CACHE_BYTES
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.runtime.endpoints import advertised, announce, withdraw
 from dws.stores.atomic_files import write_atomic
@@ -52,12 +54,16 @@ class EndpointSettings(Struct, frozen=True):
     listings: bool = False
     keys: Path | None = None
     place: str = ""
+    cache_bytes: int = CACHE_BYTES
 
 
 class Endpoint(Application):
     def __init__(self, settings: EndpointSettings, reader: PageReader) -> None:
         hosts, keyring = own_hosts(settings.host), keyring_of(settings.keys)
-        super().__init__(settings.name, settings.balancer, hosts, keyring, place=settings.place)
+        super().__init__(
+            settings.name, settings.balancer, hosts, keyring, place=settings.place,
+            cache_bytes=settings.cache_bytes,
+        )  # fmt: skip
         self._server = settings.server
         self._reader = reader
         self._listings = settings.listings
@@ -65,17 +71,10 @@ class Endpoint(Application):
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._reporter = VisitReporter(self.calls, self._server)
         self._local = LocalStore(loop, self._reader, self._reporter.tally.damage)
-        self.site = SiteHandler(
-            loop,
-            self.calls,
-            self.balancer,
-            runner=self.runner,
-            books=self,
-            replays=self.response_cache,
-            local=self._local,
-            listings=self._listings,
-            permission=self.permission,
-        )
+        self.pipeline = Pipeline(
+            self.calls, self.runner, self.balancer, self.cache, self.apps, self.permission, self,
+            local=self._local, listings=self._listings,
+        )  # fmt: skip
 
     def tick(self, now: float) -> None:
         self._reporter.report()
@@ -91,15 +90,20 @@ class Endpoint(Application):
 
     # -- MetricsRecorder -------------------------------------------------------------------------
 
-    def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
-        tally = self._reporter.tally
-        tally.visit(name, 1, size_bytes, demand=int(is_first))
-        tally.took(seconds)
+    def served(self, target: PageTarget, size_bytes: int, began: float, is_first: bool) -> None:
+        tally, name = self._reporter.tally, target.counted_name
+        tally.took(time.monotonic() - began)
+        if name == target.page.name:
+            tally.visit(name, 1, size_bytes, demand=is_first)
+        else:
+            # Visitors know a file of a release by its URL, but extra copies are made of the stored page.
+            tally.visit(name, 1, size_bytes)
+            tally.visit(target.page.name, 0, 0, demand=is_first)
 
-    def fetched(self, seconds: float) -> None:
+    def fetched(self, began: float) -> None:
         """Do nothing for a page fetched from another server, because that server has counted the request."""
 
-    def redirected(self, seconds: float) -> None:
+    def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
         """Do nothing: a web server never redirects to another server."""
 
     def failed(self) -> None:
@@ -153,7 +157,7 @@ def _run(
     certificate = certificate_of(settings.http.tls_cert, settings.http.tls_key)
     app_settings = EndpointSettings(
         settings.name, settings.server, settings.balancer, advertised(settings.bind, settings.advertise),
-        settings.http.listings, settings.keys, settings.place,
+        settings.http.listings, settings.keys, settings.place, settings.http.cache_bytes,
     )  # fmt: skip
     with closing(SharedPageReader(settings.data)) as reader:
         app = Endpoint(app_settings, reader)

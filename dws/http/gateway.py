@@ -16,7 +16,8 @@ import socket
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final
+from time import monotonic
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -28,16 +29,19 @@ from dws.http.application import Application
 from dws.http.auth.csrf import own_hosts
 from dws.http.content.builtin_pages import JSON_HEADERS
 from dws.http.content.urls import INDEX, WHY, name_error_status, page_name_error
+from dws.http.monitoring.choices import BY_BALANCER, FROM_CACHE, ROTATED, ChoiceSampler
 from dws.http.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.monitoring.usage_reports import VisitReporter
-from dws.http.static.handler import SiteHandler
+from dws.http.static.pipeline import Pipeline
+from dws.http.static.routes import PageTarget
 from dws.httpd.access_log import access_log_of
 from dws.httpd.certificates import certificate_of, url_of
+from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, Headers
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.workers import Worker, run_workers
-from dws.limits import NAME_MAX_BYTES
+from dws.limits import CACHE_BYTES, NAME_MAX_BYTES
 from dws.messages import Because, Ping, Why, to_plain
 from dws.names import format_version
 from dws.runtime.endpoints import advertised, announce, withdraw
@@ -65,8 +69,9 @@ class Gateway(Application):
         max_stale_s: float = 0.0,
         place: str = "",
         redirects: GatewayStats | None = None,
+        cache_bytes: int = CACHE_BYTES,
     ) -> None:
-        super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place)
+        super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place, cache_bytes)
         self.url = ""
         """The gateway's public URL, once it is known."""
         self._redirects = redirects
@@ -76,30 +81,23 @@ class Gateway(Application):
         self._reporters: dict[int, VisitReporter] = {}
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        leads = self._redirect_headers if self._mode == REDIRECT else None
-        self.site = SiteHandler(
-            loop,
-            self.calls,
-            self.balancer,
-            runner=self.runner,
-            books=self,
-            replays=self.response_cache,
-            leads=leads,
-            sites=self._sites,
-            listings=self._listings,
-            url=self.url,
-            permission=self.permission,
-        )
+        self.pipeline = Pipeline(
+            self.calls, self.runner, self.balancer, self.cache, self.apps, self.permission, self,
+            redirector=self._redirect_headers if self._mode == REDIRECT else None, sites=self._sites,
+            listings=self._listings, url=self.url,
+        )  # fmt: skip
+        self._choices = ChoiceSampler(self.calls.directory)
         self._monitoring = MonitoringRoutes(
-            self.calls, self.balancer, self.name, self.site.is_private, self._redirects
-        )
+            self.calls, self.balancer, self.name, self.pipeline.resolver.is_private, self._redirects,
+            self._choices.recent,
+        )  # fmt: skip
         self._observe = self._monitoring.redirects.observe
         self._check_balancer()
 
     def _check_balancer(self) -> None:
         """Warn at startup if the balancer is unreachable. Later, failing requests log their own warnings."""
 
-        def on_reply(reply: Any) -> None:
+        def on_reply(reply: object) -> None:
             if isinstance(reply, DwsError):
                 _log.warning("%s; requests get 503 until the balancer responds", reply)
 
@@ -109,7 +107,7 @@ class Gateway(Application):
             on_reply(error)
 
     def tick(self, now: float) -> None:
-        servers = self.site.lookups.directory.servers
+        servers = self.calls.directory.servers
         for number, reporter in self._reporters.items():
             if number in servers:
                 # The server may have restarted at another address.
@@ -130,8 +128,8 @@ class Gateway(Application):
 
     def _redirect_headers(self, path: str, query: str, holders: list[int]) -> Headers | None:
         """Return redirect headers for the first replica with an HTTP endpoint, or None if there is none."""
-        http = self.site.lookups.http
-        urls = [http[number] for number in holders if number in http]
+        servers = self.calls.directory.servers
+        urls = [servers[number].http for number in holders if number in servers and servers[number].http]
         if not urls:
             return None
         target = f"{path}?{query}" if query else path
@@ -141,7 +139,7 @@ class Gateway(Application):
         return headers
 
     async def readiness_error(self) -> str:
-        await self.site.lookups.ask(Ping())
+        await self.pipeline.lookups.ask(Ping())
         return ""
 
     async def health_error(self) -> str:
@@ -150,60 +148,66 @@ class Gateway(Application):
         except DwsError as error:
             return str(error)
 
-    async def handle_reserved(self, path: str, scope: Any, proto: Any) -> bool:
-        if await self._monitoring.handle(path, scope, proto):
+    async def handle_reserved(self, path: str, request: Exchange) -> bool:
+        if await self._monitoring.handle(path, request):
             return True
-        if scope.method not in ("GET", "HEAD"):
+        if request.method not in ("GET", "HEAD"):
             return False
-        if path == "/_dws/livez" and "application/json" not in scope.headers.get("accept", "").lower():
-            proto.response_str(200, TEXT_HEADERS, "ok\n")
+        if path == "/_dws/livez" and "application/json" not in request.headers.get("accept", "").lower():
+            request.response_str(200, TEXT_HEADERS, "ok\n")
             return True
         if path.startswith(WHY):
-            await self._why(path[len(WHY) - 1 :], proto)
+            await self._why(path[len(WHY) - 1 :], request)
             return True
         return False
 
-    async def _why(self, name: str, proto: Any) -> None:
+    async def _why(self, name: str, request: Exchange) -> None:
         """Respond with an explanation of the replica choice for a page, in the format of `dws why --json`."""
         if name.endswith("/"):
             name += INDEX
         problem = page_name_error(name)
         if problem:
             body = {"name": name[:NAME_MAX_BYTES], "error": f"the page name {problem}"}
-            proto.response_bytes(name_error_status(name), JSON_HEADERS, _json.encode(body))
+            request.response_bytes(name_error_status(name), JSON_HEADERS, _json.encode(body))
             return
-        stored, _ = await self.site.as_shown(name)
-        explanation = stored and await self.site.lookups.ask(Why(stored, self.place))
+        page, _ = await self.pipeline.resolver.as_shown(name)
+        explanation = page and await self.pipeline.lookups.ask(Why(page.name, self.place))
         if not isinstance(explanation, Because) or not explanation.version:
             body = {"name": name, "error": "there is no such page"}
-            proto.response_bytes(404, JSON_HEADERS, _json.encode(body))
+            request.response_bytes(404, JSON_HEADERS, _json.encode(body))
             return
         body = to_plain(explanation) | {
             "name": name,
             "version": format_version(explanation.version),
             "place": self.place,
         }
-        proto.response_bytes(200, JSON_HEADERS, _json.encode(body))
+        request.response_bytes(200, JSON_HEADERS, _json.encode(body))
 
     # -- MetricsRecorder ---------------------------------------------------------------------------------
 
-    def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
+    def served(self, target: PageTarget, size_bytes: int, began: float, is_first: bool) -> None:
         """Count a page served from the gateway's cache as a request to the web server that stores it."""
-        self._observe(seconds)
-        reporter = self._reporters.get(holder)
+        self._observe((now := monotonic()) - began)
+        holders = target.page.holders
+        if now >= self._choices.due:
+            self._choices.note(target.counted_name, target.page.version, holders, FROM_CACHE, now)
+        reporter = self._reporters.get(holders[0])
         if reporter is None:
-            known = self.site.lookups.directory.servers.get(holder)
+            known = self.calls.directory.servers.get(holders[0])
             if known is None:
                 return
-            reporter = self._reporters[holder] = VisitReporter(self.calls, known.endpoint)
+            reporter = self._reporters[holders[0]] = VisitReporter(self.calls, known.endpoint)
         # It does not count for hot-page detection, because extra replicas would not reduce server load.
-        reporter.tally.visit(name, 1, size_bytes)
+        reporter.tally.visit(target.counted_name, 1, size_bytes)
 
-    def fetched(self, seconds: float) -> None:
-        self._observe(seconds)
+    def fetched(self, began: float) -> None:
+        self._observe(monotonic() - began)
 
-    def redirected(self, seconds: float) -> None:
-        self._observe(seconds)
+    def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
+        self._observe((now := monotonic()) - began)
+        if now >= self._choices.due:
+            reason = ROTATED if target.page.reads > 1 else BY_BALANCER
+            self._choices.note(target.counted_name, target.page.version, holders, reason, now)
 
     def failed(self) -> None:
         self._monitoring.redirects.failed()
@@ -238,6 +242,7 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
     place: str = ""
     access_log: AccessLogSettings = AccessLogSettings()
     workers: int = 1
+    cache_bytes: int = CACHE_BYTES
 
 
 def serve(settings: GatewaySettings) -> int:
@@ -297,6 +302,7 @@ def _run(
         settings.max_stale_s,
         settings.place,
         redirects,
+        settings.cache_bytes,
     )
     url = url_of(host, listener.getsockname()[1], certificate)
     gateway.url = settings.public_urls[0].rstrip("/") if settings.public_urls else url

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from email.utils import formatdate
 from functools import lru_cache
 from time import time
-from typing import Any, Final
+from typing import Final, Protocol
 from urllib.parse import unquote
 
-from dws.httpd.headers import url_path
+from dws.httpd.headers import HeaderFields, url_path
 from dws.httpd.log_file import LogFile
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.runtime.processes import AccessLogSettings
@@ -31,6 +31,14 @@ _CREDENTIALS: Final = re.compile(r"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)[^/?@ ]+(?=@)")
 _REDACTED: Final = "REDACTED"
 
 
+class LoggedRequest(Protocol):
+    method: str
+    path: str
+    query_string: str
+    http_version: str
+    headers: HeaderFields
+
+
 class AccessLog:
     """A formatter of access log entries. It trusts X-Forwarded-For only from the `proxies` networks."""
 
@@ -40,18 +48,18 @@ class AccessLog:
         self._second = 0.0
         self._time = ""
 
-    def record(self, scope: Any, peer: str, status: int, size_bytes: int | None) -> None:
+    def record(self, request: LoggedRequest, peer: str, status: int, size_bytes: int | None) -> None:
         """Log a response to the TCP peer `peer`. `size_bytes` is the body size, or None if unknown."""
         if not 0.0 <= (now := time()) - self._second < 1.0:
             self._second, self._time = now // 1, f" - - [{time_field(now)}] "
-        fields = scope.headers
+        fields = request.headers
         # Truncate the values before they become cache keys.
-        path, query = scope.path[:_FIELD_MAX_CHARS], scope.query_string[:_FIELD_MAX_CHARS]
+        path, query = request.path[:_FIELD_MAX_CHARS], request.query_string[:_FIELD_MAX_CHARS]
         referer = fields.get("referer", "")[:_FIELD_MAX_CHARS]
         agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
         self._append(
             f"{self._visitor(peer, fields)}{self._time}"
-            f"{_format_request(scope.method, path, query, scope.http_version, status, size_bytes)}"
+            f"{_format_request(request.method, path, query, request.http_version, status, size_bytes)}"
             f"{_format_client(referer, agent)}"
         )
 

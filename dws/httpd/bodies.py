@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct
 
+from dws.httpd.exchange import Exchange
 from dws.httpd.writer import ClientGone
 from dws.limits import MIB, PAGE_MAX_BYTES
 
@@ -45,11 +46,11 @@ def too_large(limit_bytes: int) -> BodyFailed:
 class BodyReader:
     """A reader for one request body. `length` is its Content-Length, or -1 if the body is chunked."""
 
-    def __init__(self, proto: Any, length: int, bounds: BodyLimits) -> None:
+    def __init__(self, request: Exchange, length: int, bounds: BodyLimits) -> None:
         self.length = length
         self.received = 0
         self.ended = False
-        self._proto = proto
+        self._request = request
         self._chunks: AsyncIterator[bytes] | None = None
         self._bounds = bounds
         self._waited_s = 0.0  # time spent waiting for the current MiB
@@ -77,9 +78,9 @@ class BodyReader:
             return b""
         if self._chunks is None:
             # This sends 100 Continue to a client that waits for it.
-            self._chunks = aiter(self._proto)
+            self._chunks = aiter(self._request)
         # Most small bodies arrive together with their headers and need no timer.
-        chunk = await (anext(self._chunks, b"") if self._proto.is_received else self._timed(self._chunks))
+        chunk = await (anext(self._chunks, b"") if self._request.is_received else self._timed(self._chunks))
         if not chunk:
             self.ended = True
             return b""
@@ -122,7 +123,7 @@ class BodyReader:
         if self.ended or self._interrupted is not None:
             return
         if self._chunks is None:
-            self._chunks = aiter(self._proto)
+            self._chunks = aiter(self._request)
         left_bytes = _DRAIN_BYTES
         try:
             async with asyncio.timeout(self._bounds.drain_s):

@@ -13,9 +13,8 @@ from functools import partial
 from socket import SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
-from dws.httpd.access_log import AccessLog
 from dws.httpd.exchange import Exchange, ServerContext
-from dws.httpd.headers import HttpProtocolError, ResponseHead
+from dws.httpd.headers import HttpProtocolError
 from dws.httpd.parser import RequestParser
 from dws.httpd.tls import Tls
 from dws.httpd.writer import PIECE_BYTES, ResponseWriter
@@ -39,18 +38,12 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _PLAIN_HTTP: Final = "plain HTTP request sent to an HTTPS port; use a URL that starts with https://"
 
 
-class ResponseSource(Protocol):
-    def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[ResponseHead, bytes] | None:
-        """Return the cached response if `data` is exactly one request that has one."""
-
-
 class Scheduler(ServerContext, Protocol):
     """The interface that a connection needs from the process-wide scheduler of HTTP connections."""
 
     now: float
     tls: ssl.SSLContext | None
     connections: "set[Connection]"
-    response_cache: ResponseSource | None
 
     def schedule(self, connection: "Connection") -> None: ...
     def begin(self, exchange: Exchange) -> None: ...
@@ -59,8 +52,8 @@ class Scheduler(ServerContext, Protocol):
 class Connection(asyncio.Protocol):
     """The asyncio protocol for one client, given its socket descriptor and the client's host and port.
 
-    Transport callbacks only buffer input, except that they send cached responses immediately. The scheduler
-    in service.py calls `advance` and `flush` to do the remaining work.
+    Transport callbacks only buffer input. The scheduler in service.py calls `advance` and `flush` to do the
+    remaining work.
     """
 
     writer: ResponseWriter
@@ -77,8 +70,6 @@ class Connection(asyncio.Protocol):
         self._current: Exchange | None = None
         #: The time of the last output. Input does not count, because a client could send a head very slowly.
         self._active_at = service.now
-        self._is_idle = True
-        """True if every request has been handled and all response bytes have been passed to the kernel."""
         self._is_due = False
         self._has_more = False
         self._is_paused = False
@@ -106,8 +97,6 @@ class Connection(asyncio.Protocol):
             return
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
-        if self._is_idle and self._send_cached(data):
-            return
         if len(data) > _SLICE_BYTES:
             self._unparsed.extend(data[at : at + _SLICE_BYTES] for at in range(0, len(data), _SLICE_BYTES))
             self._pause(True)
@@ -124,29 +113,11 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self.writer.is_blocked = True
-        self._is_idle = False
 
     def resume_writing(self) -> None:
         self.writer.unblock()
         self._active_at = self.service.now
         self.wake()
-
-    def _send_cached(self, data: bytes) -> bool:
-        service = self.service
-        response_cache = service.response_cache
-        if (
-            response_cache is None
-            or (cached := response_cache.find(data, self.host, service.access_log)) is None
-        ):
-            return False
-        head, body = cached
-        self._active_at = service.now
-        if len(body) < PIECE_BYTES:
-            self.writer.send(head.lines + service.end_of_head + body)
-        else:
-            self.write(head.lines + service.end_of_head)
-            self.write(body)
-        return True
 
     def _decrypted(self, tls: Tls, data: bytes) -> bytes:
         if not tls.is_begun and data[:1].isalpha():
@@ -189,7 +160,7 @@ class Connection(asyncio.Protocol):
     def wake(self) -> None:
         """Ask the scheduler to process this connection's input and output in its next batch."""
         if not self._is_due:
-            self._is_due, self._is_idle = True, False
+            self._is_due = True
             self.service.schedule(self)
 
     # -- called by the service -----------------------------------------------------------------------
@@ -242,8 +213,6 @@ class Connection(asyncio.Protocol):
             self.wake()
         elif self._is_closing:
             self._linger()
-        else:
-            self._is_idle = current is None and self._parser.is_between and not self._unparsed
 
     def tick(self, now: float) -> None:
         """Close the connection if the client has exceeded a timeout."""

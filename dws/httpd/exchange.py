@@ -63,8 +63,6 @@ class Exchange:
 
     # Class-level defaults avoid assignments for each request.
     refusal: HttpProtocolError | None = None
-    wire = b""
-    """The raw request bytes, used as a response cache key. Set only if one read held exactly this GET."""
     stream: "Stream | None" = None
     unread: bytes | bytearray = b""
     _is_broken = False
@@ -154,8 +152,8 @@ class Exchange:
         if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
             self.is_answered = True
 
-    def response_prepared(self, head: ResponseHead, body: bytes, status: int = 200) -> None:
-        """Send a response whose head was already serialized for this body."""
+    def response_prepared(self, status: int, head: ResponseHead, body: bytes | memoryview = b"") -> None:
+        """Send a response whose head was already serialized for this status and body."""
         if not self.is_answered:
             self._write(status, head, body)
             self.is_answered = True

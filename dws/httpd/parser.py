@@ -23,7 +23,6 @@ _TOO_LARGE: Final = f"request line and headers too large (limit: {HEAD_MAX_BYTES
 _UNKNOWN_METHOD: Final = "unsupported HTTP method"
 _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
 _METHOD_MAX_BYTES: Final = 20
-_END: Final = b"\r\n\r\n"
 _NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
 #: Repeated lines of these fields are joined into one list (RFC 9110, 5.3), so that no handler can miss one.
 _ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
@@ -35,8 +34,6 @@ class RequestParser:
     def __init__(self, make: Callable[[str, bytes, str, HeaderFields], Exchange]) -> None:
         self.requests: deque[Exchange] = deque()
         """The queue of parsed requests whose headers are complete. The connection removes those it starts."""
-        self.is_between = True
-        """True if the next byte is certain to start a new request."""
         self.is_switched = False
         self._make = make
         self._parser = httptools.HttpRequestParser(self)
@@ -55,14 +52,13 @@ class RequestParser:
             if self._incoming is not None:
                 self._incoming.add_body(data)
             return
-        was_between = self.is_between
-        self._feed(data)
-        self.is_between = self._incoming is None and not self._has_ended and data.endswith(_END)
-        is_one_head = was_between and self.is_between and data.find(_END) == len(data) - len(_END)
-        if is_one_head and data.startswith(b"GET /"):
-            request = self.requests[-1]
-            if request.keep_alive and request.http_version == "1.1" and "upgrade" not in request.headers:
-                request.wire = data
+        # curl sends a non-ASCII query unencoded, which httptools would reject.
+        while self._incoming is None and not self._has_ended and not data.isascii():
+            line, end, data = data.partition(b"\n")
+            if _REQUEST_LINE.match(self._line_start + line):
+                line = _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
+            self._parse(line + end)
+        self._parse(data)
 
     def switch(self, exchange: Exchange) -> bool:
         """Stop parsing HTTP after a protocol upgrade, and pass all further input on as this request's body.
@@ -72,17 +68,8 @@ class RequestParser:
         if self._has_ended or self.requests:
             return False
         self._incoming = exchange
-        self.is_switched, self.is_between = True, False
+        self.is_switched = True
         return True
-
-    def _feed(self, data: bytes) -> None:
-        # curl sends a non-ASCII query unencoded, which httptools would reject.
-        while self._incoming is None and not self._has_ended and not data.isascii():
-            line, end, data = data.partition(b"\n")
-            if _REQUEST_LINE.match(self._line_start + line):
-                line = _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
-            self._parse(line + end)
-        self._parse(data)
 
     def _parse(self, data: bytes) -> None:
         while data and not self._has_ended:

@@ -4,7 +4,7 @@ An error in one request or connection does not affect the others. An application
 
     async __rsgi__(scope, proto)     responds before it returns; both arguments are the request's exchange
     begin(scope, proto) -> bool      optional, tried first: True if it handles the request without a task
-    access_log, response_cache       optional
+    access_log                       optional
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from time import time
 from typing import Any
 
 from dws.httpd.access_log import AccessLog
-from dws.httpd.connection import Connection, ResponseSource
+from dws.httpd.connection import Connection
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ALLOW, TEXT_HEADERS
 from dws.httpd.writer import ClientGone
@@ -30,7 +30,6 @@ class HttpService:
         self.tls: ssl.SSLContext | None = None
         """The TLS context for new connections."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
-        self.response_cache: ResponseSource | None = getattr(app, "response_cache", None)
         self._app = app
         self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
         self._loop = loop

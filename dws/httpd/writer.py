@@ -10,7 +10,7 @@ import os
 import termios
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final, Protocol
 
 from dws.httpd.headers import Headers
 from dws.httpd.tls import Tls
@@ -83,10 +83,6 @@ class ResponseWriter:
         self.waiting_bytes += len(part)
         if self._transport.is_closing():
             self.discard()
-
-    def send(self, piece: bytes) -> None:
-        """Write bytes immediately, bypassing the queue, which must be empty."""
-        self._sent_bytes += self._write(piece)
 
     def flush(self) -> None:
         """Send queued output until the socket is full or it is another connection's turn. Raises OSError."""
@@ -182,8 +178,18 @@ class ResponseWriter:
                 event.set()
 
 
+class BodyStream(Protocol):
+    async def send_bytes(self, part: bytes | memoryview) -> None: ...
+    def end(self) -> None: ...
+    def abort(self) -> None: ...
+
+
+class Responder(Protocol):
+    def response_stream(self, status: int, headers: Headers) -> BodyStream: ...
+
+
 async def send_stream(
-    proto: Any,
+    responder: Responder,
     status: int,
     headers: Headers,
     part: bytes | memoryview,
@@ -193,7 +199,7 @@ async def send_stream(
 
     Raises ClientGone if the client disconnects. If `next_part` raises or ends early, the response is aborted.
     """
-    stream = proto.response_stream(status, headers)
+    stream = responder.response_stream(status, headers)
     try:
         await stream.send_bytes(part)
         while part := await next_part():

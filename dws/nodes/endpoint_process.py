@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from dws.limits import CACHE_BYTES
 from dws.runtime.child_command import child_command
 from dws.runtime.processes import AccessLogSettings, Backoff, node_environment, restart_text
 
@@ -41,6 +42,7 @@ class HttpSettings(Struct, frozen=True):
     tls_key: Path | None = None
     access_log: AccessLogSettings = AccessLogSettings()
     workers: int = 1
+    cache_bytes: int = CACHE_BYTES
 
 
 class EndpointProcessSettings(Struct, frozen=True):

@@ -10,6 +10,7 @@ from dws.http.content.conditional import (
     ConditionResult,
     Representation,
     RequestConditions,
+    conditions_of,
     evaluate_conditions,
     parse_http_date,
 )
@@ -45,12 +46,8 @@ UNCONDITIONAL: Final = WriteCondition()
 
 def evaluate_read(headers: Mapping[str, str], record: Record) -> ConditionResult:
     """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416."""
-    get = headers.get
-    conditions = RequestConditions(
-        get("range"), get("if-none-match"), get("if-modified-since"), get("if-match"),
-        get("if-unmodified-since"), get("if-range"),
-    )  # fmt: skip
-    if not any(conditions):
+    conditions = conditions_of(headers)
+    if conditions == RequestConditions():
         return ConditionResult(200, 0, record.size)
     result = _evaluate(record, conditions)
     if result.status == 412:

@@ -1,79 +1,78 @@
-"""A metadata cache for repeatedly read S3 objects, which saves a request to the balancer for each read.
+"""The current version and metadata of S3 objects, cached so that a repeated read needs no lookup.
 
-Entries are trusted only under a lease, during which the balancer delays writes until this cache is notified.
-A lookup therefore never returns a version that was replaced before the lookup began. Because leases slow
-writers down, none is taken while each object is read only once, as during a restore.
+Entries are trusted only under a lease, during which the balancer delays writes until this process is
+notified. `find` therefore never returns a version that was replaced before the call began. Because leases
+slow writers down, none is taken while each object is read only once, as during a restore.
 """
 
-import sys
-from collections import OrderedDict
+import asyncio
+from sys import getsizeof
+from time import monotonic
 from typing import Final
 
 from msgspec import Struct
 
+from dws.cache import Cache, Section
+from dws.client.lookup import LocatedPage, Lookup
+from dws.errors import TryAgain, Unreachable
 from dws.http.content.conditional import http_date, page_type
-from dws.limits import KIB, MIB
+from dws.limits import KIB
 from dws.messages import Record
 from dws.s3.metadata import etag_of, stored_metadata
-from dws.s3.storage import Storage
-from dws.sdk.transport.leader_rpc import LeaderCalls
-from dws.sdk.transport.lease_keeper import LeaseKeeper, lease_clock
+from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 
-_CACHE_MAX_BYTES: Final = 32 * MIB
 #: Estimated memory of the Python objects of one entry, and of one header field, without their text.
 _ENTRY_BYTES: Final = KIB
 _FIELD_BYTES: Final = 200
+#: How long a lookup is retried, so that a read outlasts a restart of the balancer, and the pause in between.
+_LOOKUP_S: Final = 10.0
+_PAUSE_S: Final = 0.1
 
 
-class CachedObject(Struct, frozen=True):
-    """A cached S3 object's metadata, and the headers of a response that contains the whole object."""
+class CachedObject(Struct, frozen=True, gc=False):
+    """A version of an S3 object, and the headers of a response that contains the whole object."""
 
+    page: LocatedPage
     record: Record
     fields: dict[str, str]
-
-    @property
-    def memory_bytes(self) -> int:
-        """The estimated size of this cache entry, including its key, which repeats the page's name."""
-        fields = sum(_FIELD_BYTES + len(name) + len(value) for name, value in self.fields.items())
-        return _ENTRY_BYTES + 2 * sys.getsizeof(self.record.name) + len(self.record.packed_extra) + fields
+    lookup: Lookup
 
 
 class ObjectCache:
-    """A cache of S3 object metadata, kept current by the balancer reporting changes before they apply."""
+    def __init__(self, cache: Cache, lease: LeaseKeeper, lookups: LookupBatcher) -> None:
+        self._objects: Section[str, CachedObject] = Section(cache)
+        self._lease = lease
+        self._lookups = lookups
 
-    def __init__(self, storage: Storage, calls: LeaderCalls, balancer: str) -> None:
-        self._storage = storage
-        self._entries: OrderedDict[tuple[str, str], CachedObject] = OrderedDict()
-        self._cached_bytes = 0
-        # No callbacks are needed: lookups update the lease keeper, which is consulted on every use.
-        self._leases = LeaseKeeper(calls, balancer, lambda names: None)
-        self._lookups = LookupBatcher(calls.loop, calls, balancer, self._leases, lambda *respond: None)
-
-    async def find(self, bucket: str, key: str) -> CachedObject:
-        """Return the current metadata of an object. Raises S3Error if it does not exist."""
-        cached = self._entries.get((bucket, key))
-        if cached is not None:
-            leased = self._leases.find((cached.record.name,))
-            if leased and leased[0] and leased[0][0] == cached.record.version:
-                return cached
-        record = await self._storage.require_object(bucket, key)
-        if cached is not None and cached.record == record:
-            if self._leases.until > lease_clock():
-                self._lookups.locate(record.name, None)
+    async def find(self, name: str) -> CachedObject | None:
+        """Return the current version of the object with this page name, or None. Raises DwsError."""
+        cached = self._objects.get(name)
+        if cached is not None and self._lease.covers((cached.lookup,)):
             return cached
-        if replaced := self._entries.pop((bucket, key), None):
-            self._cached_bytes -= replaced.memory_bytes
-        cached = self._entries[bucket, key] = CachedObject(record, _fields_of(record))
-        self._cached_bytes += cached.memory_bytes
-        while self._cached_bytes > _CACHE_MAX_BYTES:
-            self._cached_bytes -= self._entries.popitem(last=False)[1].memory_bytes
+        lookup = await self._locate(name)
+        if (page := lookup.pages.get(name)) is None:
+            return None
+        record = await self._lookups.record(page)
+        fields = _fields_of(record)
+        size_bytes = _ENTRY_BYTES + 2 * (getsizeof(name) + len(record.packed_extra))
+        size_bytes += _FIELD_BYTES * len(fields)
+        self._objects.put(name, cached := CachedObject(page, record, fields, lookup), size_bytes)
         return cached
 
-    def release(self) -> None:
-        """Tell the balancer at shutdown that this cache is gone, so that writes stop waiting to invalidate
-        it."""
-        self._leases.release()
+    def forget(self, name: str) -> None:
+        """Drop an object's entry, because the version that it describes could not be read."""
+        self._objects.drop(name)
+
+    async def _locate(self, name: str) -> Lookup:
+        deadline = monotonic() + _LOOKUP_S
+        while True:
+            try:
+                return await self._lookups.locate(name)
+            except (Unreachable, TryAgain):
+                if monotonic() >= deadline:
+                    raise
+            await asyncio.sleep(_PAUSE_S)
 
 
 def _fields_of(record: Record) -> dict[str, str]:

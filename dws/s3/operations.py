@@ -7,6 +7,8 @@ has already checked the signature and bucket access, and turns exceptions into r
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
+from dws.cache import Cache
+from dws.limits import CACHE_BYTES
 from dws.s3 import buckets, copies, listing, multipart, objects
 from dws.s3.arguments import check_version
 from dws.s3.checksums import CHECKSUM_PREFIX
@@ -15,7 +17,6 @@ from dws.s3.errors import S3Error
 from dws.s3.hosts import USE_PATH_STYLE, HostCheck
 from dws.s3.metadata import OVERRIDES
 from dws.s3.names import check_bucket
-from dws.s3.object_cache import ObjectCache
 from dws.s3.parameter_checks import ANY_WITH_VALUE, check_conditions, unknown_parameter
 from dws.s3.reading import ObjectReader
 from dws.s3.request import READS, S3Request
@@ -25,6 +26,8 @@ from dws.s3.upload_checks import OBJECT_SIZE
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.leader_rpc import LeaderCalls
+from dws.sdk.transport.lease_keeper import LeaseKeeper
+from dws.sdk.transport.lookup_batcher import LookupBatcher
 
 
 class _Operation(NamedTuple):
@@ -86,16 +89,16 @@ class Operations:
 
     def __init__(
         self, runner: LoopRunner, calls: LeaderCalls, balancer: str, s3_hosts: tuple[str, ...] = (),
-        advertise: str = "",
+        advertise: str = "", cache_bytes: int = CACHE_BYTES,
     ) -> None:  # fmt: skip
         self._storage = Storage(AsyncClient(runner))
         self._hosts = HostCheck(self._storage, s3_hosts, advertise)
-        self._cache = ObjectCache(self._storage, calls, balancer)
-        self._reader = ObjectReader(self._storage.client, self._cache, runner)
+        self._lease, lookups = LeaseKeeper(calls, balancer), LookupBatcher(calls, balancer)
+        self._reader = ObjectReader(self._storage, runner, Cache(cache_bytes), self._lease, lookups)
 
     def ending(self) -> None:
         """Stop using the metadata cache when shutdown begins, so that writes do not wait to invalidate it."""
-        self._cache.release()
+        self._lease.release()
 
     async def handle(self, request: S3Request) -> None:
         """Run the operation for a request and respond. Raises S3Error, DwsError or ClientGone."""

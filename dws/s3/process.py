@@ -22,6 +22,7 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
 from dws.httpd.server import listeners_for, run_http
 from dws.httpd.workers import run_workers
+from dws.limits import CACHE_BYTES
 from dws.messages import Ping
 from dws.runtime.endpoints import announce, withdraw
 from dws.runtime.processes import AccessLogSettings
@@ -54,6 +55,7 @@ class S3GatewaySettings(Struct, frozen=True, kw_only=True):
     place: str = ""
     access_log: AccessLogSettings = AccessLogSettings()
     workers: int = 1
+    cache_bytes: int = CACHE_BYTES
     s3_hosts: tuple[str, ...] = ()
     """All host names by which clients reach this gateway; empty if they are not configured."""
 
@@ -75,7 +77,7 @@ class _Application:
         advertise = settings.advertise or settings.bind
         hosts = own_hosts(advertise)
         self._operations = Operations(
-            self._runner, self._calls, settings.balancer, settings.s3_hosts, advertise
+            self._runner, self._calls, settings.balancer, settings.s3_hosts, advertise, settings.cache_bytes
         )
         self._gateway = S3Gateway(self._operations.handle, keyring, self._limits, hosts)
 

@@ -75,9 +75,13 @@ class Storage:
     async def require_object(self, bucket: str, key: str) -> Record:
         record = await self.record(name_of(bucket, key))
         if record is None:
-            await self.require_bucket(bucket)
-            raise S3Error("NoSuchKey", f"the object {key[:80]!r} does not exist in the bucket {bucket!r}")
+            raise await self.not_found(bucket, key)
         return record
+
+    async def not_found(self, bucket: str, key: str) -> S3Error:
+        """Return the error for a missing object. Raises S3Error if the whole bucket is missing."""
+        await self.require_bucket(bucket)
+        return S3Error("NoSuchKey", f"the object {key[:80]!r} does not exist in the bucket {bucket!r}")
 
     async def folders(self, prefix: str) -> AsyncIterator[str]:
         """Yield the names of the folders directly under `prefix`, relative to it."""

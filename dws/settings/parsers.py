@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 
 from dws.addresses import endpoints_error, host_name, origin_of, split_list
 from dws.errors import ConfigError
-from dws.limits import GIB
-from dws.units import parse_duration
+from dws.limits import CACHE_MIN_BYTES, GIB, MIB
+from dws.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
     from dws.auth.keys import ClientKey
@@ -106,6 +106,12 @@ def parse_max_stale(text: str) -> float:
     if (seconds := parse_duration(text)) > _DAY_S:
         raise ValueError(f"{text!r} is out of range: it may be up to a day")
     return seconds
+
+
+def parse_cache_size(text: str) -> int:
+    if (size_bytes := parse_size(text)) < CACHE_MIN_BYTES:
+        raise ValueError(f"{text!r} is too small: the cache needs at least {CACHE_MIN_BYTES // MIB}MiB")
+    return size_bytes
 
 
 def parse_bool(text: str) -> bool:

@@ -1,18 +1,24 @@
-"""A simulated gateway without HTTP. It caches page locations while it holds a lease from the balancer."""
+"""A simulated gateway without HTTP. It reuses its page lookups while it holds a lease from the balancer."""
 
 from random import Random
-from typing import Any
+from typing import Any, Final
 
+from dws.cache import ENTRY_BYTES, Cache, Section
 from dws.client.lease import HOLD_TIMEOUT_S, Lease
+from dws.client.lookup import Lookup, pages_of
 from dws.client.operation import Directory, Operation, Send, SimpleRequest
 from dws.messages import Hold, Locate, Located
 from dws.sim.client_node import ClientNode
+
+_CACHE_BYTES: Final = 1000 * ENTRY_BYTES
 
 
 class LeaseHolderNode(ClientNode):
     def begin(self) -> None:
         super().begin()
-        self.lease = self.directory.lease = Lease(Random(f"{self.name} {self.host.life}").randbytes(16))
+        self.lease = Lease(Random(f"{self.name} {self.host.life}").randbytes(16))
+        self.lookups: Section[str, Lookup] = Section(Cache(_CACHE_BYTES))
+        """The last lookup of each page name."""
 
     def renew(self) -> None:
         if hold := self.lease.poll(self.now):
@@ -49,18 +55,20 @@ class Visit(SimpleRequest):
         self._names = names
 
     def start(self, now: float) -> list[Send]:
-        pages = self._holder.lease.find(self._names, now)
-        if pages is None:
+        cached = [lookup for name in self._names if (lookup := self._holder.lookups.get(name)) is not None]
+        if not self._holder.lease.covers(cached, now) or len(cached) < len(self._names):
             self._holder.renew()
             return super().start(now)
         self._holder.counters["visits from memory"] += 1
-        self.finish(pages)
+        pages = [lookup.pages.get(name) for name, lookup in zip(self._names, cached, strict=True)]
+        self.finish([it and (it.version, it.size, it.digest, it.list_digest, it.holders) for it in pages])
         return []
 
     def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
         if not isinstance(message, Located):
             return super().answered(tag, message, data, now)
         self.directory.learn(message)
-        self._holder.lease.learn(self._names, message, now)
+        for name, page in zip(self._names, pages_of(self._names, message, now), strict=True):
+            self._holder.lookups.put(name, Lookup((name,), {name: page} if page else {}, message.shown), 0)
         self.finish(message.pages)
         return []

@@ -10,8 +10,7 @@ import logging
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -127,14 +126,6 @@ class PageReader:
     def get(self, name: str, version: int) -> bytes | None:
         """Return a whole page, or None if it is not stored here. Raises OverBound above GET_MAX_BYTES."""
         return next(self.get_each([(name, version)]))
-
-    def getter(self, name: str, version: int) -> Callable[[], bytes | None]:
-        """Return a function that reads a frequently used page without an index lookup. The caller must check
-        the digest, because the function may return other data after compaction has moved the page."""
-        key = record_key(name, version)
-        if (extent := self._extent(key)) is None:
-            return partial(self.get, name, version)
-        return partial(self._read_extent, key, extent)
 
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
         """Lazily yield each page's content, or None if it is not stored. All reads share one transaction,

@@ -6,10 +6,9 @@ from pathlib import Path
 from dws.auth import tokens
 from dws.http import uploads
 from dws.http.monitoring import routes
-from dws.http.sites import release_reader
-from dws.http.static import body_budget, page_cache, route_cache
+from dws.http.static import bodies
 from dws.httpd import parser, server, writer
-from dws.limits import KIB, MIB, NAME_MAX_BYTES
+from dws.limits import CACHE_BYTES, KIB, MIB, NAME_MAX_BYTES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference/http.md"
 UNITS = {"KiB": KIB, "MiB": MIB}
@@ -28,11 +27,8 @@ LIMITS = {
     "Time in which a client accepts no": writer._STALLED_S,
     "Time to finish responses": server._GRACE_S,
     "Open dashboards": routes.SUBSCRIBERS_MAX,
-    "Cache of small pages": page_cache._HELD_BYTES_MAX,
-    "Response bodies over": body_budget.BODIES_MAX_BYTES,
-    "Cached response headers": page_cache._HEADS_BYTES_MAX,
-    "Cached file lists": release_reader.CACHE_MAX_BYTES,
-    "Cache that maps requests": route_cache.SHORTCUTS_MAX_BYTES,
+    "Memory for the cache": CACHE_BYTES,
+    "Large pages streamed": bodies.STREAMS_MAX,
 }
 
 

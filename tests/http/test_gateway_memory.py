@@ -9,9 +9,8 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
-from dws.http.static.body_budget import BODIES_MAX_BYTES
-from dws.http.static.page_cache import TEXT_MAX
-from dws.limits import KIB, MIB
+from dws.http.static.bodies import TEXT_MAX
+from dws.limits import CACHE_BYTES, KIB, MIB
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.test_proxy_gateway import ask
 
@@ -56,15 +55,15 @@ def test_readers_of_a_range_share_one_copy(cluster: RealCluster) -> None:
 
 
 def test_evicted_pages_count_until_their_readers_are_done(cluster: RealCluster) -> None:
-    # One page more than the cache holds, so that every request loads its page again.
-    names = [f"/{number}.txt" for number in range(9)]
+    # More than the cache holds, so that requests load their pages again.
+    names = [f"/{number}.txt" for number in range(36)]
     with cluster.client() as client:
         for name in names:
             client.put({name: TEXT})
     before_bytes = resident_bytes(cluster)
-    with stalled_readers(cluster, names * 12):
-        # The allowance is for the chunk cache and for the readers that are streamed to.
-        assert resident_bytes(cluster) - before_bytes < BODIES_MAX_BYTES + 300 * MIB
+    with stalled_readers(cluster, names * 3):
+        # The allowance is for the readers that are streamed to.
+        assert resident_bytes(cluster) - before_bytes < CACHE_BYTES + 236 * MIB
         assert all(ask(cluster, name, Accept_Encoding="identity")[2] == TEXT for name in names)
 
 

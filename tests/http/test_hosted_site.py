@@ -18,7 +18,7 @@ import pytest
 
 from dws.config import MODES
 from dws.http.sites.rules import FILE_MAX_BYTES
-from dws.http.static.page_cache import TEXT_MAX
+from dws.http.static.bodies import TEXT_MAX
 from dws.names import format_version
 from tests.http.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster

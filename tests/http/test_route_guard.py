@@ -5,16 +5,18 @@ import time
 from base64 import b64encode
 from datetime import UTC, datetime
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
 from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys
 from dws.auth.tokens import Grant, issue
+from dws.cache import Cache
+from dws.client.operation import Directory
 from dws.http.application import Application
+from dws.http.static.pipeline import Pipeline
 
 HOST = "127.0.0.1:8080"
 OWN, FOREIGN = f"http://{HOST}", "http://other.test"
@@ -23,8 +25,8 @@ OWN, FOREIGN = f"http://{HOST}", "http://other.test"
 class Careless(Application):
     """Its route answers whatever reaches it."""
 
-    async def handle_reserved(self, path: str, scope: Any, proto: Any) -> bool:
-        proto.response_str(200, [], "done\n")
+    async def handle_reserved(self, path: str, request: Any) -> bool:
+        request.response_str(200, [], "done\n")
         return True
 
 
@@ -34,11 +36,13 @@ class Fields(dict[str, str]):
 
 
 def status_of(method: str, keyring: Keyring | None = None, **fields: str) -> int:
-    application, proto = Careless("gateway", "", frozenset(), keyring), Mock()
-    application.site, application.apps = AsyncMock(), Mock()
-    scope = SimpleNamespace(method=method, path="/_dws/new", headers=Fields(host=HOST, **fields))
-    asyncio.run(application.__rsgi__(scope, proto))
-    [answer] = proto.response_str.call_args_list
+    application = Careless("gateway", "", frozenset(), keyring)
+    calls = Mock(directory=Directory())
+    calls.directory.private, calls.loop.time.return_value, application.apps = (), 0.0, Mock()
+    application.pipeline = Pipeline(calls, Mock(), "", Cache(0), Mock(), application.permission, Mock())
+    request = Mock(method=method, path="/_dws/new", headers=Fields(host=HOST, **fields))
+    asyncio.run(application.__rsgi__(request, request))
+    [answer] = request.response_str.call_args_list
     return answer.args[0]
 
 

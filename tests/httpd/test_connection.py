@@ -12,11 +12,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from dws.http.static.response_cache import ResponseCache
 from dws.httpd.access_log import AccessLog
 from dws.httpd.connection import IDLE_S, LINGER_S, Connection
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import response_head
 from dws.httpd.service import HttpService
 from dws.httpd.tls import Tls
 from dws.httpd.writer import ClientGone
@@ -31,17 +29,9 @@ class App:
         self.lines: Any = []
         self.access_log = AccessLog(self.lines)
         self.held: list[Exchange] = []
-        self.now = 0.0
-        self.response_cache = ResponseCache(lambda: self.now)
 
     def begin(self, scope: Exchange, proto: Exchange) -> bool:
-        if self.response_cache.answer(scope):
-            return True
         match scope.path:
-            case "/a" | "/b":
-                proto.response_str(200, [], "first")
-                again = response_head(200, (), 5), b"again"
-                self.response_cache.keep(scope, scope.path, 200, lambda: again, self.now + 1)
             case "/now":
                 proto.response_str(200, [], "now")
             case "/large":
@@ -294,12 +284,12 @@ def test_each_answer_is_logged(wire: Wire) -> None:
     assert wire.app.lines[0].startswith("::1 - - [")
 
 
-def test_after_a_switch_of_protocols_nothing_is_parsed_or_replayed(wire: Wire) -> None:
-    wire.send(ask("GET /a"), ask("GET /held", UPGRADE))
+def test_after_a_switch_of_protocols_nothing_is_parsed(wire: Wire) -> None:
+    wire.send(ask("GET /now"), ask("GET /held", UPGRADE))
     [exchange] = wire.app.held
     exchange.switch_protocols("h2c", [])
-    switched = ok("first") + "HTTP/1.1 101 Switching Protocols|upgrade: h2c|connection: Upgrade||"
-    assert wire.send(ask("GET /a")) == wire.after(2 * IDLE_S) == switched
+    switched = ok("now") + "HTTP/1.1 101 Switching Protocols|upgrade: h2c|connection: Upgrade||"
+    assert wire.send(ask("GET /now")) == wire.after(2 * IDLE_S) == switched
     assert exchange.unread == ask("GET /a").encode()
 
 

@@ -13,6 +13,8 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from dws.cache import Cache
+from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import Unreachable
 from dws.httpd.headers import HeaderFields
 from dws.limits import MIB
@@ -98,19 +100,21 @@ def test_the_longest_keys_can_be_deleted_in_one_request() -> None:
     assert len(parse(f'<Delete xmlns="urn:any">{objects}</Delete>'.encode())) == 1_000
 
 
-def test_the_metadata_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(object_cache, "_CACHE_MAX_BYTES", MIB // 4)
+def test_the_metadata_cache_is_bounded_in_bytes() -> None:
     extra = msgpack.encode({f"x-amz-meta-{number}": "ab" for number in range(150)})
 
-    async def require_object(bucket: str, key: str) -> Record:
-        return replace(record(f"/{bucket}/{key}", 1), packed_extra=extra)
+    async def locate(name: str) -> Lookup:
+        return Lookup((name,), {name: LocatedPage(name, 1, 1, bytes(32), b"", [1])}, None)
+
+    async def record_of(page: LocatedPage) -> Record:
+        return replace(record(page.name, 1), packed_extra=extra)
 
     async def cached_bytes() -> int:
-        storage: Any = SimpleNamespace(require_object=require_object)
-        cache = object_cache.ObjectCache(storage, Mock(), "")
+        lookups: Any = SimpleNamespace(locate=locate, record=record_of)
+        cache = object_cache.ObjectCache(Cache(MIB // 4), Mock(), lookups)
         before = tracemalloc.get_traced_memory()[0]
         for number in range(50):
-            await cache.find("bucket", str(number))
+            await cache.find(f"/bucket/{number}")
         return tracemalloc.get_traced_memory()[0] - before
 
     tracemalloc.start()

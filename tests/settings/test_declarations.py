@@ -31,7 +31,7 @@ SHARED = {
     "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"),
     "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"),
     "public_urls": ("https://a.test", "https://b.test"), "s3_hosts": ("s3.a.test", "s3.b.test"),
-    "sites": {"a.test": "/a,b", "b.test": ""},
+    "sites": {"a.test": "/a,b", "b.test": ""}, "cache_bytes": 2**30,
 }  # fmt: skip
 
 

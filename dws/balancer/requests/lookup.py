@@ -139,10 +139,13 @@ class Lookup:
             self.choices.note(request.names[last], found[last], holders, avoid, self._loads, now, penalties)
         self._counters["lookups"] += 1
         self._counters["names looked up"] += len(found)
-        table = self._members.table
-        if request.table == table:
-            return Located(self._epoch, table, None, found, later, shown=self._shown())
-        return Located(self._epoch, table, self._members.refs(), found, later, self._private, self._shown())
+        reply = Located(self._epoch, self._members.table, None, found, later, shown=self._shown())
+        if request.table != reply.table:
+            reply.servers, reply.private = self._members.refs(), self._private
+        if request.with_records:
+            entries, named = self._catalog.pages, zip(request.names, found, strict=True)
+            reply.records = [entries[name].record(name) for name, page in named if page]
+        return reply
 
     def states_changed(self) -> None:
         """Clear the cached lists of live servers and their distances, after a server may have changed."""

@@ -2,12 +2,13 @@
 
 import time
 from collections.abc import Sequence
-from typing import Any, Self
+from typing import Self
 
 from dws.auth.keyring import Keyring
 from dws.errors import ConfigError
 from dws.http.auth import access, csrf
 from dws.http.auth.access import Refusal
+from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 
@@ -43,43 +44,36 @@ class Permission:
     def has_keys(self) -> bool:
         return self._keyring is not None
 
-    def check_read(self, scope: Any, private: Sequence[str], *names: str) -> None:
+    def check_read(self, request: Exchange, private: Sequence[str], *names: str) -> None:
         """Require a token with read access for each of `names` that is below a private prefix."""
         if private:
-            self._check(False, scope, private, names)
+            self._check(False, request, private, names)
 
-    def check_write(self, scope: Any, name: str) -> None:
+    def check_write(self, request: Exchange, name: str) -> None:
         """Raise HttpError for a cross-site write, or if a required write token is missing or invalid."""
         if self._keyring is not None:
-            self._check(True, scope, (), (name,))
-        self.check_origin(scope)
+            self._check(True, request, (), (name,))
+        self.check_origin(request)
 
-    def check_origin(self, scope: Any) -> None:
+    def check_origin(self, request: Exchange) -> None:
         """Reject a cross-site request, which could abuse a browser's network access or cached password."""
-        if self._keyring is not None and access.is_bearer(authorization(scope)):
+        if self._keyring is not None and access.is_bearer(authorization(request)):
             # Browsers never add a Bearer token automatically, so the sender really has the token.
             return
-        if reason := csrf.csrf_error(scope.headers, self._own_hosts):
+        if reason := csrf.csrf_error(request.headers, self._own_hosts):
             raise HttpError(403, reason)
 
-    def _check(self, writes: bool, scope: Any, private: Sequence[str], names: Sequence[str]) -> None:
+    def _check(self, writes: bool, request: Exchange, private: Sequence[str], names: Sequence[str]) -> None:
         secrets = None if self._keyring is None else self._keyring.secrets()
-        refusal = access.check_access(writes, names, authorization(scope), secrets, private, time.time())
+        refusal = access.check_access(writes, names, authorization(request), secrets, private, time.time())
         if refusal is not None:
             raise HttpError.of(refusal)
 
 
-def authorization(scope: Any) -> list[str]:
+def authorization(request: Exchange) -> list[str]:
     """Return the values of all the request's Authorization headers, since a proxy may check any of them."""
-    headers = scope.headers
-    if "authorization" not in headers:
-        return []
-    return [value for name, value in headers.items() if name == "authorization"]
+    return request.headers.get_all("authorization")
 
 
-def send_error(proto: Any, method: str, refusal: HttpError) -> None:
-    headers = [*TEXT_HEADERS, *refusal.challenges]
-    if method == "HEAD":
-        proto.response_empty(refusal.status, headers)
-    else:
-        proto.response_str(refusal.status, headers, refusal.text + "\n")
+def send_error(request: Exchange, error: HttpError) -> None:
+    request.response_str(error.status, [*TEXT_HEADERS, *error.challenges], f"{error.text}\n")

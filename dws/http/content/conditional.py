@@ -21,16 +21,9 @@ from dws.sdk.content_types import UNKNOWN_TYPE, content_type, is_text
 
 Headers = list[tuple[str, str]]
 
-#: A request without any of these headers asks for the whole page, unconditionally.
-CONDITIONS: Final = frozenset(
-    {"range", "if-none-match", "if-modified-since", "if-match", "if-unmodified-since"}
-)
-
 #: Headers, besides If-None-Match, which show that the client already has a version of the page.
 _VERSION_HEADERS: Final = ("if-modified-since", "if-match", "if-unmodified-since", "if-range")
 
-# The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
-_PATH_SAFE: Final = "/-._~!$&'()*+,;=:@"
 _RANGE: Final = re.compile(r"[ \t]*bytes[ \t]*=[ \t]*(?P<first>[0-9]*)-(?P<last>[0-9]*)[ \t]*", re.IGNORECASE)
 _DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
@@ -146,7 +139,7 @@ def is_utf8(head: bytes, whole: bool, content_type: str) -> bool:
     return declared is None or declared[1].lower() in _UTF8_LABELS
 
 
-class RequestConditions(NamedTuple):
+class RequestConditions(Struct, frozen=True, gc=False):
     """The Range and conditional headers of a request. Absent headers are None."""
 
     range: str | None = None
@@ -155,6 +148,17 @@ class RequestConditions(NamedTuple):
     if_match: str | None = None
     if_unmodified_since: str | None = None
     if_range: str | None = None
+
+
+UNCONDITIONAL: Final = RequestConditions()
+
+
+def conditions_of(fields: Mapping[str, str]) -> RequestConditions:
+    get = fields.get
+    return RequestConditions(
+        get("range"), get("if-none-match"), get("if-modified-since"), get("if-match"),
+        get("if-unmodified-since"), get("if-range"),
+    )  # fmt: skip
 
 
 class ConditionResult(NamedTuple):
@@ -168,33 +172,34 @@ class ConditionResult(NamedTuple):
     end: int
 
 
+_NOT_MODIFIED: Final = ConditionResult(304, 0, 0)
+_FAILED: Final = ConditionResult(412, 0, 0)
+
+
 def evaluate_conditions(rep: Representation, conditions: RequestConditions, method: str) -> ConditionResult:
     """Evaluate the preconditions and then the range of a GET or HEAD request (RFC 9110, 13.2.2)."""
-    failed = _precondition(rep, conditions)
-    if failed:
-        return ConditionResult(failed, 0, 0)
-    whole = ConditionResult(200, 0, rep.size)
-    if conditions.range is None or method != "GET" or rep.size < 0:
-        return whole
-    if conditions.if_range is not None and not _range_applies(rep, conditions.if_range):
-        return whole
-    return _ranged(conditions.range, rep.size) or whole
-
-
-def _precondition(rep: Representation, conditions: RequestConditions) -> int:
-    """Return 412 or 304 if a precondition stops the request, otherwise 0."""
-    modified = _modified(rep)
     if conditions.if_match is not None:
         if not _matches(rep.tag, conditions.if_match, weakly=False):
-            return 412
-    elif modified and (since := parse_http_date(conditions.if_unmodified_since)) and modified > since:
-        return 412
+            return _FAILED
+    elif conditions.if_unmodified_since and _is_modified_since(rep, conditions.if_unmodified_since):
+        return _FAILED
     if conditions.if_none_match is not None:
         if _matches(rep.tag, conditions.if_none_match, weakly=True):
-            return 304
-    elif modified and (since := parse_http_date(conditions.if_modified_since)) and modified <= since:
-        return 304
-    return 0
+            return _NOT_MODIFIED
+    elif conditions.if_modified_since and _is_modified_since(rep, conditions.if_modified_since) is False:
+        return _NOT_MODIFIED
+    if conditions.range is not None and method == "GET" and rep.size >= 0:
+        if conditions.if_range is None or _range_applies(rep, conditions.if_range):
+            return _ranged(conditions.range, rep.size) or ConditionResult(200, 0, rep.size)
+    return ConditionResult(200, 0, rep.size)
+
+
+def _is_modified_since(rep: Representation, field: str) -> bool | None:
+    """Compare the modification time with an HTTP date. Return None if either is missing or invalid."""
+    if rep.modified is not None and field == http_date(rep.modified):
+        return False  # clients usually send back Last-Modified unchanged
+    modified, since = _modified(rep), parse_http_date(field)
+    return None if modified is None or since is None else modified > since
 
 
 def etag_matches_page(field: str, digest: str, *, weakly: bool) -> bool:
@@ -226,6 +231,8 @@ def etags_of(field: str) -> ETags:
 
 
 def _matches(tag: str, field: str, weakly: bool) -> bool:
+    if field == f'"{tag}"':
+        return True  # browsers send back exactly the one ETag that they have, which needs no parsing
     tags = etags_of(field)
     return tags.contains_weak(tag) if weakly else tag in tags
 
@@ -314,10 +321,15 @@ def page_headers(
         # Ranges refer to the unencoded page, so an encoded response cannot be resumed.
         headers.append(("accept-ranges", "bytes"))
     if status == 206:
-        headers.append(("content-range", f"bytes {start}-{end - 1}/{rep.size}"))
+        headers.append(("content-range", content_range(result, rep.size)))
     if end >= 0:
         headers.append(("content-length", str(end - start)))
     return headers
+
+
+def content_range(result: ConditionResult, size: int) -> str:
+    """Return the Content-Range value of a 206 response for a representation of `size` bytes."""
+    return f"bytes {result.start}-{result.end - 1}/{size}"
 
 
 def fallback_headers(path_headers: Headers, target_headers: Headers, is_html: bool) -> Headers:

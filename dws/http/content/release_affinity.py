@@ -8,14 +8,13 @@ inactive release requires its secret, and no release's cookie can be guessed.
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Final, NamedTuple
+from math import inf
+from typing import Final
 
 from blake3 import blake3
+from msgspec import Struct
 
 from dws.releases import Release, SiteState
-
-#: The request headers of a new visitor's navigation.
-NAVIGATION: Final = {"sec-fetch-dest": "document"}
 
 _COOKIE: Final = "dws-release-"
 _COOKIES: Final = re.compile(rf"(?:^|;)\s*({_COOKIE}\w{{8}})=([\w-]{{1,64}})", re.ASCII)
@@ -28,7 +27,7 @@ _HTML: Final = (".html", ".htm")
 _LOADING_S: Final = 5.0
 
 
-class Visitor(NamedTuple):
+class Visitor(Struct, frozen=True, gc=False):
     """The request properties that decide which release of a site to serve: its purpose and its cookies.
 
     `navigates` is True for opening a document, False for loading an asset, and None if that is unknown.
@@ -36,6 +35,10 @@ class Visitor(NamedTuple):
 
     navigates: bool | None
     cookies: tuple[tuple[str, str], ...]
+
+
+#: A browser that opens a page of a site for the first time.
+NEW_VISITOR: Final = Visitor(True, ())
 
 
 def visitor_of(fields: Mapping[str, str]) -> Visitor:
@@ -82,6 +85,14 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
         own = []
     # Another tab may have updated the cookie, so assets fall back to earlier releases. HTML pages do not.
     return [*own, active, *(() if path.endswith(_HTML) else earlier)]
+
+
+def choice_expiry(state: SiteState, now: float) -> float:
+    """Return the next Unix time at which `releases_for` may choose differently for the same `state`."""
+    ends = [each.grace_until for each in state.releases]
+    if state.current is not None:
+        ends.append(state.current.shown_at + _LOADING_S)
+    return min((end for end in ends if end > now), default=inf)
 
 
 def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Release) -> str:

@@ -1,9 +1,7 @@
 """Normalizing URL paths and mapping them to page names, without checking that the pages exist."""
 
-from functools import lru_cache
 from typing import Final, NamedTuple
 
-from dws.httpd.headers import url_path
 from dws.limits import NAME_MAX_BYTES
 from dws.names import RESERVED_PREFIX, parse_version, site_name_error
 from dws.releases import state_name
@@ -23,16 +21,6 @@ VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"
 #: Health checks never require a token.
 HEALTH_PATHS: Final = frozenset({HEALTH, "/_dws/livez", "/_dws/readyz"})
-VERSION_PATH_MAX_CHARS: Final = NAME_MAX_BYTES + 100
-#: The size of each path cache. With the longest paths, it uses 16 MiB.
-_CACHE_SIZE: Final = 8192
-
-
-class PlainPath(NamedTuple):
-    """A normalized URL path: its page name (with index.html for a directory) and its percent-encoded form."""
-
-    name: str
-    quoted: str
 
 
 class VersionPath(NamedTuple):
@@ -45,6 +33,8 @@ class VersionPath(NamedTuple):
 
 def normalize_path(path: str) -> str:
     """Return `path` without `.` and `..` segments (RFC 3986, 5.2.4) and without repeated slashes."""
+    if path.startswith("/") and "//" not in path and "/." not in path:
+        return path
     segments: list[str] = []
     parts = path.split("/")
     for part in parts:
@@ -56,12 +46,8 @@ def normalize_path(path: str) -> str:
     return "/" + "/".join(segments) + ("/" if is_directory else "")
 
 
-@lru_cache(maxsize=_CACHE_SIZE)
 def parse_version_path(path: str) -> VersionPath | None:
-    """Parse `/_dws/version/CLUSTER/EPOCH.COUNTER/name`, or return None if the path is invalid.
-
-    Results are cached, so the caller must not pass a path longer than VERSION_PATH_MAX_CHARS.
-    """
+    """Parse `/_dws/version/CLUSTER/EPOCH.COUNTER/name`, or return None if the path is invalid."""
     cluster, _, rest = path.removeprefix(VERSIONS).partition("/")
     text, _, name = rest.partition("/")
     name = f"/{name}"
@@ -124,20 +110,3 @@ def page_name_error(name: str) -> str | None:
 def name_error_status(name: str) -> int:
     """Return the HTTP status for an invalid page name: 414 if it is too long, otherwise 400."""
     return 414 if len(name.encode("utf-8", "replace")) > NAME_MAX_BYTES else 400
-
-
-def is_normalized(path: str) -> bool:
-    """Return True if the path certainly has no dot segments or repeated slashes."""
-    return "//" not in path and "/." not in path
-
-
-@lru_cache(maxsize=_CACHE_SIZE)
-def parse_plain_path(path: str) -> PlainPath | None:
-    """Map a URL path to its page name, or return None if it is reserved, invalid or not normalized.
-
-    Results are cached, so the caller must not pass a path longer than NAME_MAX_BYTES characters.
-    """
-    if is_reserved(path) or is_rules_file(path) or path != normalize_path(path):
-        return None
-    name = path + INDEX if path.endswith("/") else path
-    return None if page_name_error(name) else PlainPath(name, url_path(path))

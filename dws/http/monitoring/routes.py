@@ -21,8 +21,9 @@ from msgspec import Struct
 from dws.errors import DwsError, Unreachable
 from dws.http.monitoring.counters import GatewayStats
 from dws.http.monitoring.dashboard_model import FIELDS, DashboardModel
+from dws.httpd.exchange import Exchange, Stream
 from dws.limits import KIB, MIB
-from dws.messages import ClusterStatus, NodeStats, NodeStatsAre, ServerStatus, Status, to_plain
+from dws.messages import ClusterStatus, NodeStats, NodeStatsAre, RecentChoice, ServerStatus, Status, to_plain
 from dws.response_times import quantile
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 
@@ -76,6 +77,7 @@ class MonitoringRoutes:
         name: str,
         is_private: Callable[[str], bool] = lambda name: False,
         redirects: GatewayStats | None = None,
+        own_choices: Callable[[ClusterStatus, float], list[RecentChoice]] = lambda status, now: [],
     ) -> None:
         self.name = name
         self.redirects = redirects or GatewayStats()
@@ -84,6 +86,7 @@ class MonitoringRoutes:
         self._calls = calls
         self._balancer = balancer
         self._is_private = is_private
+        self._own_choices = own_choices
         self._page, self._page_headers = _load_page()
         self._subscribers = 0
         self._poller: asyncio.Task[None] | None = None
@@ -95,23 +98,23 @@ class MonitoringRoutes:
         self._snapshot: StatsSnapshot | None = None
         self._closed = False
 
-    async def handle(self, path: str, scope: Any, proto: Any) -> bool:
+    async def handle(self, path: str, request: Exchange) -> bool:
         """Handle the request if `path` is a monitoring route. Return False otherwise."""
         if path not in _ROUTES:
             return False
-        if scope.method not in ("GET", "HEAD"):
-            proto.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only\n")
+        if request.method not in ("GET", "HEAD"):
+            request.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only\n")
         elif path == "/_dws":
-            proto.response_empty(302, [*_FRESH, ("location", PREFIX)])
+            request.response_empty(302, [*_FRESH, ("location", PREFIX)])
         elif path == PREFIX:
-            proto.response_bytes(200, self._page_headers, self._page)
+            request.response_bytes(200, self._page_headers, self._page)
         elif path == "/_dws/events":
-            if scope.method == "HEAD":
-                proto.response_empty(200, _EVENTS)
+            if request.method == "HEAD":
+                request.response_empty(200, _EVENTS)
             else:
-                await self._stream(scope.query_string, proto)
+                await self._stream(request.query_string, request)
         else:
-            await (self._status if path == "/_dws/status" else self._metrics)(proto)
+            await (self._status if path == "/_dws/status" else self._metrics)(request)
         return True
 
     def close(self) -> None:
@@ -170,31 +173,31 @@ class MonitoringRoutes:
         stats.demand = [each for each in stats.demand if not self._is_private(each[0])]
         return stats
 
-    async def _stream(self, query: str, proto: Any) -> None:
+    async def _stream(self, query: str, request: Exchange) -> None:
         if self._subscribers >= SUBSCRIBERS_MAX or self._closed:
             headers = [*_TEXT, ("retry-after", "10")]
-            proto.response_str(503, headers, f"too many open dashboards (limit: {SUBSCRIBERS_MAX})\n")
+            request.response_str(503, headers, f"too many open dashboards (limit: {SUBSCRIBERS_MAX})\n")
             return
         self._subscribers += 1
-        gone = asyncio.ensure_future(proto.client_disconnect())
+        gone = asyncio.ensure_future(request.client_disconnect())
         try:
             self._start_polling()
-            await self._send_events(_since(query), proto.response_stream(200, _EVENTS), gone)
+            await self._send_events(_since(query), request.response_stream(200, _EVENTS), gone)
         finally:
             self._subscribers -= 1
             self._watched_until = time.monotonic() + _KEEP_POLLING_S
             gone.cancel()
 
-    async def _send_events(self, since: float, transport: Any, gone: "asyncio.Future[Any]") -> None:
+    async def _send_events(self, since: float, stream: Stream, gone: "asyncio.Future[Any]") -> None:
         end = time.monotonic() + STREAM_MAX_S
         event = self._history(since)
         sent = 0
         while event and not gone.done():
-            await transport.send_bytes(event)
+            await stream.send_bytes(event)
             sent += len(event)
             left_s = end - time.monotonic()
             if sent > STREAM_MAX_BYTES or left_s <= 0:
-                await transport.send_bytes(b"event: again\ndata: {}\n\n")
+                await stream.send_bytes(b"event: again\ndata: {}\n\n")
                 return
             waited = self._next_event()
             await asyncio.wait({gone, waited}, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
@@ -238,6 +241,8 @@ class MonitoringRoutes:
         model, redirects = self.model, self.redirects
         try:
             status = await self._query_status()
+            own = [it for it in self._own_choices(status, time.monotonic()) if not self._is_private(it.name)]
+            status.choices = sorted([*status.choices, *own], key=lambda choice: choice.age_s)
             servers = _reachable(status)
             start = self._poll_count * _SERVERS_PER_POLL % max(1, len(servers))
             top = _HOT_TOP if self._poll_count % _HOT_EVERY == 0 or len(servers) > _SERVERS_PER_POLL else 0
@@ -250,12 +255,12 @@ class MonitoringRoutes:
         if self._subscribers:
             self._publish(encode_event("feed", self._number, _encode_feed(model)))
 
-    async def _status(self, proto: Any) -> None:
+    async def _status(self, request: Exchange) -> None:
         try:
             snapshot = await self.snapshot()
         except DwsError as error:
             body = _json.encode({"gateway": self.name, "error": str(error)})
-            proto.response_bytes(503, [*_JSON, ("retry-after", "1")], body)
+            request.response_bytes(503, [*_JSON, ("retry-after", "1")], body)
             return
         counts = self.redirects.counts
         report = {
@@ -270,9 +275,9 @@ class MonitoringRoutes:
             "cluster": to_plain(snapshot.status),
             "nodes": [to_plain(stats) for stats in snapshot.stats],
         }
-        proto.response_bytes(200, _JSON, _json.encode(report))
+        request.response_bytes(200, _JSON, _json.encode(report))
 
-    async def _metrics(self, proto: Any) -> None:
+    async def _metrics(self, request: Exchange) -> None:
         # Imported lazily, because the import is slow and not every cluster is scraped.
         from dws.http.monitoring.prometheus import CONTENT_TYPE, exposition
 
@@ -282,7 +287,7 @@ class MonitoringRoutes:
             snapshot = None
         status, stats = (snapshot.status, snapshot.stats) if snapshot else (None, [])
         body = exposition(status, stats, self.name, self.redirects, self.certificate_end_s)
-        proto.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
+        request.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
 
 
 def encode_event(event: str, number: int, data: bytes) -> bytes:

@@ -3,7 +3,7 @@
 import html
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct
 
@@ -33,7 +33,7 @@ class Folder(Struct):
     is_truncated: bool = False
 
 
-async def list_folder(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder:
+async def list_folder(ask: Callable[[List], Awaitable[object]], prefix: str) -> Folder:
     """List the folder `prefix`, which ends with a slash. `ask` sends a request to the balancer."""
     found = Folder([], [])
     after = ""

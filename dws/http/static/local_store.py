@@ -16,7 +16,6 @@ from typing import Final
 import lmdb
 from blake3 import blake3
 
-from dws.http.static.page_cache import EvictedPage
 from dws.limits import CHUNK_BYTES, KIB
 from dws.messages import Record
 from dws.names import format_version
@@ -77,9 +76,9 @@ class LocalStore:
     async def body(self, record: Record) -> bytes | None:
         """Return a whole page of up to GET_MAX_BYTES, or None if it is missing or corrupt on this disk."""
         if record.size <= CHUNK_BYTES:
-            body = self.read(record)
+            body = self._read(record)
         else:
-            body = await self._loop.run_in_executor(self._threads, self.read, record)
+            body = await self._loop.run_in_executor(self._threads, self._read, record)
         if body is None:
             self._tell_damaged(record)
         return body
@@ -98,7 +97,7 @@ class LocalStore:
             self._threads, read, record.name, record.version, 0, _HEAD_BYTES
         )
 
-    def read(self, record: Record) -> bytes | None:
+    def _read(self, record: Record) -> bytes | None:
         """Read and verify a whole page synchronously. Return None, silently, if it is missing or corrupt."""
         try:
             body = self._reader.get(record.name, record.version)
@@ -107,17 +106,6 @@ class LocalStore:
             return None
         is_right = body is not None and len(body) == record.size and blake3(body).digest() == record.digest
         return body if is_right else None
-
-    def read_again(self, page: EvictedPage) -> bytes | None:
-        """Read and verify a page that was evicted from memory, reusing its cached location on disk."""
-        record = page.record
-        try:
-            if page.get is None:
-                page.get = self._reader.getter(record.name, record.version)
-            body = page.get()
-        except (OSError, lmdb.Error):
-            return self.read(record)  # this logs the error
-        return body if body is not None and blake3(body).digest() == record.digest else None
 
     def _tell_damaged(self, record: Record) -> None:
         # A page that was deleted in the meantime is not corrupt.

@@ -1,4 +1,4 @@
-"""Batches the page lookups of HTTP requests into few balancer requests, and caches the cluster status.
+"""Batches an HTTP or S3 process's page lookups into few balancer requests.
 
 The balancer balances load by choosing a server at each lookup. So a reply is reused only while the balancer
 promises to report changes (a read lease), or if the operator allows stale reads.
@@ -6,132 +6,127 @@ promises to report changes (a read lease), or if the operator allows stale reads
 
 import asyncio
 import time
-from collections.abc import Callable
-from typing import Any, Final
+from collections import deque
+from collections.abc import Collection, Sequence
+from copy import copy
+from functools import partial
+from typing import Final
 
-from dws.client.locations import VERSION, LookupStart, PageLocation
+from dws.client.download import Page, replaced
+from dws.client.locations import LookupStart, rotate_replicas
+from dws.client.lookup import LocatedPage, Lookup, pages_of
 from dws.errors import DwsError, Unreachable
 from dws.limits import LOCATE_MAX_NAMES
-from dws.messages import ClusterStatus, Locate, Located, Status
+from dws.messages import ClusterStatus, Locate, Located, Record, Stat, Stated, Status
 from dws.sdk.transport.leader_rpc import LeaderCalls
-from dws.sdk.transport.lease_keeper import LeaseKeeper
 
+#: How long a page's list of replicas is used. Copies move, and hot pages gain copies, without any notice.
+REPLICAS_AGE_S: Final = 5.0
 #: The maximum number of Locate requests in flight. Further lookups queue up, so batches grow with the load.
 _IN_FLIGHT_MAX: Final = 2
-#: The maximum number of additional names that one lookup may include.
-BESIDE_MAX: Final = 32
-#: A batch is closed at this size, which leaves space for the additional names of its last lookup.
-_FULL_NAMES: Final = LOCATE_MAX_NAMES - BESIDE_MAX
 _STATUS_AGE_S: Final = 1.0
 _PRIVATE_AGE_S: Final = 2.0
-
-
-#: Called with the waiting requests in order, the additional names that follow theirs in the Locate, and the
-#: reply or error.
-Answered = Callable[[list[Any], list[str], "Located | DwsError"], None]
+_UNEXPECTED: Final = "the balancer sent an unexpected reply to a page lookup"
 
 
 class _Batch:
-    """The page names of one lookup request to the balancer, and the HTTP request that waits for each."""
+    """The lookups that share one request to the balancer."""
 
-    __slots__ = ("askers", "beside", "names")
+    __slots__ = ("beside", "waiting")
 
     def __init__(self) -> None:
-        self.names: list[str] = []
-        self.askers: list[Any] = []
+        self.waiting: list[tuple[str, tuple[str, ...], asyncio.Future[Lookup]]] = []
         self.beside: set[str] = set()
 
 
 class LookupBatcher:
     """Combines concurrent page lookups into few balancer requests. Use it only from the loop's thread."""
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        calls: LeaderCalls,
-        balancer: str,
-        holding: LeaseKeeper,
-        answered: Answered,
-    ) -> None:
+    def __init__(self, calls: LeaderCalls, balancer: str) -> None:
         self.directory = calls.directory
-        self._loop = loop
+        self._loop = calls.loop
         self._calls = calls
         self._balancer = balancer
-        self._lease = holding
-        self._answered = answered
-        self.private: tuple[str, ...] | None = None
-        """The prefixes of pages that require a token to read, or None until the balancer reports them."""
-        self._private_at = 0.0
-        self._http: dict[int, str] = {}
-        self._http_table = -1
-        self._batch: _Batch | None = None
-        self._full: list[_Batch] = []
+        self._batches: deque[_Batch] = deque()
         self._in_flight = 0
-        self._scheduled = False
+        self._private_at = 0.0
         self._status: ClusterStatus | None = None
         self._status_at = -_STATUS_AGE_S
-        self._status_request: asyncio.Future[Any] | None = None
+        self._status_request: asyncio.Future[ClusterStatus] | None = None
 
-    def locate(self, name: str, asker: Any, beside: tuple[str, ...] = ()) -> None:
-        """Queue a lookup of `name` for the HTTP request `asker`, which is passed back with the reply.
+    def locate(self, name: str, beside: tuple[str, ...] = ()) -> "asyncio.Future[Lookup]":
+        """Look up `name` and the names in `beside` as one consistent snapshot. The future may raise DwsError.
 
-        `beside` holds up to BESIDE_MAX more names to look up at the same time, deduplicated across requests.
+        The balancer chooses a server for `name` for each caller. Callers share the result for other names.
         """
-        batch = self._batch
-        if batch is None:
-            batch = self._batch = _Batch()
-            if not self._scheduled and self._in_flight < _IN_FLIGHT_MAX:
-                self._scheduled = True
-                self._loop.call_soon(self._flush)
-        batch.names.append(name)
-        batch.askers.append(asker)
-        batch.beside.update(beside)
-        if len(batch.names) + len(batch.beside) >= _FULL_NAMES:
-            self._full.append(batch)
-            self._batch = None
+        batches = self._batches
+        if not batches and self._in_flight < _IN_FLIGHT_MAX:
+            self._loop.call_soon(self._flush)
+        last = batches[-1] if batches else None
+        if last is None or len(last.waiting) + len(last.beside) + len(beside) >= LOCATE_MAX_NAMES:
+            batches.append(last := _Batch())
+        future: asyncio.Future[Lookup] = self._loop.create_future()
+        last.waiting.append((name, beside, future))
+        last.beside.update(beside)
+        return future
 
-    def remembered(self, name: str) -> PageLocation | None:
-        """Return a page's cached, possibly stale location, or None if a lookup is needed."""
+    async def may_serve_stale(self, lookups: Sequence[Lookup], strict: Collection[str], age_s: float) -> bool:
+        """Return True if this process allows stale reads, and these earlier lookups are recent enough.
+
+        The `strict` names may be at most `age_s` old, and are looked up again if necessary.
+        """
         locations = self.directory.locations
-        found = locations.find((name,), time.monotonic()) if locations is not None else None
-        return found[0] if found is not None else None
+        if locations is None:
+            return False
+        versions = [(name, lookup.version(name)) for lookup in lookups for name in lookup.names]
+        strict_versions = [each for each in versions if each[0] in strict]
+        if not locations.confirms(strict_versions, time.monotonic(), age_s):
+            first, *others = strict
+            await self.locate(first, tuple(others))
+        return locations.confirms(versions, time.monotonic())
 
-    def forget_remembered(self) -> None:
-        """Clear the cache of possibly stale page locations, so that every page is looked up again."""
-        if (locations := self.directory.locations) is not None:
-            locations.clear()
+    async def replicas(self, page: LocatedPage, *, by_load: bool = False) -> Page:
+        """Return the page with its servers in the order in which to try them. Raises DwsError.
 
-    def is_visible(self, name: str, version: int, *, may_be_stale: bool) -> bool:
-        """Return True if the caches show that `version` is the page's current version. Sends no lookup."""
-        if (leased := self._lease.find((name,))) is not None:
-            found = leased[0]
-        else:
-            found = self.remembered(name) if may_be_stale else None
-        return found is not None and found[VERSION] == version
+        Successive calls rotate among the nearest replicas. With `by_load`, the balancer chooses every time.
+        """
+        now = time.monotonic()
+        if now - page.located_at > REPLICAS_AGE_S or (by_load and page.reads):
+            found = (await self.locate(page.name)).pages.get(page.name)
+            if found is None or found.version != page.version:
+                raise replaced(page.name)
+            found.check_available()
+            page.holders, page.located_at, page.reads = found.holders, now, 0
+        holders = page.holders
+        if failed := self.directory.avoid(now):
+            holders = [holder for holder in holders if holder not in failed] or holders
+        holders = rotate_replicas(holders, page.reads, self.directory.nearness)
+        page.reads += 1
+        return Page(page.name, page.version, page.size, page.digest, page.list_digest, holders)
 
-    async def locate_together(self, names: list[str]) -> Located:
-        """Look up pages as one consistent snapshot, from an up-to-date cache or else from the balancer."""
-        if names and (pages := self._lease.find(names)) is not None:
-            return Located(self.directory.epoch, self.directory.table, None, pages)
-        request, asked = self._request(names), self._begin()
-        located = await self._calls.ask(self._balancer, request, self._calls.patience_s)
-        self._apply_reply(located, names, asked)
-        checked: Located = located
-        return checked
+    async def record(self, page: LocatedPage) -> Record:
+        """Return a page's metadata. That takes a request only with a balancer of version 0.1."""
+        if page.record is None:
+            stated = await self.ask(Stat([page.name]))
+            stat = stated.pages[0] if isinstance(stated, Stated) and stated.pages else None
+            if stat is None or stat.record.version != page.version:
+                raise replaced(page.name)
+            page.record = stat.record
+        return page.record
 
     async def learn_private(self) -> None:
         """Refresh the list of token-protected prefixes if it is old. If that fails, keep the old list."""
         now = self._loop.time()
-        if self.private is not None and now - self._private_at < _PRIVATE_AGE_S:
+        if self.directory.private is not None and now - self._private_at < _PRIVATE_AGE_S:
             return
         self._private_at = now
         try:
-            await self.locate_together([])
+            self._learn([], await self.ask(self._request([])), None)
         except DwsError:
-            if self.private is None:
+            if self.directory.private is None:
                 raise
 
-    async def ask(self, message: Any) -> Any:
+    async def ask(self, message: object) -> object:
         return await self._calls.ask(self._balancer, message, self._calls.patience_s)
 
     async def status(self) -> ClusterStatus:
@@ -142,79 +137,57 @@ class LookupBatcher:
             self._status_request = self._calls.ask(self._balancer, Status(), self._calls.patience_s)
             self._status_request.add_done_callback(self._keep_status)
         # Shielded, so that cancelling one caller does not cancel the request for the others.
-        status: ClusterStatus = await asyncio.shield(self._status_request)
-        return status
+        return await asyncio.shield(self._status_request)
 
-    @property
-    def http(self) -> dict[int, str]:
-        """The HTTP endpoint of each server that has one, by server number."""
-        directory = self.directory
-        if self._http_table != directory.table:
-            self._http_table = directory.table
-            self._http = {server.number: server.http for server in directory.servers.values() if server.http}
-        return self._http
-
-    def _request(self, names: list[str]) -> Locate:
-        directory = self.directory
-        return Locate(names, directory.table, directory.avoid(time.monotonic()), directory.place)
-
-    def _flush(self) -> None:
-        self._scheduled = False
-        while self._in_flight < _IN_FLIGHT_MAX:
-            if self._full:
-                batch = self._full.pop(0)
-            elif self._batch is not None:
-                batch, self._batch = self._batch, None
-            else:
-                return
-            self._send(batch)
-
-    def _send(self, batch: _Batch) -> None:
-        self._in_flight += 1
-        asked, beside = self._begin(), list(batch.beside)
-        names = batch.names + beside
-
-        def answered(answer: Any) -> None:
-            self._in_flight -= 1
-            # Send the next lookup first, so that the balancer works while these requests are served.
-            if self._batch is not None or self._full:
-                self._flush()
-            try:
-                if isinstance(answer, DwsError):
-                    raise answer
-                self._apply_reply(answer, names, asked)
-            except DwsError as error:
-                self._answered(batch.askers, beside, error)
-            else:
-                self._answered(batch.askers, beside, answer)
-
-        try:
-            request = self._request(names)
-            self._calls.call(self._balancer, request, self._calls.patience_s, answered)
-        except DwsError as error:
-            # Report the error asynchronously like any reply, because the caller is not waiting yet.
-            self._loop.call_soon(answered, error)
-
-    def _begin(self) -> LookupStart | None:
-        locations = self.directory.locations
-        return locations.begin(time.monotonic()) if locations is not None else None
-
-    def _apply_reply(self, located: Any, names: list[str], asked: LookupStart | None) -> None:
-        """Update the known web servers and page locations from a lookup reply, or raise Unreachable."""
-        if not isinstance(located, Located) or len(located.pages) != len(names):
-            raise Unreachable("the balancer sent an unexpected reply to a page lookup")
-        self.directory.learn(located)
-        self._lease.learn(names, located)
-        locations = self.directory.locations
-        if located.servers is not None:
-            private = tuple(located.private)
-            if self.private not in (None, private):
-                self.forget_remembered()
-            self.private = private
-        if locations is not None and asked is not None:
-            locations.learn(names, located.pages, asked)
-
-    def _keep_status(self, asked: "asyncio.Future[Any]") -> None:
+    def _keep_status(self, asked: "asyncio.Future[ClusterStatus]") -> None:
         self._status_request = None
         if not asked.cancelled() and asked.exception() is None and isinstance(asked.result(), ClusterStatus):
             self._status, self._status_at = asked.result(), self._loop.time()
+
+    def _request(self, names: list[str]) -> Locate:
+        directory = self.directory
+        avoid = directory.avoid(time.monotonic())
+        return Locate(names, directory.table, avoid, directory.place, with_records=True)
+
+    def _flush(self) -> None:
+        while self._batches and self._in_flight < _IN_FLIGHT_MAX:
+            batch, locations = self._batches.popleft(), self.directory.locations
+            names = [name for name, _, _ in batch.waiting] + list(batch.beside)
+            began = locations.begin(time.monotonic()) if locations is not None else None
+            answered = partial(self._answered, batch, names, began)
+            self._in_flight += 1
+            try:
+                self._calls.call(self._balancer, self._request(names), self._calls.patience_s, answered)
+            except DwsError as error:
+                self._loop.call_soon(answered, error)
+
+    def _answered(self, batch: _Batch, names: list[str], began: LookupStart | None, reply: object) -> None:
+        self._in_flight -= 1
+        # Send the next lookup first, so that the balancer works while these requests are served.
+        self._flush()
+        try:
+            located = self._learn(names, reply, began)
+        except DwsError as error:
+            for _, _, future in batch.waiting:
+                if not future.done():
+                    future.set_exception(copy(error))
+            return
+        pages = pages_of(names, located, time.monotonic())
+        shared = {page.name: page for page in pages[len(batch.waiting) :] if page is not None}
+        for (name, beside, future), page in zip(batch.waiting, pages, strict=False):
+            found = {each: shared[each] for each in beside if each in shared} if shared else {}
+            if page is not None:
+                found[name] = page
+            if not future.done():
+                future.set_result(Lookup((name, *beside), found, located.shown))
+
+    def _learn(self, names: list[str], reply: object, began: LookupStart | None) -> Located:
+        """Update the known web servers and page locations from a lookup reply, or raise its error."""
+        if isinstance(reply, DwsError):
+            raise reply
+        if not isinstance(reply, Located) or len(reply.pages) != len(names):
+            raise Unreachable(_UNEXPECTED)
+        self.directory.learn(reply)
+        if self.directory.locations is not None and began is not None:
+            self.directory.locations.learn(names, reply.pages, began)
+        return reply

@@ -1,4 +1,4 @@
-"""Reads pages from web servers on an event loop, with read-ahead and a small shared chunk cache.
+"""Reads pages from web servers on an event loop, with read-ahead and cached chunks.
 
 Each chunk is fetched and verified once for all concurrent readers of a page. A reader holds one chunk and has
 one more in flight, so a slow reader uses little memory and slows down its source. Only a fast reader of a
@@ -7,28 +7,26 @@ distant server gets enough read-ahead to fill the link.
 
 import asyncio
 import time
-from collections import OrderedDict
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
-from dws.client.download import Page
+from dws.cache import Cache, Section
+from dws.client.download import Page, replaced
 from dws.client.page_stream import StreamPage
-from dws.limits import CHUNK_BYTES, KIB, MIB
+from dws.errors import NotFound
+from dws.limits import CHUNK_BYTES, KIB
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from patterns.pieces import Chunk
 
-#: The size of the chunk cache that concurrent readers share. The oldest chunk is evicted first.
-_CACHED_CHUNKS: Final = 64 * MIB // CHUNK_BYTES
-#: The number of pages whose replicas and chunk digests are cached.
-_KNOWN_MAX: Final = 1024
 #: A read fails after this long without data from any replica. A single stalled replica is replaced sooner.
 _TIMEOUT_S: Final = 8.0
 #: The maximum read-ahead per reader, in chunks.
 _AHEAD_MAX: Final = 32
 #: A link with a smaller bandwidth-delay product needs no extra read-ahead.
 _FAR_BYTES: Final = 256 * KIB
+_DIGEST_BYTES: Final = 32
 
 _Key = tuple[str, int, int]
 
@@ -50,35 +48,45 @@ class _PendingChunk(Struct):
 
 
 class PageFetcher:
-    def __init__(self, loop: asyncio.AbstractEventLoop, runner: LoopRunner) -> None:
-        self._loop = loop
+    """A reader of exact page versions. Its methods raise DwsError. Use it only on the event loop's thread."""
+
+    def __init__(self, runner: LoopRunner, cache: Cache) -> None:
+        self._loop = runner.loop
         self._runner = runner
         self._directory = runner.directory
-        self._known: OrderedDict[tuple[str, int], _PageInfo] = OrderedDict()
-        self._cache: OrderedDict[_Key, Chunk] = OrderedDict()
+        self._known: Section[tuple[str, int], _PageInfo] = Section(cache)
+        self._chunks: Section[_Key, Chunk] = Section(cache)
         self._pending: dict[_Key, _PendingChunk] = {}
 
     def open(self, page: Page, start: int, end: int) -> "RangeReader":
-        """Return a reader for the bytes from `start` to `end` (exclusive) of exactly this page version."""
-        key = (page.name, page.version)
-        known = self._known.pop(key, None)
+        """Return a reader for the bytes from `start` to `end` (exclusive) of a page."""
+        known = self._known.get(key := (page.name, page.version))
         # Keep the cached digests, but use the replicas of the newest lookup.
-        self._known[key] = _PageInfo(page, known.digests if known is not None else b"")
-        if len(self._known) > _KNOWN_MAX:
-            self._known.popitem(last=False)
+        info = _PageInfo(page, known.digests if known is not None else b"")
+        self._known.put(key, info, KIB + len(page.name) + _DIGEST_BYTES * page.size // CHUNK_BYTES)
         return RangeReader(self, page, start, end)
 
     async def whole(self, page: Page) -> bytes:
-        """Return the whole content of a page that is small enough to hold in memory. Raises DwsError."""
-        reader, parts = self.open(page, 0, page.size), []
-        while part := await reader.next():
-            parts.append(part)
-        return b"".join(parts)
+        """Return the whole content of a page that is small enough to hold in memory.
+
+        Pages of up to one chunk share their requests with the other reads of the same event loop iteration.
+        """
+        if page.size > CHUNK_BYTES:
+            reader, parts = self.open(page, 0, page.size), []
+            while part := await reader.next():
+                parts.append(part)
+            return b"".join(parts)
+        try:
+            small, _ = await self._runner.run_coalesced(self._runner.coalescer.get_located, page, _TIMEOUT_S)
+        except NotFound:
+            raise replaced(page.name) from None
+        body: bytes = small[page.name]
+        return body
 
     async def chunk(self, page: Page, offset: int) -> Chunk:
         """Return the verified chunk at `offset`. Raises DwsError if no replica can deliver it."""
         key = (page.name, page.version, offset)
-        kept = self._cache.get(key)
+        kept = self._chunks.get(key)
         # Shielded, so that one client's disconnect does not cancel the fetch for the other readers.
         return kept if kept is not None else await asyncio.shield(self.begin(page, offset))
 
@@ -93,7 +101,7 @@ class PageFetcher:
         return pending.task
 
     def is_kept(self, page: Page, offset: int) -> bool:
-        return (page.name, page.version, offset) in self._cache
+        return (page.name, page.version, offset) in self._chunks
 
     def want(self, page: Page, offset: int, until: int) -> None:
         """Prefetch the chunks from `offset` to `until` back to back, so that the link is never idle."""
@@ -126,9 +134,7 @@ class PageFetcher:
         del self._pending[key]
         # The waiting requests get the error. Reading it here keeps asyncio from logging it as lost.
         if not done.cancelled() and done.exception() is None:
-            self._cache[key] = done.result()
-            if len(self._cache) > _CACHED_CHUNKS:
-                self._cache.popitem(last=False)
+            self._chunks.put(key, done.result(), len(key[0]) + len(done.result()))
 
     async def _fetch(self, page: Page, offset: int) -> Chunk:
         known = self._known.get((page.name, page.version)) or _PageInfo(page)

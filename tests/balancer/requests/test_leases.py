@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from dws.balancer.requests.leases import BARRED_S
 from dws.client.lease import IDLE_S, NAMES_MAX, Lease
+from dws.client.lookup import Lookup, pages_of
 from dws.errors import BadRequest, Unreachable
 from dws.limits import HOLDERS_MAX
 from dws.messages import Abort, Error, Held, Hold, Locate, Located, Mark
@@ -23,6 +24,7 @@ class Gateway:
         self.desk = Desk("web-1", "web-2")
         self.version = self.desk.put(1, "/a", on=("web-1", "web-2"))
         self.lease = Lease(ID)
+        self.lookups = {name: Lookup((name,), {}, None) for name in NAMES}
         assert self.sees() is None
         self.ask()
         self.hear()
@@ -37,11 +39,13 @@ class Gateway:
         self.lease.answered(self.desk.answers[self.token], self.desk.now)
 
     def learn(self, located: Located) -> None:
-        self.lease.learn(NAMES, located, self.desk.now)
+        for name, found in zip(NAMES, pages_of(NAMES, located, 0.0), strict=True):
+            self.lookups[name] = Lookup((name,), {name: found} if found else {}, located.shown)
 
-    def sees(self) -> list[int] | None:
-        pages = self.lease.find(NAMES, self.desk.now)
-        return None if pages is None else [each[0] if each else 0 for each in pages]
+    def sees(self, names: list[str] = NAMES) -> list[int] | None:
+        lookups = [self.lookups[name] for name in names]
+        is_covered = self.lease.covers(lookups, self.desk.now)
+        return [lookup.version(*lookup.names) for lookup in lookups] if is_covered else None
 
     def is_waited_for(self, batch: int) -> bool:
         """By a removal that is durable now."""
@@ -62,7 +66,7 @@ def test_a_decision_is_told_then_confirmed_then_shown(gateway: Gateway) -> None:
     assert desk.outcome(2).state == "open" and abort not in desk.answers
     assert desk.version("/a") == gateway.version
     gateway.hear()
-    assert gateway.sees() is None and gateway.lease.find(["/absent"], desk.now) == [None]
+    assert gateway.sees() is None and gateway.sees(["/absent"]) == [0]
     gateway.ask()
     assert desk.answers[abort].state == "visible" and not desk.version("/a")
 
@@ -158,19 +162,18 @@ def test_holders_are_bounded_and_a_setting_allows_none() -> None:
 )
 def test_when_a_holder_asks_again(answer: Any, again_s: float) -> None:
     lease = Lease(ID)
-    lease.find(NAMES, 0.0)
+    lease.covers([], 0.0)
     assert lease.poll(0.0) and not lease.poll(0.0)
     lease.answered(answer, 0.0)
-    assert lease.find(NAMES, again_s - 0.1) is None
+    assert not lease.covers([], again_s - 0.1)
     assert not lease.poll(again_s - 0.1) and lease.poll(again_s)
 
 
 def test_a_change_that_fell_out_of_the_holders_memory_still_counts() -> None:
     lease = Lease(ID)
-    lease.find(NAMES, 0.0)
+    lease.covers([], 0.0)
     for decision, names in enumerate([None, ["/a"], [f"/{each}" for each in range(NAMES_MAX)]]):
         lease.poll(0.0)
         lease.answered(Held(Mark(1, decision, 0), names, 1.0), 0.0)
-    for decision, found in (0, None), (1, [None]):
-        lease.learn(["/a"], Located(1, 0, None, [None], shown=Mark(1, decision, 0)), 0.0)
-        assert lease.find(["/a"], 0.0) == found
+    for decision, is_current in (0, False), (1, True):
+        assert lease.covers([Lookup(("/a",), {}, Mark(1, decision, 0))], 0.0) == is_current

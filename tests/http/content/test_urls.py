@@ -2,14 +2,7 @@
 
 import pytest
 
-from dws.http.content.urls import (
-    PlainPath,
-    is_reserved,
-    name_error_status,
-    normalize_path,
-    page_name_error,
-    parse_plain_path,
-)
+from dws.http.content.urls import is_reserved, name_error_status, normalize_path, page_name_error
 from dws.httpd.headers import url_path
 from dws.limits import NAME_MAX_BYTES
 
@@ -37,24 +30,6 @@ from dws.limits import NAME_MAX_BYTES
 def test_dot_segments_are_resolved_as_browsers_do(path: str, wanted: str) -> None:
     assert normalize_path(path) == wanted
     assert normalize_path(wanted) == wanted
-
-
-@pytest.mark.parametrize(
-    ("path", "wanted"),
-    [
-        ("/", PlainPath("/index.html", "/")),
-        ("/a b", PlainPath("/a b", "/a%20b")),
-        ("/docs/", PlainPath("/docs/index.html", "/docs/")),
-        ("/a/../b", None),
-        ("/health", None),
-        ("/_dws", None),
-        ("/_dws/status", None),
-        ("/a\ufffd", None),
-        ("/a\x00b", None),
-    ],
-)
-def test_a_path_that_names_a_page_as_it_stands(path: str, wanted: PlainPath | None) -> None:
-    assert parse_plain_path(path) == wanted
 
 
 def test_ours_are_few() -> None:

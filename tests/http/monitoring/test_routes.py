@@ -5,7 +5,6 @@ import base64
 import hashlib
 import re
 from collections.abc import Callable, Coroutine
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -104,7 +103,8 @@ class Transport:
 
 
 class Proto:
-    def __init__(self) -> None:
+    def __init__(self, method: str, query: str) -> None:
+        self.method, self.query_string = method, query
         self.status = 0
         self.headers: dict[str, str] = {}
         self.body = b""
@@ -145,9 +145,8 @@ def play(story: Story) -> None:
 
 
 async def get(shown: MonitoringRoutes, path: str, method: str = "GET", query: str = "") -> Proto:
-    proto = Proto()
-    scope = SimpleNamespace(method=method, query_string=query)
-    assert await shown.handle(path, scope, proto)
+    proto = Proto(method, query)
+    assert await shown.handle(path, proto)
     return proto
 
 
@@ -169,7 +168,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def test_other_paths_and_methods() -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
-        assert not await shown.handle("/_dws/why/a", SimpleNamespace(method="GET"), None)
+        assert not await shown.handle("/_dws/why/a", Proto("GET", ""))
         assert (await get(shown, "/_dws/status", "POST")).status == 405
         moved = await get(shown, "/_dws")
         assert (moved.status, moved.headers["location"]) == (302, "/_dws/")
@@ -350,9 +349,8 @@ def test_a_stream_begins_with_the_history_and_goes_on(monkeypatch: pytest.Monkey
     monkeypatch.setattr(routes, "_POLL_S", 0.05)
 
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
-        proto = Proto()
-        scope = SimpleNamespace(method="GET", query_string="since=0.5")
-        stream = asyncio.create_task(shown.handle("/_dws/events", scope, proto))
+        proto = Proto("GET", "since=0.5")
+        stream = asyncio.create_task(shown.handle("/_dws/events", proto))
         await until(lambda: len(proto.transport.sent) >= 3)
         assert proto.headers["content-type"].startswith("text/event-stream")
         told = events(proto.transport.sent)
@@ -367,9 +365,8 @@ def test_a_stream_begins_with_the_history_and_goes_on(monkeypatch: pytest.Monkey
         assert kind == "history" and all(point[0] > since for point in history["points"])
 
     async def first_events(shown: MonitoringRoutes, query: str) -> list[tuple[str, Any]]:
-        proto = Proto()
-        scope = SimpleNamespace(method="GET", query_string=query)
-        stream = asyncio.create_task(shown.handle("/_dws/events", scope, proto))
+        proto = Proto("GET", query)
+        stream = asyncio.create_task(shown.handle("/_dws/events", proto))
         await until(lambda: len(proto.transport.sent) >= 1)
         proto.gone.set_result(None)
         await asyncio.wait_for(stream, WITHIN_S)
@@ -422,10 +419,9 @@ def test_a_stream_that_is_just_sending_ends_too() -> None:
             async def send_bytes(self, data: bytes) -> None:
                 shown.close()
 
-        proto = Proto()
+        proto = Proto("GET", "")
         proto.transport = Closing()
-        scope = SimpleNamespace(method="GET", query_string="")
-        await asyncio.wait_for(shown.handle("/_dws/events", scope, proto), WITHIN_S)
+        await asyncio.wait_for(shown.handle("/_dws/events", proto), WITHIN_S)
 
     play(story)
 
@@ -437,9 +433,8 @@ def test_nobody_watching_asks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         await asyncio.sleep(0.1)
         assert cluster.asked == 0
-        proto = Proto()
-        scope = SimpleNamespace(method="GET", query_string="")
-        stream = asyncio.create_task(shown.handle("/_dws/events", scope, proto))
+        proto = Proto("GET", "")
+        stream = asyncio.create_task(shown.handle("/_dws/events", proto))
         await until(lambda: cluster.asked >= 3)
         proto.gone.set_result(None)
         await stream

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dws.cache import Cache
 from dws.client.download import Page
 from dws.client.operation import Directory, Send
 from dws.errors import DwsError
@@ -58,7 +59,7 @@ class Runner(LoopRunner):
 def fetching(library: Library) -> tuple[PageFetcher, Calls, Page]:
     """Of a library with the page /a, which a lookup has found."""
     calls = Calls(library)
-    made = PageFetcher(calls.loop, Runner(calls))  # type: ignore[arg-type]
+    made = PageFetcher(Runner(calls), Cache(256 * MIB))  # type: ignore[arg-type]
     answer = library.answer(Send(0, Locate(["/a"], 0), None, 1.0))
     assert answer is not None
     calls.directory.learn(answer[0])

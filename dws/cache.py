@@ -1,0 +1,183 @@
+"""The in-memory cache of an HTTP or S3 process: typed sections that share one memory budget.
+
+Eviction follows S3-FIFO (Yang et al., SOSP 2023). A new entry starts in a probation queue, and moves to the
+main queue only if it is read again. A scan through rarely wanted pages therefore passes through the probation
+queue without evicting popular entries. A hit only increments a counter.
+
+The cache knows nothing about freshness. An entry is either keyed by content, so that it never changes, or it
+carries the lookups that it was made from, which its reader checks (see dws/client/lease.py).
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from typing import Final, Generic, TypeVar
+
+from msgspec import Struct
+
+#: The memory that an entry takes besides its key and value, including the record of its eviction.
+ENTRY_BYTES: Final = 400
+#: The probation queue's share of the budget. It also holds the chunks that downloads read ahead.
+_PROBATION_SHARE: Final = 0.25
+#: The share of the budget that may be pinned, so that slow clients cannot displace everything else.
+_PINNED_SHARE: Final = 0.5
+#: The reads that promote an entry from probation. One is too few: every prefetched chunk is read once.
+_PROMOTION_HITS: Final = 2
+#: The most passes through the main queue that an entry survives without a further read.
+_PASSES_MAX: Final = 3
+
+Key = TypeVar("Key", bound=Hashable)
+Value = TypeVar("Value")
+
+
+class _Entry(Struct, eq=False, gc=False):
+    """The bookkeeping of one cached value. `remove` deletes `key` from its section."""
+
+    remove: Callable[..., object]
+    key: Hashable
+    size_bytes: int = 0
+    hits: int = 0
+    pins: int = 0
+    is_main: bool = False
+
+
+class _ValueEntry(_Entry, Generic[Value], eq=False, gc=False):
+    value: Value | None = None
+
+
+class Cache:
+    """The memory budget and the eviction order that several sections share. Use it from one thread."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+        self.used_bytes = 0
+        self._pinned_bytes = 0
+        self._probation_bytes = 0
+        self._probation: OrderedDict[_Entry, None] = OrderedDict()
+        self._main: OrderedDict[_Entry, None] = OrderedDict()
+        self._ghosts: OrderedDict[int, bool] = OrderedDict()
+        """The hashes of the keys last evicted from probation. If such a key returns, it skips probation."""
+
+    def can_pin(self, size_bytes: int) -> bool:
+        return self._pinned_bytes + size_bytes + ENTRY_BYTES <= self.limit_bytes * _PINNED_SHARE
+
+    def _add(self, entry: _Entry) -> None:
+        """Count an entry and queue it for eviction, unless it is pinned. Then enforce the budget."""
+        self.used_bytes += entry.size_bytes
+        if entry.pins:
+            self._pinned_bytes += entry.size_bytes
+        elif entry.is_main or self._ghosts.pop(hash(entry.key), False):
+            entry.is_main = True
+            self._main[entry] = None
+        else:
+            self._probation[entry] = None
+            self._probation_bytes += entry.size_bytes
+        while self.used_bytes > self.limit_bytes and (self._probation or self._main):
+            if self._probation_bytes > self.limit_bytes * _PROBATION_SHARE or not self._main:
+                self._advance_probation()
+            else:
+                self._advance_main()
+
+    def _subtract(self, entry: _Entry) -> None:
+        """Undo `_add`, so that the entry can be changed or dropped."""
+        self.used_bytes -= entry.size_bytes
+        if entry.pins:
+            self._pinned_bytes -= entry.size_bytes
+        elif entry.is_main:
+            del self._main[entry]
+        else:
+            del self._probation[entry]
+            self._probation_bytes -= entry.size_bytes
+
+    def _advance_probation(self) -> None:
+        entry, _ = self._probation.popitem(last=False)
+        self._probation_bytes -= entry.size_bytes
+        if entry.hits >= _PROMOTION_HITS:
+            entry.hits, entry.is_main = 1, True
+            self._main[entry] = None
+            return
+        self.used_bytes -= entry.size_bytes
+        entry.remove(entry.key)
+        self._ghosts[hash(entry.key)] = True
+        while len(self._ghosts) > len(self._probation) + len(self._main):
+            self._ghosts.popitem(last=False)
+
+    def _advance_main(self) -> None:
+        entry, _ = self._main.popitem(last=False)
+        if entry.hits:
+            entry.hits = min(entry.hits, _PASSES_MAX) - 1
+            self._main[entry] = None
+        else:
+            self.used_bytes -= entry.size_bytes
+            entry.remove(entry.key)
+
+
+class Section(Generic[Key, Value]):
+    """One kind of cached values, such as page bodies by digest. Sizes include the key and the value."""
+
+    def __init__(self, cache: Cache) -> None:
+        self._cache = cache
+        self._entries: dict[Key, _ValueEntry[Value]] = {}
+        self._remove = self._entries.pop
+
+    def __contains__(self, key: Key) -> bool:
+        """Return True if a value is cached. Unlike `get`, this does not count as a read."""
+        return key in self._entries and self._entries[key].value is not None
+
+    def get(self, key: Key) -> Value | None:
+        entry = self._entries.get(key)
+        if entry is None:
+            return None
+        entry.hits += 1
+        return entry.value
+
+    def put(self, key: Key, value: Value, size_bytes: int) -> None:
+        """Store or replace a value. A replacement inherits the popularity of the old value."""
+        entry = self._take(key)
+        entry.value, entry.size_bytes = value, size_bytes + ENTRY_BYTES
+        self._cache._add(entry)
+
+    def grow(self, key: Key, size_bytes: int) -> None:
+        """Count memory that a cached value has gained. Does nothing if the value was evicted."""
+        if key in self._entries:
+            entry = self._take(key)
+            entry.size_bytes += size_bytes
+            self._cache._add(entry)
+
+    def drop(self, key: Key) -> None:
+        """Remove a value that is not pinned."""
+        if (entry := self._entries.pop(key, None)) is not None:
+            self._cache._subtract(entry)
+
+    def can_pin(self, key: Key, size_bytes: int) -> bool:
+        """Return True if the key is pinned already, or if the budget has room for one more pinned value."""
+        return (key in self._entries and self._entries[key].pins > 0) or self._cache.can_pin(size_bytes)
+
+    @contextmanager
+    def pinned(self, key: Key, size_bytes: int) -> Iterator[None]:
+        """Keep a value from being evicted while it is in use, since that would not free its memory.
+
+        If the value is not cached yet, `size_bytes` is reserved for it. Check `can_pin` first.
+        """
+        entry = self._take(key)
+        entry.pins += 1
+        entry.size_bytes = entry.size_bytes or size_bytes + ENTRY_BYTES
+        self._cache._add(entry)
+        try:
+            yield
+        finally:
+            self._cache._subtract(entry)
+            entry.pins -= 1
+            if entry.pins or entry.value is not None:
+                self._cache._add(entry)
+            else:
+                del self._entries[key]
+
+    def _take(self, key: Key) -> _ValueEntry[Value]:
+        """Return the key's entry, new or existing, uncounted. The caller must add it to the cache again."""
+        entry = self._entries.get(key)
+        if entry is None:
+            entry = self._entries[key] = _ValueEntry(self._remove, key)
+        else:
+            self._cache._subtract(entry)
+        return entry

@@ -1,0 +1,156 @@
+"""Reading and parsing the files that control a site: its rules, its passwords and its releases.
+
+Parsed files are cached by the digest of their content, so an entry is never stale, and releases share it.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
+
+from dws.cache import Cache, Section
+from dws.client.lookup import LocatedPage
+from dws.errors import OverBound, Unavailable
+from dws.http.auth.basic_auth import AuthFiles, Passwords, headers_files_for
+from dws.http.content.urls import HEADERS
+from dws.http.sites.rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
+from dws.limits import KIB, MIB
+from dws.releases import (
+    File,
+    Release,
+    ReleaseManifest,
+    SiteState,
+    blob_name,
+    read_manifest,
+    read_part,
+    read_state,
+)
+from dws.sdk.transport.cache_loader import LoadingSection
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.page_fetcher import PageFetcher
+
+_log = logging.getLogger("dws.http.site")
+
+_METADATA_MAX_BYTES: Final = 4 * MIB
+_PARTS_AT_ONCE: Final = 32
+_LOGGED_ERRORS_MAX: Final = 20
+#: A parsed file takes about this many times its stored size in memory.
+_PARSED_FACTOR: Final = 8
+
+_Parsed = TypeVar("_Parsed")
+
+
+def rules_files_of(root: str) -> tuple[str, str]:
+    """Return the page names of a site's `_redirects` and `_headers` files."""
+    return f"{root}/_redirects", f"{root}/{HEADERS}"
+
+
+class SiteFiles:
+    """A caching reader of site files. Methods raise DwsError if a file is unavailable or corrupt."""
+
+    def __init__(self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher) -> None:
+        self._lookups = lookups
+        self._fetcher = fetcher
+        self._rules: LoadingSection[tuple[bytes, ...], Rules] = LoadingSection(cache)
+        self._passwords: LoadingSection[bytes, Passwords] = LoadingSection(cache)
+        self._states: LoadingSection[bytes, SiteState] = LoadingSection(cache)
+        self._manifests: LoadingSection[bytes, ReleaseManifest] = LoadingSection(cache)
+        self._parts: LoadingSection[bytes, dict[str, File]] = LoadingSection(cache)
+        self._last_seen: Section[str, Passwords] = Section(cache)
+
+    async def rules(self, root: str, pages: Sequence[LocatedPage | None]) -> Rules:
+        """Return the rules in a site's `_redirects` and `_headers` pages (None if absent). Log any errors."""
+
+        async def parse() -> tuple[Rules, int]:
+            texts = []
+            for name, page in zip(rules_files_of(root), pages, strict=True):
+                if page is not None and page.size > FILE_MAX_BYTES:
+                    _log.warning("%s", too_large(name, page.size))
+                texts.append(await self._fetch(page) if page and page.size <= FILE_MAX_BYTES else b"")
+            rules = Rules.parse(*texts)
+            for error in rules.errors[:_LOGGED_ERRORS_MAX]:
+                _log.warning("%s%s", root, error)
+            return rules, _parsed_bytes(sum(map(len, texts)))
+
+        if not any(pages):
+            return NO_RULES
+        return await self._rules.load(tuple(page.digest if page else b"" for page in pages), parse)
+
+    async def passwords(self, page: LocatedPage) -> Passwords:
+        """Return the password rules of a `_headers` page."""
+
+        async def parse() -> tuple[Passwords, int]:
+            return Rules.parse(headers=await self._fetch(page)).passwords, _parsed_bytes(page.size)
+
+        if page.size > FILE_MAX_BYTES:
+            passwords = Passwords.closed(too_large(HEADERS, page.size))
+        else:
+            passwords = await self._passwords.load(page.digest, parse)
+        if self._last_seen.get(page.name) is not passwords:
+            self._last_seen.put(page.name, passwords, _parsed_bytes(min(page.size, FILE_MAX_BYTES)))
+        return passwords
+
+    def forget_passwords(self, file: str) -> None:
+        """Record that a `_headers` file does not exist."""
+        self._last_seen.drop(file)
+
+    def last_seen_passwords(self, name: str) -> AuthFiles:
+        """Return the passwords above a page as this process last saw them, without asking the balancer.
+
+        They may be outdated or incomplete, so they can only be a reason to withhold something.
+        """
+        return {file: found for file in headers_files_for(name) if (found := self._last_seen.get(file))}
+
+    async def state(self, page: LocatedPage) -> SiteState:
+        """Return the list of a site's releases, given the page that stores it."""
+        return await self._states.load(page.digest, lambda: self._parse(page, read_state))
+
+    async def blob_of(self, site: str, release: Release, name: str) -> str | None:
+        """Return the content-addressed storage name of a file in a site release, or None if absent."""
+        path = name[len(site) :]
+        manifest = await self._blob(self._manifests, site, release.manifest, read_manifest)
+        file = (await self._blob(self._parts, site, manifest.part_of(path), read_part)).get(path)
+        return None if file is None else blob_name(site, file.digest)
+
+    async def files_below(self, site: str, release: Release, prefix: str) -> dict[str, File]:
+        """Return all files below `prefix` in one release of a site, keyed by their full page names."""
+        parts = (await self._blob(self._manifests, site, release.manifest, read_manifest)).parts
+        folder, files = prefix[len(site) :], {}
+        for start in range(0, len(parts), _PARTS_AT_ONCE):
+            digests = parts[start : start + _PARTS_AT_ONCE]
+            reads = [self._blob(self._parts, site, digest, read_part) for digest in digests]
+            for part in await asyncio.gather(*reads):
+                files.update({site + path: file for path, file in part.items() if path.startswith(folder)})
+        return files
+
+    async def locate_blobs(self, blobs: Sequence[str]) -> dict[str, LocatedPage]:
+        """Look up the stored files of releases. Their content never changes, so no route depends on them."""
+        pages = (await self._lookups.locate(blobs[0], tuple(blobs[1:]))).pages if blobs else {}
+        if not all(blob in pages for blob in blobs):
+            # The blob is lost, or was removed after the state was read, in which case a retry succeeds.
+            raise Unavailable("a file of this site's release is missing")
+        return pages
+
+    async def _blob(
+        self, section: LoadingSection[bytes, _Parsed], site: str, digest: bytes,
+        read: Callable[[bytes], _Parsed],
+    ) -> _Parsed:  # fmt: skip
+        async def parse() -> tuple[_Parsed, int]:
+            name = blob_name(site, digest)
+            return await self._parse((await self.locate_blobs([name]))[name], read)
+
+        return await section.load(digest, parse)
+
+    async def _parse(self, page: LocatedPage, read: Callable[[bytes], _Parsed]) -> tuple[_Parsed, int]:
+        if page.size > _METADATA_MAX_BYTES:
+            limit = f"{_METADATA_MAX_BYTES:,} bytes"
+            raise OverBound(f"this site's release metadata is too large (limit: {limit})")
+        return read(await self._fetch(page)), _parsed_bytes(page.size)
+
+    async def _fetch(self, page: LocatedPage) -> bytes:
+        page.check_available()
+        return await self._fetcher.whole(page)
+
+
+def _parsed_bytes(stored_bytes: int) -> int:
+    return 2 * KIB + _PARSED_FACTOR * stored_bytes

@@ -1,0 +1,236 @@
+"""Finding the pages of a site as one visitor sees them: as stored, or in one release (deployed version).
+
+A page is looked up in the same balancer request as the files that set its passwords and its active release,
+so it is never newer than they are. A request uses one release for rules, rewrites, `404.html` and listings. A
+file of an earlier release requires the current password, or its original password if there is none now.
+"""
+
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from math import inf
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from dws.client.lookup import LocatedPage, Lookup
+from dws.http.auth.basic_auth import AuthFiles, auth_rule_for, names_above, states_above
+from dws.http.content.release_affinity import Visitor, choice_expiry, cookie_for, releases_for, set_cookie
+from dws.http.content.urls import HEADERS, STATE, SUFFIXES
+from dws.http.sites.listing import Folder, list_release_folder
+from dws.http.sites.rules import NO_RULES, FolderRules, Rules
+from dws.http.sites.site_files import SiteFiles, rules_files_of
+from dws.httpd.headers import NO_STORE, Headers, url_path
+from dws.names import name_error
+from dws.releases import PREVIEW, Release, state_name
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+
+Pages = Mapping[str, LocatedPage]
+
+
+class Found(Struct, gc=False):
+    """The pages that exist among some names, by their names in URLs, and the passwords that apply to them."""
+
+    pages: Pages
+    auth: AuthFiles
+
+    def first(self, names: Iterable[str]) -> str | None:
+        return next(filter(self.pages.__contains__, names), None)
+
+
+class ReleasedFile(Struct, frozen=True, gc=False):
+    """The facts about a page in a site that uses `dws deploy` which its response depends on.
+
+    Attributes:
+        cookies: The Set-Cookie values that tie the browser to the chosen releases.
+        precompressed: The storage names of the file's .br, .zst and .gz variants by encoding, or None if the
+            page was uploaded directly.
+    """
+
+    cookies: tuple[str, ...]
+    precompressed: dict[str, str] | None
+
+
+class _Choice(NamedTuple):
+    """The site release chosen for a request, and the `current` one: the active release, or one in preview."""
+
+    site: str
+    release: Release
+    current: Release
+
+
+class SiteView:
+    """The pages as one HTTP request sees them. It keeps to one release of each deployed site.
+
+    `name` is the requested page and `root` is the prefix of the host's pages. Methods raise DwsError.
+    """
+
+    def __init__(
+        self, batcher: LookupBatcher, files: SiteFiles, visitor: Visitor, root: str, name: str
+    ) -> None:
+        self._batcher = batcher
+        self._files = files
+        self._visitor = visitor
+        self._root = root
+        self._name = name
+        self._choices: dict[str, _Choice | None] = {}
+        """The release chosen for each site, keyed by the name of the file that lists the site's releases."""
+        self.lookups: list[Lookup] = []
+        """The lookups that this view's results depend on."""
+        self.expires_at = inf
+        """The Unix time at which the results may change without any write, as when a grace period ends."""
+
+    @property
+    def is_private(self) -> bool:
+        """True if the request gets a preview or an earlier release, which shared caches must not store."""
+        for choice in self._choices.values():
+            if choice is not None and (choice.release is not choice.current or not choice.release.shown_at):
+                return True
+        return False
+
+    @property
+    def is_deployed(self) -> bool:
+        """True if the requested page belongs to a site version published with `dws deploy`."""
+        return self._choice(self._name) is not None
+
+    async def locate(self, names: Sequence[str]) -> Found:
+        """Look up a request's candidate pages, with their passwords, `_redirects` and `_headers`."""
+        site_files = _site_files(self._root, names[0].rpartition("/")[0] if names else self._root)
+        if len(names) > 1:
+            above = (file for name in names for file in names_above(name))
+            site_files = tuple(dict.fromkeys([*above, *site_files]))
+        stored = await self._look_up((*names, *site_files))
+        auth = {}
+        for name in site_files:
+            if name not in stored:
+                self._files.forget_passwords(name)
+            elif name.endswith(HEADERS):
+                auth[name] = await self._files.passwords(stored[name])
+            elif name.endswith(STATE) and name not in self._choices:
+                self._choices[name] = await self._choose(stored, name)
+        if not self._choices:
+            return Found(stored, auth)
+        wanted = [*names, *rules_files_of(self._root)]
+        if folder := self._released_folder():
+            wanted += rules_files_of(folder)
+        headers_files = [name for name in site_files if name.endswith(HEADERS)]
+        pages = await self._mapped(stored, wanted)
+        found = Found(pages, await self._auth_files(stored, headers_files, use_current=True))
+        if self.is_private and auth_rule_for(found.first(names) or self._name, found.auth) is None:
+            found.auth = await self._auth_files(stored, headers_files, use_current=False)
+        return found
+
+    async def rules(self, found: Found) -> Rules:
+        """Return the site's redirect and header rules, plus those of a subsite that contains the URL."""
+        root, folder = self._root, self._released_folder() if self._choices else ""
+        rules = await self._files.rules(root, [*map(found.pages.get, rules_files_of(root))])
+        if not folder:
+            return rules
+        own = await self._files.rules(folder, [*map(found.pages.get, rules_files_of(folder))])
+        return rules if own is NO_RULES else FolderRules(rules, folder[len(root) :], own)
+
+    async def released_file(self, name: str) -> ReleasedFile | None:
+        """Return the release details of a page that was found, or None if no site above it has releases."""
+        above = list(self._above(name)) if self._choices else []
+        if not above:
+            return None
+        # A page may load assets from the sites that enclose its own.
+        cookies = (cookie_for(self._visitor, self._name, it.site, self._root, it.release) for it in above)
+        precompressed = None
+        if choice := self._choice(name):
+            precompressed = {
+                encoding: blob
+                for encoding, suffix in SUFFIXES.items()
+                if (blob := await self._files.blob_of(choice.site, choice.release, name + suffix))
+            }
+        return ReleasedFile(tuple(filter(None, cookies)), precompressed)
+
+    async def folder(self, prefix: str) -> Folder | None:
+        """Return the directory listing of `prefix` in a deployed site, or None outside such sites."""
+        choice = self._choice(prefix)
+        if choice is None:
+            return None
+        files = await self._files.files_below(choice.site, choice.release, prefix)
+        return list_release_folder(files, prefix, choice.release.made_at)
+
+    async def preview(self) -> Headers | None:
+        """Return redirect headers for a URL that starts or ends previewing an inactive release, else None."""
+        root = self._root
+        requested, is_address, secret = self._name.partition(PREVIEW)
+        # A preview URL contains the site's full prefix, and host mapping has prepended the root again.
+        named = requested[len(root) :]
+        is_served_here = f"{named}/".startswith(f"{root}/") or root.startswith(f"{named}/")
+        for site in dict.fromkeys([requested, named if is_served_here else requested]):
+            if not is_address or name_error(name := state_name(site)):
+                continue
+            page = (await self._look_up((name,))).get(name)
+            if page is not None and (secret == "off" or (await self._files.state(page)).with_secret(secret)):
+                cookie = set_cookie(site, root, "" if secret == "off" else secret)
+                return [("location", f"{url_path(site[len(root) :])}/"), ("set-cookie", cookie), NO_STORE]
+        return None
+
+    async def _choose(self, stored: Pages, name: str) -> _Choice | None:
+        site, state = name.removesuffix(STATE), await self._files.state(stored[name])
+        releases = releases_for(self._visitor, self._name, site, state, now := time.time())
+        self.expires_at = min(self.expires_at, choice_expiry(state, now))
+        if not releases:
+            return None
+        current = state.current if state.current and releases[0].shown_at else releases[0]
+        # States are processed nearest first. Only the site that owns the name falls back to other releases.
+        if len(releases) > 1 and name in states_above(self._name) and self._choice(self._name) is None:
+            page = stored.get(self._name)
+            for release in releases:
+                if release.manifest:
+                    has_it = await self._files.blob_of(site, release, self._name) is not None
+                elif any(each in stored for each in states_above(site) if each != name):
+                    # A release without a manifest stands for the content of the enclosing site.
+                    has_it = release is releases[0]
+                else:
+                    has_it = page is not None and (
+                        release is current or page.version <= state.replaced_version
+                    )
+                if has_it:
+                    return _Choice(site, release, current)
+            if page is not None and not releases[0].manifest:
+                # The page was uploaded after a release replaced the ordinary pages.
+                return _Choice(site, current, current)
+        return _Choice(site, releases[0], current)
+
+    def _choice(self, name: str) -> _Choice | None:
+        """Return the chosen release of the innermost deployed site that contains `name`, or None."""
+        return next((each for each in self._above(name) if each.release.manifest), None)
+
+    def _above(self, name: str) -> Iterator[_Choice]:
+        return filter(None, map(self._choices.get, states_above(name)))
+
+    def _released_folder(self) -> str:
+        """Return the folder of the deployed subsite that contains the requested page, or "" if none does."""
+        choice = self._choice(self._name)
+        return choice.site if choice and len(choice.site) > len(self._root) else ""
+
+    async def _look_up(self, names: tuple[str, ...]) -> Pages:
+        self.lookups.append(lookup := await self._batcher.locate(names[0], names[1:]))
+        return lookup.pages
+
+    async def _mapped(self, stored: Pages, names: list[str], *, use_current: bool = False) -> Pages:
+        """Return the pages among `names`, taking each from its site's chosen (or current) release, if any."""
+        pages, blobs = {}, {}
+        for name in names:
+            above = ((each.site, each.current if use_current else each.release) for each in self._above(name))
+            if deployed := next(((site, release) for site, release in above if release.manifest), None):
+                if blob := await self._files.blob_of(*deployed, name):
+                    blobs[name] = blob
+            elif name in stored:
+                pages[name] = stored[name]
+        located = await self._files.locate_blobs(list(blobs.values()))
+        return pages | {name: located[blob] for name, blob in blobs.items()}
+
+    async def _auth_files(self, stored: Pages, files: list[str], *, use_current: bool) -> AuthFiles:
+        pages = await self._mapped(stored, files, use_current=use_current)
+        return {file: await self._files.passwords(page) for file, page in pages.items()}
+
+
+@lru_cache(2_048)
+def _site_files(root: str, folder: str) -> tuple[str, ...]:
+    """Return the names of the files that can set the passwords, release and rules of a folder's pages."""
+    return tuple(dict.fromkeys((*names_above(f"{folder}/"), *rules_files_of(root))))

@@ -1,0 +1,120 @@
+"""The content of pages, from the nearest source: memory, the local disk store, or the best remote replica.
+
+Bodies are cached by digest, so an entry is never stale, and pages with the same content share it.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Final
+
+from dws.cache import Cache, Section
+from dws.client.lookup import LocatedPage
+from dws.errors import TryAgain
+from dws.http.content.conditional import is_utf8
+from dws.http.content.encodings import compress
+from dws.http.static.local_store import LocalStore
+from dws.limits import CHUNK_BYTES, KIB, MIB
+from dws.sdk.content_types import is_text
+from dws.sdk.transport.cache_loader import LoadingSection
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
+
+#: Pages up to this size are always sent from memory. A connection's socket buffers can hold more than that.
+PAGE_MAX: Final = 256 * KIB
+#: The size limit for compressing a page, which must be in memory for that.
+TEXT_MAX: Final = 8 * MIB
+#: Concurrent streams of large pages from other servers. Each buffers a few MiB.
+STREAMS_MAX: Final = 512
+
+
+class Bodies:
+    """A caching source of page content. `local` is the disk store of this process's web server, if any.
+
+    Where a method takes `compression`, that is a content encoding to apply, or "". Methods raise DwsError.
+    """
+
+    def __init__(
+        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, local: LocalStore | None = None
+    ) -> None:
+        self._lookups = lookups
+        self._fetcher = fetcher
+        self.local = local
+        self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache)
+        self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
+        self._streams = 0
+
+    def cached(self, page: LocatedPage, compression: str) -> bytes | None:
+        return self._bodies.get((page.digest, compression))
+
+    def is_held(self, page: LocatedPage) -> bool:
+        """Return True if a page can be served without another node: it is in memory or on the local disk."""
+        # Memory comes first, because the store's index lists a new page only after up to a second.
+        if (page.digest, "") in self._bodies:
+            return True
+        return self.local is not None and self.local.record(page.name, page.version) is not None
+
+    async def load(self, page: LocatedPage, compression: str) -> tuple[bytes, bool]:
+        """Return a whole page, and True if this call fetched it from a web server, which counts the visit."""
+        is_fetched = False
+
+        async def produce() -> tuple[bytes, int]:
+            nonlocal is_fetched
+            if compression:
+                plain, is_fetched = await self.load(page, "")
+                body = await asyncio.get_running_loop().run_in_executor(None, compress, plain, compression)
+                return body, len(body)
+            stored = await self.local.body(await self._lookups.record(page)) if self.local else None
+            if stored is None:
+                is_fetched = True
+                stored = await self._fetcher.whole(await self._lookups.replicas(page))
+            return stored, len(stored)
+
+        return await self._bodies.load((page.digest, compression), produce), is_fetched
+
+    def can_pin(self, page: LocatedPage, compression: str) -> bool:
+        return self._bodies.can_pin((page.digest, compression), page.size)
+
+    def pinned(self, page: LocatedPage, compression: str) -> AbstractContextManager[None]:
+        """Count a large body against the memory budget for as long as a client is receiving it."""
+        return self._bodies.pinned((page.digest, compression), page.size)
+
+    async def file(self, page: LocatedPage, start: int, end: int) -> Path | None:
+        """Return the local file of a large page if it exists and this byte range of it is intact."""
+        if self.local is None:
+            return None
+        return await self.local.file(await self._lookups.record(page), start, end)
+
+    async def open(self, page: LocatedPage, start: int, end: int) -> RangeReader:
+        """Return a reader that fetches a byte range of a page from the web servers."""
+        return self._fetcher.open(await self._lookups.replicas(page, by_load=True), start, end)
+
+    @contextmanager
+    def streaming(self) -> Iterator[None]:
+        """Count one response that is streamed from a web server. Raises TryAgain if there are too many."""
+        if self._streams >= STREAMS_MAX:
+            raise TryAgain(f"too many concurrent large downloads (limit: {STREAMS_MAX}); retry later")
+        self._streams += 1
+        try:
+            yield
+        finally:
+            self._streams -= 1
+
+    async def is_utf8(self, page: LocatedPage, content_type: str) -> bool:
+        """Return True if a page of this type is UTF-8 text, judging by its first chunk."""
+        if not page.size or not is_text(content_type):
+            return is_text(content_type)
+        known = self._is_utf8.get(key := (page.digest, content_type))
+        if known is None:
+            start = await self._start_of(page)
+            known = is_utf8(start, len(start) == page.size, content_type)
+            self._is_utf8.put(key, known, len(content_type))
+        return known
+
+    async def _start_of(self, page: LocatedPage) -> bytes:
+        if page.size <= PAGE_MAX or (page.digest, "") in self._bodies:
+            return (await self.load(page, ""))[0][:CHUNK_BYTES]
+        if self.local is not None and (start := await self.local.head(await self._lookups.record(page))):
+            return start
+        return bytes(await (await self.open(page, 0, min(page.size, CHUNK_BYTES))).next())

@@ -1,0 +1,357 @@
+"""The request pipeline of gateways and web servers. Every request for content takes these steps, in order:
+
+    1. resolve     host and path -> a reply, an app or a page version, and the credentials that it takes
+    2. authorize   the request's token or password, against the resolved route
+    3. select      the representation of the page for the encodings that the client accepts
+    4. evaluate    the request's preconditions and range
+    5. send        the head, and the body from memory, from the local disk or from a web server
+
+The results of steps 1 and 3, response heads and bodies are cached. Steps 2 and 4 run for every request.
+
+The pipeline is one coroutine that runs without a task (dws/httpd/eager.py). On a cache hit it never waits. On
+a miss it waits for a lookup or a fetch, which it shares with the other misses of the event loop's iteration.
+
+A request gets the current version of a page or an error: a cached route is used only while the balancer's
+lease covers the lookups that it was made from. Only a gateway that allows stale pages may serve older ones.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from time import monotonic, time
+from typing import Final, Protocol
+
+from dws.addresses import host_name
+from dws.cache import Cache, Section
+from dws.client.download import replaced
+from dws.client.lookup import NotInSync
+from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
+from dws.http.app_proxy.router import AppRoute, AppRouter
+from dws.http.app_proxy.translate import is_websocket_upgrade
+from dws.http.auth.permission import HttpError, Permission, authorization, send_error
+from dws.http.content import builtin_pages
+from dws.http.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.http.content.conditional import (
+    UNCONDITIONAL,
+    ConditionResult,
+    conditions_of,
+    content_range,
+    evaluate_conditions,
+    may_be_old,
+)
+from dws.http.content.encodings import accepted_encodings
+from dws.http.content.release_affinity import visitor_of
+from dws.http.content.urls import STATE, VERSIONS, is_rules_file
+from dws.http.sites.site_files import SiteFiles
+from dws.http.static.bodies import PAGE_MAX, Bodies
+from dws.http.static.local_store import LocalStore
+from dws.http.static.resolver import Resolver
+from dws.http.static.routes import PageTarget, Reply, Route, RouteKey, Variant, route_bytes, variant_bytes
+from dws.http.static.variants import VariantSelector, is_in_future, response_headers
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import Headers, ResponseHead, response_head, url_path
+from dws.httpd.writer import ClientGone, send_stream
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.leader_rpc import LeaderCalls
+from dws.sdk.transport.lease_keeper import LeaseKeeper
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.page_fetcher import PageFetcher
+
+_log = logging.getLogger("dws.http.site")
+
+READS: Final = ("GET", "HEAD")
+#: The maximum attempts to serve a page that keeps being replaced while it is read, and the time for them.
+_TRIES: Final = 3
+_AGAIN_WITHIN_S: Final = 2.0
+#: Even where pages may be stale, a change of passwords, rules or release takes effect within this time.
+_SITE_FILES_STALE_S: Final = 0.5
+#: Warnings are rate-limited, because every request fails for the same reason while the balancer is down.
+_WARN_EVERY_S: Final = 1.0
+_REFUSALS: Final = {412: "precondition failed: the page has changed\n", 416: "range not satisfiable\n"}
+
+#: Maps (encoded URL path, query, numbers of the page's servers) to redirect headers. None: serve it here.
+Redirector = Callable[[str, str, list[int]], Headers | None]
+
+
+class MetricsRecorder(Protocol):
+    """The interface for counting page responses. `began` is the monotonic time at which a request arrived."""
+
+    def served(self, target: PageTarget, size_bytes: int, began: float, is_first: bool) -> None:
+        """Count a page served from memory or local disk. `is_first` is True if its first byte was sent, so
+        that a download in many ranges counts once for hot-page detection."""
+
+    def fetched(self, began: float) -> None:
+        """Count the response time of a page fetched from another server, which counts the request itself."""
+
+    def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
+        """Count a request that was redirected to the first of these web servers."""
+
+    def failed(self) -> None:
+        """Count a request that failed or was aborted for a reason other than a client error."""
+
+
+class Pipeline:
+    """The handler of requests for pages and apps. Use it only on the event loop's thread.
+
+    Args:
+        balancer: The balancer's endpoint for clients.
+        local: The disk store of the web server that this process belongs to, if any.
+        redirector: A function that builds redirects to web servers. If None, pages are served here.
+        sites: Maps a host name to the name prefix of its pages.
+        listings: If True, a folder without an index page gets a directory listing.
+        url: The public URL of this process.
+    """
+
+    def __init__(
+        self, calls: LeaderCalls, runner: LoopRunner, balancer: str, cache: Cache, apps: AppRouter,
+        permission: Permission, metrics: MetricsRecorder, *, local: LocalStore | None = None,
+        redirector: Redirector | None = None, sites: Mapping[str, str] | None = None, listings: bool = False,
+        url: str = "",
+    ) -> None:  # fmt: skip
+        self.lease = LeaseKeeper(calls, balancer)
+        self.lookups = LookupBatcher(calls, balancer)
+        fetcher = PageFetcher(runner, cache)
+        files = SiteFiles(cache, self.lookups, fetcher)
+        self._bodies = Bodies(cache, self.lookups, fetcher, local)
+        self.resolver = Resolver(cache, self.lookups, files, self._bodies, apps, listings=listings, url=url)
+        self._selector = VariantSelector(self.lookups, files, self._bodies)
+        self._routes: Section[RouteKey, Route] = Section(cache)
+        self._calls = calls
+        self._directory = calls.directory
+        self._apps = apps
+        self._permission = permission
+        self._metrics = metrics
+        self._redirector = redirector
+        self._sites = sites or {}
+        self._warned_at = -_WARN_EVERY_S
+
+    def root_of(self, request: Exchange) -> str:
+        """Return the page name prefix that the request's Host header maps to, or "" if it has none."""
+        return self._sites.get(host_name(request.headers.get("host", "")), "") if self._sites else ""
+
+    async def serve(self, request: Exchange, path: str) -> None:
+        """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments."""
+        began, attempts, apps, root = monotonic(), 0, self._apps, self.root_of(request)
+        try:
+            while True:
+                attempts += 1
+                root_app = apps.root_route(root, path) if apps.generation else None
+                key = RouteKey(
+                    root, path, request.query_string, visitor_of(request.headers), request.method in READS,
+                    root_app is not None, apps.generation,
+                )  # fmt: skip
+                try:
+                    # 1. Resolve.
+                    route = self._routes.get(key)
+                    if route is None or time() >= route.expires_at or not self.lease.covers(route.lookups):
+                        route = await self._resolve(request, key, route)
+                    # 2. Authorize.
+                    self.authorize(request, route)
+                    target = route.target
+                    if type(target) is PageTarget:
+                        if not (self._redirector and await self._redirect(request, path, target, began)):
+                            await self._send_page(request, key, route, target, began)
+                    elif type(target) is Reply:
+                        request.response_bytes(target.status, target.headers, target.body)
+                    elif isinstance(app := target or root_app, AppRoute):
+                        await apps.answer(request, app)
+                    else:
+                        raise Unavailable("the app at this path has stopped")
+                    return
+                except Unavailable as error:
+                    self._routes.drop(key)
+                    await self._wait_to_retry(error, attempts, monotonic() - began)
+        except Exception as error:
+            self.send_failure(request, error)
+
+    async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
+        """Return the route for a request whose cached route, if there is one, the lease does not cover."""
+        if not key.path.startswith(VERSIONS) and (app := self._apps.route(key.root, key.path)):
+            if self._directory.private is None:
+                await self.lookups.learn_private()
+            return Route(app, (key.root + key.path,))
+        if cached is not None and await self._may_serve_stale(request, cached):
+            return cached
+        self.lease.request()
+        route = await self.resolver.resolve(key)
+        if time() < route.expires_at:
+            self._routes.put(key, route, route_bytes(key, route))
+        return route
+
+    async def _may_serve_stale(self, request: Exchange, route: Route) -> bool:
+        """Return True if the operator allows stale pages, and so do this request and the route's age."""
+        target = route.target
+        if self._directory.locations is None or type(target) is not PageTarget or time() >= route.expires_at:
+            return False
+        names = (name for lookup in route.lookups for name in lookup.names)
+        site_files = {name for name in names if is_rules_file(name) or name.endswith(STATE)}
+        return may_be_old(request.headers, target.page.digest) and await self.lookups.may_serve_stale(
+            route.lookups, site_files, _SITE_FILES_STALE_S
+        )
+
+    def authorize(self, request: Exchange, route: Route) -> None:
+        """Raise HttpError unless the request has the token or passwords that its route requires."""
+        if private := self._directory.private:
+            self._permission.check_read(request, private, *route.names)
+        for rule in route.passwords:
+            if refusal := rule.refusal(authorization(request)):
+                raise HttpError.of(refusal)
+        if "upgrade" in request.headers and is_websocket_upgrade(request):
+            # Browsers let any site open a WebSocket and read from it, and they send the cached password.
+            if route.is_private or any(map(self.resolver.is_private, route.names)):
+                self._permission.check_origin(request)
+
+    async def _redirect(self, request: Exchange, path: str, target: PageTarget, began: float) -> bool:
+        """Redirect the client to a web server that stores the page. Return False if that is not possible."""
+        if self._redirector is None or not target.may_redirect:
+            return False
+        target.page.check_available()
+        # For a long download, let the balancer choose the server, because it knows their loads.
+        holders = (await self.lookups.replicas(target.page, by_load=target.page.size > PAGE_MAX)).holders
+        if (headers := self._redirector(url_path(path), request.query_string, holders)) is None:
+            return False
+        request.response_empty(302, headers)
+        self._metrics.redirected(target, holders, began)
+        return True
+
+    async def _send_page(
+        self, request: Exchange, key: RouteKey, route: Route, target: PageTarget, began: float,
+        may_encode: bool = True,
+    ) -> None:  # fmt: skip
+        fields, method, bodies = request.headers, request.method, self._bodies
+        # Conditions apply to the requested page, not to an error page such as 404.html.
+        conditions = conditions_of(fields) if target.status == 200 else UNCONDITIONAL
+
+        # 3. Select the representation. Ranges refer to the page as it is stored.
+        may_encode = may_encode and conditions.range is None
+        encodings = accepted_encodings(fields.get("accept-encoding")) if may_encode else ()
+        variant = target.variants.get(encodings)
+        if variant is None:
+            target.page.check_available()
+            variant = target.variants[encodings] = await self._selector.select(key, route, target, encodings)
+            self._routes.grow(key, variant_bytes(variant))
+
+        # 4. Evaluate the conditions and the range.
+        result = evaluate_conditions(variant.representation, conditions, method)
+
+        # 5. Send.
+        source, compression = variant.source, variant.compression
+        if result.status in _REFUSALS:
+            headers = response_headers(target, variant, result, False)
+            request.response_str(result.status, headers, _REFUSALS[result.status])
+            self._metrics.served(target, 0, began, False)
+        elif result.start == result.end or (method == "HEAD" and not compression):
+            head = variant.heads.get(result.status) or await self._build_head(key, target, variant, result)
+            request.response_prepared(target.status_for(result), head)
+            self._metrics.served(target, 0, began, False)
+        elif source.size <= PAGE_MAX:
+            await self._send_from_memory(request, key, target, variant, result, began)
+        elif variant.fits_in_memory and bodies.can_pin(source, compression):
+            with bodies.pinned(source, compression):
+                await self._send_from_memory(request, key, target, variant, result, began)
+                await request.connection.writer.drained()
+        elif compression:
+            # Slow clients hold all the memory for large bodies, so stream the page without compression.
+            await self._send_page(request, key, route, target, began, may_encode=False)
+        else:
+            await self._send_stream(request, target, variant, result, began)
+
+    async def _send_from_memory(
+        self, request: Exchange, key: RouteKey, target: PageTarget, variant: Variant, result: ConditionResult,
+        began: float,
+    ) -> None:  # fmt: skip
+        body, is_fetched = self._bodies.cached(variant.source, variant.compression), False
+        if body is None:
+            body, is_fetched = await self._bodies.load(variant.source, variant.compression)
+        status, start, end = result
+        head = variant.heads.get(status) or await self._build_head(key, target, variant, result, len(body))
+        if status == 206:
+            lines = f"content-range: {content_range(result, len(body))}\r\ncontent-length: {end - start}\r\n"
+            # A view, because a slice would give every slow reader of a range its own copy.
+            part = memoryview(body)[start:end]
+            request.response_prepared(206, ResponseHead(head.lines + lines.encode(), end - start), part)
+        else:
+            request.response_prepared(target.status, head, body)
+        if is_fetched:
+            self._metrics.fetched(began)
+        elif request.method == "HEAD":
+            self._metrics.served(target, 0, began, False)
+        else:
+            self._metrics.served(target, end - start if status == 206 else len(body), began, not start)
+
+    async def _send_stream(
+        self, request: Exchange, target: PageTarget, variant: Variant, result: ConditionResult, began: float
+    ) -> None:
+        """Send a byte range of a large page from its local file, or while fetching it from a web server."""
+        is_utf8 = await self._bodies.is_utf8(target.page, variant.representation.content_type)
+        headers = response_headers(target, variant, result, is_utf8)
+        status, (_, start, end) = target.status_for(result), result
+        if file := await self._bodies.file(variant.source, start, end):
+            try:
+                request.response_file_range(status, headers, str(file), start, end)
+            except FileNotFoundError:
+                raise replaced(variant.source.name) from None
+            self._metrics.served(target, end - start, began, not start)
+            return
+        with self._bodies.streaming():
+            reader = await self._bodies.open(variant.source, start, end)
+            # Read the first chunk before sending the head, while a failure can still get an error status.
+            first = await reader.next()
+            try:
+                await send_stream(request, status, headers, first, reader.next)
+            except DwsError as error:
+                # The head is already sent, so aborting the response is the only way to signal the error.
+                _log.warning("aborted the response for %s: %s", ascii(target.name[:200]), error)
+                self._metrics.failed()
+            # It counts as a stream until the client has taken the last chunks, which stay in memory.
+            await request.connection.writer.drained()
+        self._metrics.fetched(began)
+
+    async def _build_head(
+        self, key: RouteKey, target: PageTarget, variant: Variant, result: ConditionResult,
+        size_bytes: int | None = None,
+    ) -> ResponseHead:  # fmt: skip
+        """Serialize and cache the head of a 200, 206 or 304. `size_bytes` is the size of a loaded body."""
+        status, content_type = result.status, variant.representation.content_type
+        is_utf8 = status != 304 and await self._bodies.is_utf8(target.page, content_type)
+        headers = response_headers(target, variant, result, is_utf8)
+        if status == 206:
+            headers = [each for each in headers if each[0] not in ("content-range", "content-length")]
+            head = response_head(206, tuple(headers), None)
+        else:
+            head = response_head(target.status_for(result), tuple(headers), size_bytes)
+        if not is_in_future(variant):
+            variant.heads[status] = head
+            self._routes.grow(key, 2 * len(head.lines))
+        return head
+
+    async def _wait_to_retry(self, error: Unavailable, attempts: int, waited_s: float) -> None:
+        """Return when a failed request should be resolved again, or raise `error` if it should not."""
+        if isinstance(error, NotInSync) and waited_s <= self._calls.patience_s:
+            # This happens briefly after a balancer failover.
+            await asyncio.sleep(error.retry_s)
+        elif attempts >= _TRIES or waited_s > _AGAIN_WITHIN_S:
+            # A new lookup helps if the page was replaced while it was read, but rarely after a slow failure.
+            raise error
+
+    def send_failure(self, request: Exchange, error: Exception) -> None:
+        """Respond to a request that ended with an exception."""
+        if isinstance(error, ClientGone):
+            request.connection.abort()
+            return
+        if isinstance(error, HttpError):
+            send_error(request, error)
+            return
+        self._metrics.failed()
+        if not isinstance(error, DwsError):
+            _log.error("%s %s", request.method, ascii(request.path[:200]), exc_info=error)
+            request.fail()
+            return
+        if (now := monotonic()) - self._warned_at >= _WARN_EVERY_S:
+            self._warned_at = now
+            remedy = ". To serve that cluster, restart this node" if isinstance(error, WrongCluster) else ""
+            _log.warning("responded with 503: %s%s", error, remedy)
+        reason = f"{str(error)[:1].upper()}{str(error)[1:]}."
+        if isinstance(error, Unreachable):
+            reason = "The cluster's balancer is not responding. It may be starting."
+        request.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(reason))

@@ -1,0 +1,266 @@
+"""Resolving a URL by the conventions of static sites: index.html, 404.html, `_redirects` and passwords.
+
+The resolver only finds out what a request would get and which credentials that takes. It never sees the
+credentials, so its result holds for every client. The query string has no special meaning to dws.
+"""
+
+from typing import Final
+
+from dws.cache import Cache, Section
+from dws.client.lookup import LocatedPage
+from dws.errors import Unreachable
+from dws.http.app_proxy.router import AppRouter
+from dws.http.auth.access import is_private
+from dws.http.auth.basic_auth import AuthFiles, auth_rule_for
+from dws.http.auth.permission import HttpError
+from dws.http.content import builtin_pages
+from dws.http.content.builtin_pages import PAGE_HEADERS
+from dws.http.content.conditional import private_headers
+from dws.http.content.release_affinity import NEW_VISITOR, Visitor
+from dws.http.content.urls import (
+    INDEX,
+    VERSIONS,
+    WHY,
+    candidates,
+    is_rules_file,
+    name_error_status,
+    names_read_by,
+    normalize_path,
+    not_found_pages,
+    page_name_error,
+    parse_version_path,
+)
+from dws.http.sites.listing import hide_protected, list_folder, render_listing
+from dws.http.sites.rules import NO_RULES, Redirect, Rules
+from dws.http.sites.site_files import SiteFiles
+from dws.http.sites.site_view import Found, SiteView
+from dws.http.static.bodies import Bodies
+from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
+from dws.httpd.headers import ANY_ORIGIN, NO_STORE, url_path
+from dws.names import is_in_releases
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+
+#: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
+_UNCACHEABLE: Final = 0.0
+_PAGE_BYTES: Final = 600
+
+
+class Resolver:
+    """A resolver of URLs to routes. Its methods raise DwsError if the cluster cannot answer.
+
+    Args:
+        listings: If True, a folder without an index page gets a directory listing.
+        url: The public URL of this process.
+    """
+
+    def __init__(
+        self, cache: Cache, lookups: LookupBatcher, files: SiteFiles, bodies: Bodies, apps: AppRouter, *,
+        listings: bool, url: str,
+    ) -> None:  # fmt: skip
+        self._lookups = lookups
+        self._files = files
+        self._apps = apps
+        self._bodies = bodies
+        self._listings = listings
+        self._url = url
+        self._cluster = ""
+        self._served_publicly: Section[tuple[str, int], LocatedPage] = Section(cache)
+        """The page versions that this web server has served without a password or token."""
+
+    async def resolve(self, key: RouteKey) -> Route:
+        if key.path.startswith(VERSIONS):
+            return await self._version_url(key.path)
+        name = key.root + key.path + (INDEX if key.path.endswith("/") else "")
+        if not key.is_read:
+            if reason := page_name_error(name):
+                raise HttpError(name_error_status(name), f"the path {reason}")
+            return (await self.as_shown(name))[1]
+        view = self._view(key.visitor, key.root, name)
+        route = Route(None, lookups=view.lookups)
+        if not (reason := page_name_error(name)):
+            route.target = await self._site_url(key, name, view, route)
+        elif not is_in_releases(name):
+            route.target = _html(name_error_status(name), builtin_pages.bad_name(reason))
+        elif headers := await view.preview():
+            route.target = Reply(302, headers)
+        else:
+            route.target = _html(404, builtin_pages.not_found(key.path))
+        route.expires_at = view.expires_at
+        return route
+
+    async def as_shown(self, name: str) -> tuple[LocatedPage | None, Route]:
+        """Return the page that a new visitor gets under a name, if any, and a route with its access rules."""
+        view = self._view(NEW_VISITOR, "", name)
+        found = await view.locate([name])
+        route = Route(None, lookups=view.lookups, expires_at=view.expires_at)
+        self._require_access(route, name, found.auth)
+        return found.pages.get(name), route
+
+    async def reserved(self, path: str, has_keys: bool) -> Route:
+        """Return a route with the access rules of a path below /_dws/, and of any page that it names."""
+        if has_keys:
+            await self._lookups.learn_private()
+        route = Route(None, names_read_by(path))
+        name = route.names[-1] + (INDEX if path.endswith("/") else "")
+        if path.startswith(WHY) and not page_name_error(name):
+            _, of_page = await self.as_shown(name)
+            route.names, route.passwords = (*route.names, *of_page.names), of_page.passwords
+        return route
+
+    def is_private(self, name: str) -> bool:
+        """Return True if a page is known to need a token or password, or is internal deploy data."""
+        passwords = self._files.last_seen_passwords(name)
+        return is_in_releases(name) or self._needs_token(name) or auth_rule_for(name, passwords) is not None
+
+    async def _site_url(
+        self, key: RouteKey, name: str, view: SiteView, route: Route
+    ) -> Reply | PageTarget | None:
+        """Return the target of a valid URL of a site, and add its access rules to `route`."""
+        root, path = key.root, key.path
+        own = [] if is_rules_file(name) else [name]
+        found = await view.locate(own)
+        if (first := found.first(own)) is None:
+            # For a directory that was requested without its trailing slash, also try its index page.
+            own = candidates(root + path)
+            names = own if path.endswith("/") else own + candidates(f"{name}/")
+            found = await view.locate(names or [name])
+            first = found.first(names)
+        # Access is required even to learn that a page does not exist.
+        route.names, route.is_private = (name,), view.is_private
+        self._require_access(route, first or name, found.auth)
+        rules = await view.rules(found)
+        rule = rules.target(path, key.query, page_exists=first is not None)
+        if isinstance(rule, Redirect):
+            headers = [("location", rule.location), ANY_ORIGIN, ("cache-control", "no-cache")]
+            return Reply(rule.status, private_headers(headers) if route.is_private else headers)
+        if rule is not None:
+            # Rules are not applied to the target of a rewrite, so none can loop.
+            rewritten = normalize_path(rule.path)
+            names = [] if self._apps.route(root, rewritten) else candidates(root + rewritten)
+            found_there = await view.locate(names)
+            if there := found_there.first(names):
+                return await self._page(key, view, route, rules, found_there, there, rule.status, own)
+        elif first in own:
+            return await self._page(key, view, route, rules, found, first, 200, own)
+        elif first is not None:
+            return _add_slash(key)
+        return await self._missing(key, view, route, rules, found.auth)
+
+    async def _missing(
+        self, key: RouteKey, view: SiteView, route: Route, rules: Rules, auth: AuthFiles
+    ) -> Reply | PageTarget | None:
+        """Handle a path without a page: try the app at `/`, a folder listing, then the nearest 404.html."""
+        if key.has_root_app:
+            return None
+        if self._listings and (listing := await self._listing(key, view, auth)):
+            return listing
+        names = not_found_pages(key.root, key.path)
+        found = await view.locate(names)
+        for name in filter(found.pages.__contains__, names):
+            if found.pages[name].holders:
+                return await self._page(key, view, route, rules, found, name, 404, [])
+            view.expires_at = _UNCACHEABLE
+        if view.is_deployed:
+            return _html(404, builtin_pages.not_in_release(key.path))
+        if key.path != "/":
+            return _html(404, builtin_pages.not_found(key.path))
+        view.expires_at = _UNCACHEABLE
+        if count := (await self._lookups.status()).pages:
+            return _html(404, builtin_pages.no_index(count))
+        return _html(200, builtin_pages.empty(self._url))
+
+    async def _listing(self, key: RouteKey, view: SiteView, auth: AuthFiles) -> Reply | None:
+        """Return a directory listing, or a redirect that adds the slash. None if the path is no folder."""
+        view.expires_at = _UNCACHEABLE
+        name = key.root + key.path
+        prefix = name if name.endswith("/") else f"{name}/"
+        folder = await view.folder(prefix) or await list_folder(self._lookups.ask, prefix)
+        if not self._needs_token(name):
+            folder.files = [each for each in folder.files if not self._needs_token(each.name)]
+            folder.folders = [each for each in folder.folders if not self._needs_token(f"{prefix}{each}/")]
+        hide_protected(folder, name, auth)
+        if not folder.files and not folder.folders:
+            return None
+        return _html(200, render_listing(key.path, folder)) if name == prefix else _add_slash(key)
+
+    async def _page(
+        self, key: RouteKey, view: SiteView, route: Route, rules: Rules, found: Found, name: str, status: int,
+        own_names: list[str],
+    ) -> PageTarget:  # fmt: skip
+        """Return the page `name` as a target. `own_names` are the names that the URL itself can mean."""
+        is_substitute = status != 200 or name not in own_names
+        if is_substitute:
+            # A rewrite may lead from a public path to a protected page.
+            route.is_private |= view.is_private
+            self._require_access(route, name, found.auth)
+        page, released = found.pages[name], await view.released_file(name)
+        if page.name == name:
+            self._remember_if_public(route, page)
+        # Clients do not send a token, password or cookie to another host. A browser may also have another
+        # release cookie there, and Chromium discards a script cached from here if a redirect leads to a 304.
+        is_pinned = released is not None and key.visitor.navigates is False and bool(key.visitor.cookies)
+        may_redirect = status == 200 and not route.is_private and not is_pinned
+        return PageTarget(
+            page, name, rules, found.auth, released, status, is_substitute, route.is_private, may_redirect
+        )
+
+    async def _version_url(self, path: str) -> Route:
+        """Resolve a /_dws/version/ URL. The version must be current, or have been public at this web server.
+
+        Any other version may have been protected by a password that has been removed since.
+        """
+        not_found = _html(404, builtin_pages.not_found(path))
+        wanted = parse_version_path(path)
+        # Pages below an app's prefix are never served directly, because the app may store data there.
+        if wanted is None or is_rules_file(wanted.name) or self._apps.route("", wanted.name):
+            await self._lookups.learn_private()
+            return Route(not_found, names_read_by(path), expires_at=_UNCACHEABLE)
+        self._cluster = self._cluster or (await self._lookups.status()).cluster.hex()
+        name, view = wanted.name, self._view(NEW_VISITOR, "", wanted.name)
+        page = self._served_publicly.get((name, wanted.version))
+        try:
+            found = await view.locate([name])
+        except Unreachable:
+            if page is None:
+                raise
+            found, view.expires_at = Found({}, self._files.last_seen_passwords(name)), _UNCACHEABLE
+        route = Route(not_found, (path,), lookups=view.lookups, expires_at=view.expires_at)
+        self._require_access(route, name, found.auth)
+        if page is None or not self._bodies.is_held(page):
+            page = found.pages.get(name)
+        is_wanted = page and (self._cluster, page.version) == (wanted.cluster, wanted.version)
+        if page is not None and is_wanted and not view.is_deployed:
+            self._remember_if_public(route, page)
+            route.target = PageTarget(page, name, NO_RULES, {}, is_private=route.is_private, is_exact=True)
+        return route
+
+    def _remember_if_public(self, route: Route, page: LocatedPage) -> None:
+        if self._bodies.local is not None and page.holders and not route.is_private:
+            self._served_publicly.put((page.name, page.version), page, _PAGE_BYTES + 2 * len(page.name))
+
+    def _view(self, visitor: Visitor, root: str, name: str) -> SiteView:
+        return SiteView(self._lookups, self._files, visitor, root, name)
+
+    def _require_access(self, route: Route, name: str, auth: AuthFiles) -> None:
+        """Add the token or password that a page requires to a route."""
+        if name not in route.names:
+            route.names = (*route.names, name)
+        # A request has only one Authorization header, so the operator's token overrides the site's password.
+        if self._needs_token(name):
+            route.is_private = True
+        elif auth and (rule := auth_rule_for(name, auth)) is not None:
+            route.passwords, route.is_private = (*route.passwords, rule), True
+
+    def _needs_token(self, name: str) -> bool:
+        private = self._lookups.directory.private
+        return is_private(name, private) if private else False
+
+
+def _html(status: int, text: str) -> Reply:
+    return Reply(status, PAGE_HEADERS, text.encode())
+
+
+def _add_slash(key: RouteKey) -> Reply:
+    """Return a redirect to the same path with a trailing slash, so that relative links in the folder work."""
+    query = f"?{key.query}" if key.query else ""
+    return Reply(302, [("location", f"{url_path(key.path)}/{query}"), NO_STORE, ANY_ORIGIN])

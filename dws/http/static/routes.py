@@ -1,0 +1,149 @@
+"""The results of resolving a URL, which the request pipeline caches: routes, targets and variants."""
+
+from collections.abc import Sequence
+from math import inf
+from sys import getsizeof
+from typing import Final
+
+from msgspec import Struct
+
+from dws.client.lookup import LocatedPage, Lookup
+from dws.http.app_proxy.router import AppRoute
+from dws.http.auth.basic_auth import AuthFiles, AuthRule
+from dws.http.content.conditional import ConditionResult, Representation
+from dws.http.content.release_affinity import Visitor
+from dws.http.sites.rules import Rules
+from dws.http.sites.site_view import ReleasedFile
+from dws.httpd.headers import Headers, ResponseHead
+
+#: The approximate memory of the Python objects of a route, of a located page, and of a header or cookie.
+_ROUTE_BYTES: Final = 700
+_PAGE_BYTES: Final = 700
+_FIELD_BYTES: Final = 200
+
+
+class RouteKey(Struct, frozen=True, gc=False):
+    """Everything about a request that its route depends on. The resolver sees nothing else of the request.
+
+    Attributes:
+        root: The page name prefix that the request's host name maps to.
+        path: The decoded URL path, without dot segments.
+        is_read: True for GET and HEAD. Other methods can only reach an app.
+        has_root_app: True if an app receives the requests that match no page.
+        apps_generation: A number that changes when an app takes over a prefix, which hides the pages there.
+    """
+
+    root: str
+    path: str
+    query: str
+    visitor: Visitor
+    is_read: bool
+    has_root_app: bool
+    apps_generation: int
+
+
+class Reply(Struct, frozen=True, gc=False):
+    """A response that needs no stored page, such as a redirect, a folder listing or a built-in error page."""
+
+    status: int
+    headers: Headers
+    body: bytes = b""
+
+
+class Variant(Struct, gc=False):
+    """One way to send a page: as stored, compressed by dws, or from a precompressed file.
+
+    Attributes:
+        source: The stored page that supplies the bytes.
+        compression: The encoding that dws applies to those bytes, or "".
+        representation: The validators and size that a request's conditions are evaluated against.
+        site_headers: The headers that the site's `_headers` file sets for the page.
+        removed_headers: The default headers that the site's `_headers` file removes.
+        fits_in_memory: False if the body is so large that it is always streamed.
+        heads: The serialized response heads by status. That of a 206 lacks the range and the length.
+    """
+
+    source: LocatedPage
+    compression: str
+    representation: Representation
+    site_headers: Headers
+    removed_headers: frozenset[str]
+    fits_in_memory: bool
+    heads: dict[int, ResponseHead] = {}
+
+
+class PageTarget(Struct, gc=False):
+    """A page version that answers a URL.
+
+    Attributes:
+        name: The page's name in URLs, which differs from `page.name` for a file of a release.
+        status: The status to send on success, such as 404 when the page is a custom 404.html.
+        is_substitute: True if the URL does not name this page, as with a rewrite or a 404.html.
+        is_private: True if the response must not be shared with other clients.
+        may_redirect: True if a gateway may send the client to a web server for this page.
+        is_exact: True if the URL names one specific version of the page.
+        variants: The variants selected so far, by the content encodings that the client accepts.
+    """
+
+    page: LocatedPage
+    name: str
+    rules: Rules
+    auth: AuthFiles
+    released: ReleasedFile | None = None
+    status: int = 200
+    is_substitute: bool = False
+    is_private: bool = False
+    may_redirect: bool = False
+    is_exact: bool = False
+    variants: dict[tuple[str, ...], Variant] = {}
+
+    def status_for(self, result: ConditionResult) -> int:
+        """Return the response's status, given the outcome of the request's conditions."""
+        return self.status if result.status == 200 else result.status
+
+    @property
+    def counted_name(self) -> str:
+        """The page's name in statistics. A protected file of a release keeps its hidden storage name."""
+        return self.page.name if self.is_private else self.name
+
+
+class Route(Struct, gc=False):
+    """What a URL leads to, who may see it, and how long that remains true.
+
+    Attributes:
+        target: The response, the page or the app. None stands for the app at the site's root.
+        names: The names that the response reveals. Each one below a private prefix requires a token.
+        passwords: The site passwords that the request must satisfy.
+        lookups: The lookups that the route was made from. They list every name that it depends on.
+        expires_at: The Unix time after which the route is invalid even if no page has changed.
+        is_private: True if the response is not meant for everyone: it is protected, or is a preview.
+    """
+
+    target: Reply | PageTarget | AppRoute | None
+    names: Sequence[str] = ()
+    passwords: Sequence[AuthRule] = ()
+    lookups: list[Lookup] = []
+    expires_at: float = inf
+    is_private: bool = False
+
+
+def route_bytes(key: RouteKey, route: Route) -> int:
+    """Estimate the memory of a cached route, including its key, whose size clients control."""
+    size_bytes = _ROUTE_BYTES + getsizeof(key.path) + len(key.query) + _FIELD_BYTES * len(key.visitor.cookies)
+    # Each lookup holds the requested name in a few spellings, and shares the names of the site's files.
+    for lookup in route.lookups:
+        size_bytes += _PAGE_BYTES * len(lookup.pages) + 4 * getsizeof(lookup.names[0]) + 8 * len(lookup.names)
+    if type(route.target) is Reply:
+        size_bytes += len(route.target.body) + _headers_bytes(route.target.headers)
+    elif type(route.target) is PageTarget and route.target.page.record is not None:
+        size_bytes += len(route.target.page.record.packed_extra)
+    return size_bytes
+
+
+def variant_bytes(variant: Variant) -> int:
+    """Estimate the memory that a variant adds to its route, apart from the response heads."""
+    return _PAGE_BYTES + _headers_bytes(variant.site_headers)
+
+
+def _headers_bytes(headers: Headers) -> int:
+    return sum([_FIELD_BYTES + len(name) + len(value) for name, value in headers]) if headers else 0

@@ -1,0 +1,158 @@
+"""Selecting the representation of a page for a client, and building its response headers (RFC 9110).
+
+The selection depends only on metadata, so that a 304 needs neither the body nor its compressed size.
+"""
+
+from time import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.client.download import replaced
+from dws.client.lookup import LocatedPage
+from dws.http.auth.access import is_private
+from dws.http.auth.basic_auth import auth_rule_for, names_above
+from dws.http.content.conditional import (
+    ConditionResult,
+    add_vary,
+    as_precompressed,
+    as_released,
+    fallback_headers,
+    page_headers,
+    page_type,
+    private_headers,
+    representation_of,
+    with_charset,
+)
+from dws.http.content.encodings import is_compressible
+from dws.http.content.urls import SUFFIXES, page_name_error, uncompressed
+from dws.http.sites.site_files import SiteFiles
+from dws.http.sites.site_view import Pages
+from dws.http.static.bodies import PAGE_MAX, TEXT_MAX, Bodies
+from dws.http.static.routes import PageTarget, Route, RouteKey, Variant
+from dws.httpd.headers import Headers
+from dws.messages import Record
+from dws.sdk.content_types import bare_type, content_type
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+
+#: Headers that describe the requested page, and are therefore omitted from error pages such as 404.html.
+_VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
+
+
+class VariantSelector:
+    """A selector of the variant in which a page is sent. Its methods raise DwsError."""
+
+    def __init__(self, lookups: LookupBatcher, files: SiteFiles, bodies: Bodies) -> None:
+        self._lookups = lookups
+        self._files = files
+        self._bodies = bodies
+
+    async def select(
+        self, key: RouteKey, route: Route, target: PageTarget, encodings: tuple[str, ...]
+    ) -> Variant:
+        """Return the best variant for a client that accepts `encodings`. It may add a lookup to `route`.
+
+        A precompressed file comes first, then compression by dws, then the page as it is stored.
+        """
+        source, record = target.page, await self._lookups.record(target.page)
+        if target.name != record.name:
+            # One blob of a release may be files of several types.
+            record = replace(record, content_type=content_type(target.name))
+        kind = page_type(record)
+        own, removed = _site_headers(key, target, kind)
+        if "content-encoding" in own and await self._bodies.is_utf8(source, kind):
+            # UTF-8 text is not compressed data, even if a rule sets Content-Encoding for its whole folder.
+            del own["content-encoding"]
+        if "content-encoding" in own and kind == content_type(target.name):
+            own.setdefault("content-type", content_type(uncompressed(target.name)))
+        representation, compression = representation_of(record, False), ""
+        may_compress = representation.varies and record.size <= TEXT_MAX
+        if encodings and "content-encoding" not in own and is_compressible(kind):
+            files = await self._precompressed(route, target, record, may_compress)
+            if encoding := next((each for each in encodings if each in files), ""):
+                source, encoded = files[encoding], representation_of(record, False, encoding)
+                representation = as_precompressed(encoded, await self._lookups.record(source))
+            elif may_compress:
+                compression = encodings[0]
+                representation = representation_of(record, False, compression)
+        if target.released is not None:
+            representation = as_released(representation, own, removed)
+        fits_in_memory = source.size <= PAGE_MAX or may_compress
+        return Variant(source, compression, representation, list(own.items()), removed, fits_in_memory)
+
+    async def _precompressed(
+        self, route: Route, target: PageTarget, record: Record, may_compress: bool
+    ) -> dict[str, LocatedPage]:
+        """Return a page's precompressed files, such as `app.js.br`, by encoding.
+
+        Files that are older than the page, or that have different access rules, are ignored.
+        """
+        blobs = target.released.precompressed if target.released else None
+        own = target.name
+        names = {encoding: own + end for encoding, end in SUFFIXES.items() if not page_name_error(own + end)}
+        if target.is_exact or not names:
+            return {}
+        if blobs is not None:
+            located = await self._files.locate_blobs(list(blobs.values()))
+            pages: Pages = {own + SUFFIXES[encoding]: located[blob] for encoding, blob in blobs.items()}
+        else:
+            pages = await self._locate_beside(route, target, list(names.values()))
+        files, private = {}, self._lookups.directory.private or ()
+        for encoding, name in names.items():
+            page = pages.get(name)
+            if page is None or not page.holders or (may_compress and page.size > max(record.size, PAGE_MAX)):
+                continue
+            its = await self._lookups.record(page)
+            is_current = blobs is not None or its.version >= record.version or its.modified >= record.modified
+            readers = {(is_private(it, private), auth_rule_for(it, target.auth)) for it in (own, name)}
+            if is_current and len(readers) == 1:
+                files[encoding] = page
+        return files
+
+    async def _locate_beside(self, route: Route, target: PageTarget, names: list[str]) -> Pages:
+        """Look up more pages of a target's folder. Raises Unavailable if its passwords have changed since."""
+        site_files = names_above(target.name)
+        lookup = await self._lookups.locate(names[0], (*names[1:], *site_files))
+        for earlier in route.lookups:
+            if any(lookup.version(it) != earlier.version(it) for it in site_files if it in earlier.names):
+                raise replaced(target.name)
+        route.lookups.append(lookup)
+        return lookup.pages
+
+
+def _site_headers(key: RouteKey, target: PageTarget, kind: str) -> tuple[dict[str, str], frozenset[str]]:
+    """Return the headers that the site's `_headers` file sets and removes for a page of type `kind`."""
+    own, removed = target.rules.headers(key.path), target.rules.removed(key.path)
+    if target.is_substitute:
+        of_page = target.rules.headers(target.name.removeprefix(key.root))
+        own = fallback_headers(own, of_page, bare_type(kind) == "text/html")
+        removed -= {"cache-control"}
+    return dict(own), removed
+
+
+def response_headers(target: PageTarget, variant: Variant, result: ConditionResult, is_utf8: bool) -> Headers:
+    """Return all headers of the response with a page, given the outcome of the request's conditions."""
+    representation = variant.representation
+    if is_utf8:
+        representation = replace(representation, content_type=with_charset(representation.content_type, True))
+    if is_in_future(variant):
+        # Last-Modified must not be later than Date (RFC 9110, 8.8.2.1).
+        representation = replace(representation, modified=time())
+    own, removed = variant.site_headers, variant.removed_headers
+    headers = page_headers(representation, result, own, removed, immutable=target.is_exact)
+    if target.released is not None:
+        if bare_type(representation.content_type) == "text/html":
+            # Otherwise a cache could serve new HTML without Set-Cookie to a browser whose cookie still
+            # selects the old release's assets.
+            headers = add_vary("cookie", headers)
+        headers += [("set-cookie", each) for each in target.released.cookies]
+    if target.is_private:
+        headers = private_headers(headers)
+    if target.status != 200:
+        headers = [each for each in headers if each[0] not in _VALIDATORS]
+    return headers
+
+
+def is_in_future(variant: Variant) -> bool:
+    """Return True if the page's modification time has not come yet, so that its headers still change."""
+    return (variant.representation.modified or 0.0) > time()
