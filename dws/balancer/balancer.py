@@ -399,7 +399,7 @@ class Balancer:
         return self._changed([server] if self.health.unanswered(server, asked_at, now) else [], now)
 
     def _compared(self, server: Server, effects: Effects, now: float) -> Effects:
-        """Update a web server's state once the balancer's list of its pages matches its disk."""
+        """If a web server's page list is in sync, close its finished delete jobs and update its state."""
         if self.sync.is_live(server.number):
             self._drops(server.number)
             effects += self._changed([server], now)
@@ -423,7 +423,7 @@ class Balancer:
         return self.leases.persisted(event.number, self.decisions.names(event.number), now) + self._show(now)
 
     def _show(self, now: float) -> Effects:
-        """Show committed changes to readers, unless a caching client must first acknowledge them."""
+        """Make durable catalog changes visible in order, until one is unconfirmed by a caching client."""
         effects: Effects = []
         while (number := self.leases.due(now)) is not None:
             effects += self.decisions.persisted(number, now)
@@ -469,7 +469,7 @@ class Balancer:
         return effects + self.health.probes(now)
 
     def _changed(self, changed: list[Server], now: float) -> Effects:
-        """Update everything that depends on the state of these servers, which may have changed."""
+        """Apply possible state changes of web servers to connections, health checks, lookups and writes."""
         if not changed:
             return []
         effects: Effects = []

@@ -93,7 +93,8 @@ class Relays:
         self._in_flight_bytes = 0
 
     def begin(self, relay: Relay, leader: str) -> PendingRelay | Error:
-        """Admit a request for forwarding, or return an error. If admitted, call `end` within `within_s`."""
+        """Reserve memory for forwarding a client request to the leader balancer, or return an error if too
+        much is in flight. After a success, call `end` within the result's `within_s` seconds."""
         size_bytes = len(relay.request) + _HEAD_BYTES
         if self._in_flight_bytes + size_bytes > RELAYED_BYTES:
             text = f"too many requests are being forwarded to the leader (limit: {RELAYED_BYTES >> 20} MiB)"
@@ -159,7 +160,7 @@ class RequestRouter:
         self.take(machine)
 
     def take(self, machine: Machine) -> None:
-        """Route all further requests to this state machine."""
+        """Make `machine` (a leader, standby or catalog rebuild) the receiver of all further requests."""
         self.machine = machine
         self.locate: Callable[[Locate, float], Any] = machine.locate
         """The function that answers page lookups. Event recording may replace it with a wrapper."""
@@ -193,11 +194,9 @@ class RequestRouter:
             return Error(BadRequest.code, text[:_TEXT_MAX])
 
     def _unwrap(self, relay: Relay, user: str) -> Any:
-        """Handle a request that a client asked to have forwarded to the leader balancer.
-
-        Prepare to forward it, or decode it for local handling if this is the leader or none is known. May
-        return an error.
-        """
+        """Handle a request that a client asked to have forwarded to the leader balancer. Return a
+        PendingRelay if another balancer is known to lead, else the decoded request to handle here, or an
+        Error."""
         if self.key_refusal is not None and (refusal := self.key_refusal(user, relay)):
             return refusal
         if self.log_refusal is not None and (away := self.log_refusal()) and away.leader:
@@ -207,7 +206,8 @@ class RequestRouter:
     def _serve(
         self, route: int, peer: Any, frame: bytes, message: Any, user: str, now: float
     ) -> SendReply | ClientAsked | ServerAsked | None:
-        """Return a request's reply, or an event for the state machine, or None if the request must wait."""
+        """Turn a decoded request into an immediate reply, or into an event for the state machine. Return None
+        if it is held back until the clients' cache leases from before a restart have expired."""
         if now < self._old_leases_until and self._awaits_old_leases(message):
             self._held_back_bytes += len(frame) + _REQUEST_BYTES
             if self._held_back_bytes > _HELD_BACK_BYTES:
@@ -244,7 +244,9 @@ class RequestRouter:
         return isinstance(message, Status | NodeStats) and isinstance(self.machine, Balancer)
 
     def _about_others(self, message: Any, now: float) -> Any:
-        """Return the leader's reply to a request about apps or balancers, or None for other requests."""
+        """Serve a request for the routing table of web applications, a drain or resume of an application, or
+        the removal of a balancer. Return None for any other request, or if this balancer is not the leader.
+        """
         if not isinstance(self.machine, Balancer):
             return None
         if type(message) is Apps:
@@ -314,8 +316,9 @@ class RequestRouter:
             return Unanswered(tag)
 
     def poll(self, now: float) -> list[SendReply | ClientAsked | ServerAsked]:
-        """Update the app registry, and return the results of delayed requests that may now be served. Call
-        this on every Tick, after processing the queued heartbeats."""
+        """Update the registry of web applications, and serve the requests that were held back after a restart
+        once the clients' old cache leases have expired. Call this on every Tick, after the queued heartbeats.
+        """
         self.apps.poll(now)
         if now < self._old_leases_until:
             return []
@@ -323,7 +326,7 @@ class RequestRouter:
         return [step for serve in held_back if (step := serve(now))]
 
     def resolve(self, answer: Answer) -> SendReply:
-        """Return the effect that sends the state machine's reply to a deferred request."""
+        """Encode the state machine's answer and address it to the peer whose request is waiting for it."""
         token, route = divmod(answer.token, 1 << _ROUTE_BITS)
         peer, frame = self._repliers[route & 1].resolve(token, _encoded(route, answer.message))
         return SendReply(route & 1, peer, frame, answer.message)
@@ -343,6 +346,6 @@ class RequestRouter:
 
 
 def _encoded(route: int, answer: Any) -> bytes:
-    """Encode a reply, wrapping it for the balancer that forwarded the request, if there is one."""
+    """Encode a reply. If another balancer forwarded the request, wrap the reply in a RelayReply."""
     body = encode(answer)
     return encode(RelayReply(body)) if route == _RELAYED else body

@@ -122,9 +122,9 @@ class ChecksumChain:
 
 
 class EventSchema(Struct):
-    """How to decode one type of recorded event: its class and a decoder per field.
+    """How to decode one class of state machine event from a recording: its constructor and field decoders.
 
-    `needed` counts the fields without a default. The other fields may be missing from older recordings.
+    The first `needed` fields are required. The others have defaults and may be missing from older recordings.
     """
 
     make: Callable[..., Any]
@@ -223,20 +223,21 @@ def _without_counts(effect: Effect) -> Effect:
 
 
 class DataPlaneChanges(Protocol):
-    """Tracks the load statistics that lookups and page reads change between two recorded events."""
+    """Records and replays how lookups and page reads (the data plane) change a node's load statistics. These
+    calls are too frequent to record, so only their net effect between state machine events is saved."""
 
     def take(self) -> Raw:
-        """Return the changes to the load statistics since the last event, as msgpack (nil if none)."""
+        """Return how the load statistics changed since `settle` was last called, as msgpack (nil if not)."""
 
     def settle(self) -> None:
-        """Take the current load statistics as the baseline. Call this after each recorded event."""
+        """Snapshot the load statistics, for `take` to compare with. Call this after recording each event."""
 
     def put(self, changed: Raw) -> None:
-        """Apply recorded changes to the state machine that is being replayed."""
+        """During a replay, apply changes to the load statistics that `take` returned while recording."""
 
 
 class LoadChanges:
-    """Tracks the changes that lookups make to the balancer's per-server download loads."""
+    """Records and replays how page lookups change the balancer's estimate of each web server's read load."""
 
     _decode = staticmethod(msgspec.msgpack.Decoder(list[tuple[int, float]] | None).decode)
 

@@ -84,7 +84,7 @@ class Recorder:
             self._write(Records(group))
 
     def noting(self, name: str, read: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a store's read method so that its results go into the recording of the current event."""
+        """Wrap a store's read method so that results read while handling an event are recorded for replay."""
 
         def noted(*arguments: Any) -> Any:
             value = read(*arguments)
@@ -141,7 +141,8 @@ class Recorder:
         return effects
 
     def locate(self, request: Locate, now: float) -> Located:
-        """Pass a page lookup to the balancer. Record it only if the client reports failing servers in it."""
+        """Pass a page lookup to the balancer. Add it to the replay recording only if the request names web
+        servers that the client failed to use, since the balancer reacts to those."""
         if request.avoid and self._recording:
             assert self._changes is not None
             changed = self._changes.take()

@@ -81,7 +81,8 @@ class CommitQueue:
         return any(name in last and last[name][0] > since for name in names)
 
     def forget(self, until: int) -> None:
-        """Drop the history of catalog changes up to number `until`, or further if it is too large."""
+        """Forget which pages were written by changes up to `until`, and by later ones beyond NAMES_MAX names.
+        """
         while self._remembered and (self._remembered[0][0] <= until or self._names > NAMES_MAX):
             self._forgotten, names = self._remembered.popleft()
             self._names -= len(names)
@@ -90,7 +91,7 @@ class CommitQueue:
                     del self._last[name]
 
     def check(self) -> None:
-        """Assert that the per-page index agrees with the history of catalog changes."""
+        """Assert that the catalog change history has no gaps and gives each page's last change correctly."""
         named = [*self._remembered, *((number, names) for number, names, _ in self._writing)]
         assert [number for number, _ in named] == list(range(self._forgotten + 1, self.handed + 1))
         last = {name: number for number, names in named for name in names}

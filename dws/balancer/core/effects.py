@@ -45,8 +45,8 @@ class Persist(Effect):
 class Rebuilt(Effect):
     """Write the catalog that was rebuilt from the web servers' page lists, then start the balancer on it.
 
-    `epoch` is the initial value of the catalog's counter of balancer starts. `decision` exceeds every catalog
-    change number that a web server has seen. `starts` lists the balancer starts that servers remember.
+    `epoch` initializes the catalog's counter of balancer runs. `decision` exceeds every catalog change number
+    that a web server has seen. `starts` has the (epoch, nonce) of the last balancer run that each server saw.
     """
 
     cluster: bytes

@@ -35,7 +35,7 @@ class JobDispatcher:
             )  # fmt: skip
 
     def worker(self, number: int, incarnation: int | None) -> None:
-        """Address a web server's jobs to its process with this start id, or pause sending if it is None."""
+        """Set which run (`incarnation`) of a web server gets its copy and delete jobs. None pauses them."""
         self._dispatchers[number].worker(incarnation)
 
     def has_room(self, number: int) -> bool:

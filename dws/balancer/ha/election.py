@@ -126,8 +126,8 @@ class Takeover(Purpose, frozen=True):
 
 
 class LeaseRenewal(Purpose, frozen=True):
-    """Identifies an etcd request, sent at time `at`, that renews the leader lease. `is_sure` is False if the
-    sender was still waiting to learn whether it had won the election."""
+    """Identifies an etcd request, sent at time `at`, that renews the leader lease. If etcd rejects it, the
+    balancer steps down, unless `is_sure` is False: then it was sent before the election result was known."""
 
     at: float
     is_sure: bool
@@ -320,7 +320,8 @@ class LeaderElection:
         return effects
 
     def entries_applied(self, steps: Sequence[LogStep], now: float) -> Effects:
-        """Continue after these log entries have been written durably to the local catalog."""
+        """Advance the log position past entries saved in the local catalog. If the last entry is this
+        balancer's own takeover, it has won the election and starts to lead."""
         self._position = steps[-1].position
         self._sizes.add(steps)
         self._epoch = max(self._epoch, steps[-1].entry.epoch)
@@ -551,7 +552,8 @@ class LeaderElection:
         return [effect]
 
     def _propose(self, now: float) -> _Proposal:
-        """Return this balancer's bid for leadership. Retries reuse it until a new log entry is applied."""
+        """Return the leader record and log entry that this balancer writes to etcd to become the leader."""
+        # Retries at the same log position write the same values, so a late success is still recognized.
         if self._proposal is None or self._proposal.position != self._position:
             epoch = max(self._epoch, self.leader.epoch if self.leader else 0) + 1
             if epoch >= 1 << EPOCH_BITS:

@@ -22,8 +22,8 @@ _ASK_AGAIN_S: Final = 0.3
 
 
 class _Follower(Struct):
-    """A standby balancer as the leader sees it. The entry outlives the balancer's removal by an operator, so
-    that delayed etcd responses and repeated removal requests are handled correctly."""
+    """The leader's record of a standby balancer. If an operator removes that balancer, the record is kept and
+    marked `is_forgotten`, so that delayed etcd responses and repeated removals are handled correctly."""
 
     status: FollowerStatus
     revision: int

@@ -88,7 +88,7 @@ def digest_of(value: bytes) -> bytes:
 
 
 def next_step(position: Position, entry: LogEntry, value: bytes) -> LogStep:
-    """Pair a log entry with the log position that a catalog at `position` reaches by applying it."""
+    """Return the log entry that follows `position`, with its own position (number and digest) and size."""
     return LogStep(Position(position.log, position.number + 1, digest_of(value)), entry, len(value))
 
 

@@ -84,8 +84,8 @@ class LogReader:
 
 
 def _other_position(position: Position, items: list[Item]) -> EndRun | None:
-    """Return an order to stop the balancer if etcd lacks the last applied log entry or has a different one.
-    If the entry matches, remove it from `items`."""
+    """Return an effect that stops the balancer if its last applied log entry is missing or differs in etcd.
+    `items` are the entries read from etcd, from that entry on; the already applied entry is popped."""
     if not items:
         return EndRun(
             f"the log in etcd ends before entry {position.number}, which this catalog already has: etcd was "

@@ -49,7 +49,7 @@ class OperatorNotices:
         return [Log("warning", f"{trouble}{f' ({detail})' if detail else ''}; retrying")]
 
     def follows(self, leader: Leader | None, is_heard: bool, now: float) -> list[Log]:
-        """Log a new leader once it is confirmed. `is_heard` is True if it renewed its lease recently."""
+        """Log who the new leader is, once known for SILENT_S and seen to renew its lease (`is_heard`)."""
         if leader is None:
             return []
         if leader.id != self._leader:

@@ -41,8 +41,8 @@ _FORGET_PAGES: Final = 10_000
 
 
 class WarmState(Struct):
-    """The in-memory catalog that a standby balancer keeps when it becomes the leader. `shown` records how
-    current each web server's page list is: (the server's process start id, its last known change number)."""
+    """The in-memory catalog that a standby balancer keeps when it becomes the leader. `shown` maps each web
+    server to (the id of its current run, the sequence number of its last write or deletion in `catalog`)."""
 
     catalog: Catalog
     shown: dict[int, tuple[int, int]]
@@ -93,7 +93,7 @@ class Standby:
         return not_leading()
 
     def warm(self) -> WarmState:
-        """Return the state with which this balancer starts as the leader."""
+        """Return this standby's in-memory catalog and sync progress, to reuse when it becomes the leader."""
         numbers = {number: self._sync.applied(number) for number in self._by_number}
         return WarmState(
             self.catalog,
@@ -105,7 +105,8 @@ class Standby:
         )
 
     def held(self) -> list[ServerAsked]:
-        """Remove and return the web servers' waiting registration requests. The caller must reply."""
+        """Pop the web server registrations that a standby answers only once it leads. The caller must reply.
+        """
         held, self._held = list(self._held.values()), {}
         return held
 

@@ -95,7 +95,8 @@ class AntiEntropy:
         return self._sessions[number].follower.state != EMPTY
 
     def applied(self, number: int) -> int:
-        """Return the number of the last write or deletion known on a web server, or -1 if not in sync."""
+        """Return the sequence number of a web server's last change applied to the catalog (-1: not in sync).
+        """
         follower = self._sessions[number].follower
         return follower.applied if follower.state == LIVE else -1
 
@@ -225,7 +226,8 @@ class AntiEntropy:
     def stored(
         self, number: int, incarnation: int, changes: list[Change], now: float
     ) -> tuple[Applied, list[Change]]:
-        """Apply a web server's reported writes and deletions in order. Return the reply and the new ones."""
+        """Apply a web server's reported writes and deletions to the catalog, in order and without duplicates.
+        Return the acknowledgement for the server, and the changes that were applied."""
         session = self._sessions[number]
         follower = session.follower
         fresh: list[Change] = []

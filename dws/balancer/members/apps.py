@@ -117,7 +117,8 @@ class AppRegistry:
         self._refresh(now)
 
     def _refresh(self, now: float) -> None:
-        """Recompute which processes get requests. Deferred, since thousands of hellos may come at once."""
+        """Recompute which web application processes get HTTP requests, if the registry has changed."""
+        # Changes only set a flag, because thousands of processes may announce themselves at once.
         if not self._has_changed:
             return
         self._has_changed = False

@@ -73,7 +73,8 @@ class FailureDomains:
         return Counter(place for number in holders for place in enumerate(self._paths[number]))
 
     def _crowding(self, number: int, copies: Counter[tuple[int, str]], own: int = 0) -> tuple[int, list[int]]:
-        """Return how many of a server's failure domains hold other replicas, and the count in each."""
+        """Return a sort key that is higher the closer a server is to a page's other replicas."""
+        # The number of other replicas in the server's region, room and so on, omitting levels with none.
         others = [count for place in enumerate(self._paths[number]) if (count := copies[place] - own)]
         return len(others), others
 

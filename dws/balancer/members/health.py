@@ -86,7 +86,7 @@ class Health:
         return self._judge(server, evidence, now)
 
     def counts(self, number: int, asked_at: float) -> bool:
-        """Return True if a probe sent at `asked_at` is relevant: the server has not reconnected since."""
+        """Return False for a stale ping: its web server reconnected after `asked_at` or is not monitored."""
         evidence = self._watched.get(number)
         return evidence is not None and asked_at >= evidence.since
 

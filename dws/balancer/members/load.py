@@ -53,12 +53,11 @@ class ServerLoad:
 
 
 class Congestion:
-    """Estimates the time per page while the servers' network links are saturated.
+    """Estimates how long a web server needs to send one page while the network links are saturated.
 
-    A saturated link does not show in a server's own metrics, but probes queue behind its pages. If a read
-    were still charged microseconds, all readers would go to the server with the fastest last probe and the
-    other links would be idle. A single slow server does not affect the estimate, because avoiding it is
-    correct.
+    A saturated link does not show in a server's own metrics, but it delays pings. Without this estimate a
+    read would add only microseconds of load, so all readers would pick the server with the fastest last ping
+    and leave other links idle. One slow server does not affect the estimate, because avoiding it is correct.
     """
 
     def __init__(self) -> None:
@@ -67,8 +66,8 @@ class Congestion:
         self._took_s = self._served = 0.0
 
     def heard(self, number: int, served: int, took_s: float, queue_s: float, now: float) -> None:
-        """Record that a server served `served` pages in `took_s` while its probes queued for `queue_s`. The
-        link counts as saturated if the queueing delay exceeds the time between two pages."""
+        """Update the congestion estimate: a web server sent `served` pages in `took_s` and delayed pings by
+        `queue_s`. Its link counts as saturated if that delay exceeds the mean time per page sent."""
         if served <= 0 or queue_s <= took_s / served:
             return
         last, last_at = self._last
@@ -126,8 +125,8 @@ class LoadTracker:
         self.download[number] = max(self.download[number], idle) + pages * self.per_page_s[number]
 
     def settle(self, now: float) -> None:
-        """Reapply the latency penalty of distant servers, whose load would otherwise fall to that of nearby
-        servers while they are idle. Call this every 0.1 s."""
+        """Raise each distant web server's read load to at least its extra round-trip time. Call this every
+        0.1 s, or an idle distant server would come to look as fast as a nearby one."""
         for number, far_s in enumerate(self.far_s):
             if far_s:
                 self.download[number] = max(self.download[number], now + far_s)

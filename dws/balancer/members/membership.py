@@ -65,10 +65,10 @@ class Members:
         return any(server.state == JOINING for server in self.by_number.values())
 
     def doubt(self) -> Error | None:
-        """Return a "try again" error while the balancer cannot rule out that it started from an old backup.
+        """Return a "try again" error until a web server confirms that the catalog is not an old backup.
 
-        Return None once a web server listed in its catalog has registered without reporting newer changes, or
-        if the catalog lists no servers that could.
+        Any server listed in the catalog confirms this by registering without having seen a newer catalog
+        change. Return None after that, or if the catalog lists no servers.
         """
         if not self._vouching:
             return None
@@ -85,7 +85,7 @@ class Members:
         """Return the reason to reject a web server's registration, or None to accept it.
 
         Args:
-            knows_start: True if the catalog lists the balancer start that the server last saw.
+            knows_start: True if the catalog records the balancer run that the server last registered with.
             decision: The number of the catalog's latest change.
         """
         known = self.by_id.get(hello.server)
@@ -140,7 +140,8 @@ class Members:
         return isinstance(refusal, BehindCatalog) and known is not None and not known.incarnation
 
     def mark_outdated(self, proof: DwsError) -> list[Server]:
-        """Mark the catalog as outdated, unregister all servers, and return those that were registered."""
+        """Refuse all requests because the catalog is an old copy. Unregister and return registered servers.
+        """
         self.behind = Error(BehindCatalog.code, f"the balancer refuses all requests: {proof}")
         followers = [server for server in self.by_id.values() if server.incarnation]
         for server in followers:
@@ -158,7 +159,7 @@ class Members:
         return self._head.rebuilt and theirs < ours
 
     def know(self, hello: Hello) -> KnownServer | None:
-        """Assign a number to a new server and return the record to persist, or None if it is known."""
+        """Add a new web server to the cluster and return its record to save, or None if it is not new."""
         if hello.server in self.by_id:
             return None
         place = full_place(hello.place, hello.pages_endpoint)
@@ -190,10 +191,9 @@ class Members:
         self.table += 1
 
     def follows(self, hello: Hello) -> bool:
-        """Return True if a web server's registration is addressed to this balancer since its last start.
-
-        Others must change nothing: they may have been delayed while the server saw a newer catalog.
-        """
+        """Return True if a web server's registration request names the current run of this balancer. Any
+        other request must not register it: the request may be delayed, and the server may have seen a newer
+        catalog."""
         return (hello.start_epoch, hello.start_nonce) == (self._head.epoch, self._head.nonce)
 
     def join(self, server: Server, hello: Hello, now: float) -> bool:

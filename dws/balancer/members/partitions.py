@@ -106,7 +106,7 @@ class Partitions:
         return [*best, *(number for number in numbers if number not in best)][:count]
 
     def text(self, numbers: Collection[int]) -> str:
-        """Return a message that lists the partitions among these servers, or "" if there are none."""
+        """Return a message naming which of these web servers cannot reach each other, or "" if all can."""
         partitions = [state for pair, state in self._states.items() if pair in self.blocked]
         cut = [self._both(state) for state in partitions if {state.server, state.other} <= {*numbers}]
         return ", ".join(f"{server.name} cannot reach {other.name}" for server, other in cut)
@@ -149,7 +149,8 @@ class Partitions:
         return self._block(state, now) if not state.since and state.misses >= _MISSES else []
 
     def _probe_succeeded(self, state: _PairState, server: int, now: float) -> Effects:
-        """Handle a successful probe. It counts only if it was sent in the direction that had failed."""
+        """Record that web server `server` reached the pair's other server, and unblock the pair if due."""
+        # Only a probe from the server that saw the timeout proves that the connection works again.
         if server != state.server:
             return []
         state.misses = 0
@@ -157,7 +158,7 @@ class Partitions:
         return self._unblock(state, now) if now >= state.until else []
 
     def _state_of(self, number: int, other: int, now: float) -> _PairState | None:
-        """Get or create two servers' failure history. Return None if they cannot be tracked right now."""
+        """Get or create two web servers' connection failure history. None if unhealthy, or over PAIRS_MAX."""
         by_number = self._members.by_number
         if number == other or not all(n in by_number and by_number[n].preferred for n in (number, other)):
             return None
@@ -188,7 +189,8 @@ class Partitions:
         return self._members.by_number[state.server], self._members.by_number[state.other]
 
     def renewed(self, number: int) -> None:
-        """Forget the partitions of a server that died or restarted, since its address may have changed."""
+        """Forget all connection failures between this web server and others. Call this when it dies or
+        restarts, because it may come back at an address that the others can reach."""
         for pair in [pair for pair in self._states if number in pair]:
             del self._states[pair]
             self.blocked -= {pair}

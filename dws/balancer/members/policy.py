@@ -24,8 +24,8 @@ def least_load(holders: Sequence[int], loads: Sequence[float], rng: Random) -> l
 def gather(
     holders: list[int], chosen: Set[int], loads: Sequence[float], now: float, behind_s: float
 ) -> list[int]:
-    """Move a server that was already chosen for another page of this lookup to the front, which saves one
-    message. It qualifies only if its read queue is at most `behind_s` longer than the best server's."""
+    """Move a server already `chosen` for other pages of a lookup to the front of this page's `holders`, so
+    the client needs one request less. Its read queue may be at most `behind_s` longer than the best one's."""
     busy_until = loads[holders[0]]
     limit = (busy_until if busy_until > now else now) + behind_s
     if len(holders) == 2:

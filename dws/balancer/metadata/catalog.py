@@ -49,7 +49,7 @@ class Inventory:
 
 
 class _BulkMove:
-    """Collects the pages that gained a replica on one server, to update their placement groups in bulk."""
+    """Adds one web server to the replica lists of many pages, by moving them between page groups in bulk."""
 
     __slots__ = ("_groups", "_moves", "_server")
 
@@ -59,8 +59,8 @@ class _BulkMove:
         self._moves: dict[int, _Move] = {}
 
     def take(self, number: int, slot: int, size: int) -> int | None:
-        """Queue adding the server to a page's replicas. Return the number of the page's new group (pages on
-        the same servers), or None if the server already had a replica."""
+        """Schedule the move of the page in `slot` from group `number` to the group that also has this server.
+        Return the new group's number, or None if the server already stores the page."""
         move = self._moves.get(number)
         if move is None:
             move = self._moves[number] = self._new_move(self._groups.numbered[number])
@@ -78,8 +78,8 @@ class _BulkMove:
         return group, joined, [], []
 
     def end(self) -> None:
-        """Move the queued pages to their new groups (pages stored on the same servers). Moving them earlier
-        could free a group that is still in use."""
+        """Move all pages collected by `take` to their new groups (sets of pages on the same servers)."""
+        # Moving pages earlier could empty and delete a group that `take` still refers to.
         for old, new, slots, sizes in self._moves.values():
             if slots:
                 self._groups.move(slots, sum(sizes), old, new)
@@ -141,7 +141,8 @@ class Catalog:
             self._insert(record.name, record, ())
 
     def show(self, record: Record, holders: Iterable[int], now: float) -> None:
-        """Make a page version current. Servers in `holders` count as replicas if they have reported it."""
+        """Make `record` the version that readers see, with replicas on those `holders` that have reported it.
+        """
         name = self._retire(record.name, now) or record.name
         holding = []
         for server in holders:
@@ -181,13 +182,14 @@ class Catalog:
             self._order.note(name, is_new)
 
     def _retire(self, name: str, now: float) -> str | None:
-        """Mark all replicas of the page's current version as garbage. Return the catalog's own string object
-        for the name, or None if the page does not exist."""
+        """Mark the replicas of a page's current version as garbage. Return its name, or None if it is absent.
+        """
         packed = self.packed.get(name)
         if packed is None:
             return None
         version, size, _, _, number, _, slot = unpack_page(packed)
         group = self.groups.numbered[number]
+        # Return the string that the catalog already holds, so that callers need not store a second copy.
         name = self.groups.remove(slot, size, group)
         for server in group.holders:
             self.inventories[server].strays[(name, version)] = now
@@ -269,7 +271,7 @@ class Catalog:
         return self._is_copy(server, name, version) or (name, version) in self.inventories[server].strays
 
     def _is_copy(self, server: int, name: str, version: int) -> bool:
-        """Return True if this is the page's current version and the server has a valid replica of it."""
+        """Return True if `version` is the page's current version and `server` has a valid replica of it."""
         packed = self.packed.get(name)
         if packed is None:
             return False

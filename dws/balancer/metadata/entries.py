@@ -91,8 +91,8 @@ def pack(record: Record, group: int, slot: int) -> bytes:
 
 
 def regroup(packed: bytes, group: int, known_hash: int) -> bytes:
-    """Return a page's packed metadata with a new cached hash (0: unknown) and a new group number. A group is
-    the set of pages that are stored on the same servers."""
+    """Return a page's encoded metadata with two fields replaced: the number of its group (the pages on the
+    same servers), and the hash that is cached for comparing page lists with web servers (0: not computed)."""
     return b"".join((packed[:_MOVED_AT], _MOVED.pack(group, known_hash), packed[_MOVED_END:]))
 
 

@@ -52,7 +52,7 @@ class NameIndex:
         indexing too, because they may have moved to a position that was already scanned."""
 
     def note(self, name: str, is_new: bool) -> None:
-        """Queue an added or removed page for indexing. To save memory, pass the catalog's own string."""
+        """Queue an added or removed page for indexing. Pass the catalog's `str` object to avoid a copy."""
         self._noted.append(name)
         self._are_new.append(is_new)
         if len(self._noted) % STEP == 0:
@@ -78,7 +78,8 @@ class NameIndex:
         return bool(self._noted)
 
     def _buffer(self, name: str, is_new: bool) -> int:
-        """Queue a name for merging into its sorted block. Return the work done, in units of one name."""
+        """Buffer a name for its sorted block, and merge a full buffer. Return the cost (1 without a merge).
+        """
         at = bisect_right(self._firsts, name) - 1
         buffer = self._buffers[at]
         buffer.append(name)
@@ -90,7 +91,7 @@ class NameIndex:
         return _RENEWAL
 
     def _names(self, at: int) -> tuple[str, ...] | list[str]:
-        """Return one block of the sorted page name index, with its pending changes applied."""
+        """Return the sorted page names of index block `at`, with buffered additions and removals applied."""
         if not self._buffers[at]:
             return self._blocks[at]
         buffer = self._buffers[at][::-1]
@@ -181,6 +182,6 @@ class NameIndex:
 
 
 def _buffer_limit(block: tuple[str, ...]) -> int:
-    """Return how many changes a sorted block of names may collect before it is rebuilt. Fewer would make
-    inserts slower. More could make listings skip many blocks of deleted names."""
+    """Return how many added or removed names a block of the sorted index may buffer before it is rebuilt."""
+    # A lower limit slows inserts. With a higher one, listings may scan many blocks of only deleted names.
     return max(_FEW, len(block)) // 2

@@ -79,7 +79,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return slot
 
     def remove(self, slot: int, size: int, group: PlacementGroup) -> str:
-        """Remove a page from its group of pages on the same servers. Return the string object of its name."""
+        """Remove the page in `slot` from its group of pages on the same servers, and return its name."""
         before, after = self._previous[slot], self._next[slot]
         self._next[before], self._previous[after] = after, before
         name, self._names[slot] = self._names[slot], ""

@@ -1,9 +1,10 @@
-"""Garbage collection: deletes stray records, which are stored on a server but not listed in the catalog.
+"""Garbage collection: deletes strays, the page versions that a web server stores but the catalog lacks.
 
-A stray is kept while its upload may still commit, while it is younger than the `garbage_s` setting, or if its
-version comes from a later balancer start than the catalog knows of. After --rebuild, a stray from before the
-rebuild is also kept unless the catalog has a newer version of its page, because it may be the only trace of a
-page whose server was offline. That exception does not apply to deploy locks or to parts of multipart uploads.
+A stray is kept while its upload may still commit, while it is younger than the `garbage_s` setting, or if it
+was written after this copy of the catalog was made, by a later run of the balancer. After --rebuild, a stray
+from before the rebuild is also kept unless the catalog has a newer version of its page, because it may be the
+only trace of a page whose server was offline. That exception does not apply to temporary pages: the locks
+that site deployments hold, and the parts of multipart uploads.
 """
 
 from collections.abc import Callable
@@ -86,8 +87,9 @@ class GarbageCollector:
                 self._dispatcher.done(number, ("drop", serial))
 
     def _is_visible(self, name: str, version: int) -> bool:
-        """Return True if this is the page's current version. Such a replica is never collected, even if its
-        digest differs from the catalog's, since either side may be the corrupt one."""
+        """Return True if `version` is the page's current version. Its replicas are never deleted as garbage,
+        even if their digest differs from the catalog's, because the catalog may be the one that is corrupt.
+        """
         visible = self._catalog.visible(name)
         return visible is not None and visible[0] == version
 

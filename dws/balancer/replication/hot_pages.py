@@ -73,11 +73,13 @@ class HotPageTracker:
         self._ask_at = self._review_at = now
 
     def keeps(self, name: str, key: GroupKey) -> bool:
-        """Return True if the page is hot and has at most copies_max replicas, so none may be deleted."""
+        """Return True if a page's extra replicas must be kept: it is frequently read and within copies_max.
+        """
         return name in self._pages and self._replicas.found(key.holders) <= self._config.copies_max
 
     def kept(self) -> Counter[GroupKey]:
-        """Count frequently read pages that keep extra replicas, per group of pages on the same servers."""
+        """Count the hot pages whose extra replicas must not be deleted, by replica count and set of servers.
+        """
         keys = ((name, self._catalog.group_of(name)) for name in self._pages)
         return Counter(key for name, key in keys if key is not None and self.keeps(name, key))
 

@@ -82,7 +82,8 @@ class Maintenance:
         return self._record(server, draining, partial(self._drain, token, server, draining))
 
     def record_place(self, server: Server) -> Effects:
-        """Save a web server's failure domain in the catalog, so a lost region is noticed after a restart."""
+        """Save a web server's location in the catalog, so a restarted balancer knows of offline regions too.
+        """
         is_known = self._members.places_in_catalog[server.number] == server.place
         # Saving during a drain or forget write would undo that write, so wait for the next Hello.
         if is_known or self._last_decision > self._decisions.durable:
@@ -165,6 +166,6 @@ class Maintenance:
         return pages + open_pages, size_bytes + open_bytes
 
     def tick(self, now: float) -> None:
-        """Unlist the replicas of servers that an operator removed, a limited number of pages per call."""
+        """Remove web servers that an operator retired from the pages' replica lists, some pages per call."""
         if self._forgotten and self._catalog.forget(self._forgotten[0], _FORGET_PAGES):
             self._on_forgotten(self._forgotten.pop(0))

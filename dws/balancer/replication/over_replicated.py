@@ -151,7 +151,8 @@ class SurplusReplicas:
         return not self._partitions.any_blocked([holder for holder in holders if holder != number])
 
     def _begin(self, key: GroupKey, server: int, share: float) -> Effects:
-        """Start verifying the replicas that will remain, in order to delete `share` bytes from `server`."""
+        """Pick about `share` bytes of excess replicas on `server`, and first ask the other servers of those
+        pages to verify their own replicas."""
         records: dict[str, int] = {}
         size_bytes = 0
         for name in self._catalog.groups.names(key):
@@ -217,7 +218,8 @@ class SurplusReplicas:
         return entry is not None and entry.version == version and (entry.copies, entry.holders) == check.key
 
     def _servers_unchanged(self, check: _Check) -> bool:
-        """Return True if the servers that verified their replicas are still usable, and are enough."""
+        """Return True if excess replicas can still be deleted safely: the servers that verified their own
+        replicas are still usable, have not restarted, and meet the replication factor on their own."""
         same = all(
             number in self._replicas.counting and self._members.by_number[number].incarnation == incarnation
             for number, incarnation in check.verifiers.items()

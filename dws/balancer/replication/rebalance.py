@@ -149,10 +149,10 @@ class Rebalancer:
         return stored(self._catalog.groups, self._repair.replicas.counting)
 
     def _only(self, takers: frozenset[int], full: Utilization) -> Utilization:
-        """Return the bytes stored per server, omitting those that should get pages but have no space.
-        """
+        """Return the bytes stored on each server that can take part in rebalancing."""
         some = {number: size_bytes for number, size_bytes in full.items() if number in takers}
         mean = sum(some.values()) / len(some) if some else 0.0
+        # Omit servers that store less than the mean but have no free space to receive pages.
         return {
             number: size_bytes
             for number, size_bytes in some.items()
@@ -228,8 +228,8 @@ class Rebalancer:
                 this.transfers.remove(transfer)
 
     def _slice(self, transfer: Transfer, names: list[str]) -> tuple[list[str], int]:
-        """Pop the next pages for a transfer from `names`. Return them and the number of pages examined. Pages
-        that are too large for the rest of this transfer stay in `names` for other transfers."""
+        """Pop from `names` the next pages to copy for a rebalancing transfer, and deduct them from its byte
+        quota. Return them and the number of names examined. Pages too large for the quota stay in `names`."""
         found: list[str] = []
         too_large: list[str] = []
         looked = 0

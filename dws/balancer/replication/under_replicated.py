@@ -57,7 +57,7 @@ class ReplicaCounts:
         return copies or self._config.copies
 
     def found(self, holders: Iterable[int]) -> int:
-        """Return how many of these servers count toward the replication factor."""
+        """Count the replicas on `holders`, ignoring servers that are offline, draining or long unhealthy."""
         return sum(number in self.counting for number in holders)
 
     def counted(self, holders: Iterable[int]) -> list[int]:
@@ -75,7 +75,7 @@ class ReplicaCounts:
                 yield key
 
     def _to_copy(self) -> Iterator[GroupKey]:
-        """Yield the groups of pages that lack replicas even if all recently lost servers come back."""
+        """Yield the page groups to repair now: too few replicas, even if recently lost servers come back."""
         for key in self.missing():
             copies, holders = key
             if self.found(holders) + len(self.awaited.intersection(holders)) < self.wanted(copies):
@@ -92,7 +92,8 @@ class ReplicaCounts:
         return pages, size_bytes
 
     def settling(self, now: float) -> str:
-        """Return the name of a server whose page list is still being read, if repair must wait, else ""."""
+        """Return the name of a joining web server that repair should wait for, or "". Its page list is still
+        being read and may contain the missing replicas. Repair waits for at most `dead_s` seconds."""
         joining = [server for server in self._members.by_number.values() if server.state == JOINING]
         if not joining:
             self._waiting_since = None
@@ -188,7 +189,8 @@ class ReplicaCounts:
             self.look_again(now)
 
     def names_of(self, item: QueueItem) -> list[str]:
-        """Return the page names of a copy queue item, loading them on first use. Callers pop from the end."""
+        """Return the pages that a queue item still has to copy, listed from the catalog on first use. Callers
+        pop names from the end of the list."""
         if item.names is None:
             item.names = list(self._catalog.groups.names(item.key))
         return item.names

@@ -48,8 +48,8 @@ def stored(groups: _Groups, counting: Collection[int]) -> Utilization:
 
 
 def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
-    """Return how many of `size_bytes` excess bytes the fullest server should delete: enough to match the
-    second fullest server, plus half of the rest. `levels` holds the bytes stored on each server."""
+    """Return how many of `size_bytes` bytes of excess replicas the fullest server should delete, to end up
+    level with the second fullest if that one deletes the rest. `levels` holds each server's stored bytes."""
     first, second, *_ = [*sorted(levels, reverse=True), 0.0, 0.0]
     return min(size_bytes, max(_SHARED_BYTES, (size_bytes + first - second) / 2))
 

@@ -85,7 +85,8 @@ class Batch(Struct):
 
     @property
     def is_unconfirmed(self) -> bool:
-        """True if the client has yet to confirm that it still wants this write, after a competing write."""
+        """True if the batch would overwrite a newer write and its client has yet to confirm it still waits.
+        """
         return self.asked > self.alive
 
     @property

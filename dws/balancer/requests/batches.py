@@ -342,6 +342,7 @@ class Batches:
         if batch.renewed and not batch.pages and not batch.is_awaited:
             # Wait for the client's poll. Its first request must change nothing: it may arrive after it quit.
             return
+        # Removals never wait for a batch with priority, because their clients may not support waiting.
         if not batch.removes and self._must_yield(batch, now):
             self._deferred[batch.version] = batch
             return
@@ -378,15 +379,16 @@ class Batches:
         self._effects += effects
 
     def _must_yield(self, batch: Batch, now: float) -> bool:
-        """Return True if this batch must wait for another that writes one of the same pages and was given
-        priority to prevent starvation. Removals never wait, because their clients may not support it."""
+        """Return True if `batch` must delay its commit for another batch that writes one of the same pages.
+        That batch has temporary priority, because competing writes have overtaken it too often."""
         other = self._priority
         if other is None or other is batch or other.state != OPEN or now >= self._priority_until:
             return False
         return not set(other.changes).isdisjoint(batch.changes)
 
     def _request_confirmation(self, batch: Batch, now: float) -> None:
-        """Ask the batch's client to prove that it is still waiting, before a newer write is overwritten."""
+        """Ask the batch's client to confirm that it is still waiting for the commit. Another write has
+        changed one of its pages, and an abandoned batch must not overwrite that write."""
         if not batch.is_unconfirmed:
             batch.confirm_by = now + _CONFIRM_TIMEOUT_S
         batch.asked = self._decisions.handed
@@ -424,7 +426,8 @@ class Batches:
         return validate_pages(request)
 
     def _failing(self, conditions: dict[str, int], visible_only: bool) -> list[str]:
-        """Return the names of the pages whose current version is not the required one."""
+        """Return the pages that fail a conditional write. `conditions` maps names to expected versions (0:
+        absent). Commits that are not visible yet count too, unless `visible_only` is set."""
         failing = []
         for name, wanted in conditions.items():
             version, _ = self._catalog.visible(name) or (0, b"")
@@ -484,7 +487,7 @@ class Batches:
         return Outcome(VISIBLE, remembered.version, 0, 0) if remembered else None
 
     def _refuse(self, batch_id: bytes) -> Outcome:
-        """Mark a write (batch id) that the balancer has no record of as failed, so it can never commit."""
+        """Answer a poll or abort of an unknown write with a failure, and ensure that it never commits."""
         text = "the balancer has no record of this write since its last start; no page was changed"
         outcome = Outcome(NEVER, 0, 0, 0, text=text)
         self._remember(batch_id, outcome)
@@ -496,8 +499,8 @@ class Batches:
             self._refused.popitem(last=False)
 
     def _notify(self, batch: Batch) -> None:
-        """Reply to clients that wait for an upload if it has more replicas, or its receiving server is lost.
-        """
+        """Reply to the clients that long-poll an upload's progress, if it has gained replicas since their
+        last poll or must be sent again because the server receiving it is gone."""
         if not batch.waiters or batch.state not in (OPEN, DECIDING, DOOMED):
             return
         outcome = self._outcome(batch)

@@ -43,8 +43,8 @@ class _Holder(Struct, eq=False):
 
 
 class _PendingDecision(Struct):
-    """A catalog change that is on disk but stays invisible until caching clients acknowledge it. `awaited`
-    maps those clients to the ends of their leases."""
+    """A catalog change that is on disk, but hidden from readers until the clients that cache lookups confirm
+    that they know of it. `awaited` maps each such client to its lease expiry, when waiting for it ends."""
 
     number: int
     names: list[str]
@@ -62,7 +62,8 @@ class Leases:
         self._states = 0
 
     def shown(self) -> Mark | None:
-        """Return the catalog version to attach to lookup replies, or None if no client has a cache lease."""
+        """Return the catalog position by which clients detect stale cached lookups, or None if none caches.
+        """
         return Mark(self._start, self._shown, self._states) if self._holders else None
 
     def asked(self, token: int, hold: Hold, now: float) -> Effects:
@@ -102,7 +103,9 @@ class Leases:
         return self._reply_all()
 
     def due(self, now: float) -> int | None:
-        """Return the number of the next catalog change if no cache lease delays it any more, else None."""
+        """Pop the oldest catalog change that waits to become visible, and return its number. Return None if
+        there is none, or if a client that caches lookups has not acknowledged it and still holds its lease.
+        """
         if not self._pending:
             return None
         first = self._pending[0]
@@ -151,7 +154,8 @@ class Leases:
         return [Answer(token, Error(Refused.code, text))]
 
     def check(self) -> None:
-        """Assert that pending catalog changes have no gaps, and that all waiting clients are up to date."""
+        """Assert that the catalog changes waiting to become visible have consecutive numbers, and that no
+        client's long poll is left waiting while there is a change to notify it of."""
         position = self._position()
         assert [each.number for each in self._pending] == list(range(self._shown + 1, position.decision + 1))
         assert all(each.poll is None or each.poll.heard == position for each in self._holders.values())

@@ -34,7 +34,7 @@ _PLACES_MAX: Final = 256
 
 
 def _take(pages: dict[str, bytes], names: list[str]) -> Sequence[bytes | None]:
-    """Return the packed page for each name, or None for names that do not exist.
+    """Return each page's encoded metadata from `pages`, or None for names that do not exist.
 
     With a million pages, each dictionary access misses the CPU cache. Hashing all names first and fetching
     them in a tight loop lets the CPU overlap those misses.
@@ -173,7 +173,7 @@ class Lookup:
         return holders
 
     def find_live(self, holders: tuple[int, ...]) -> tuple[int, ...]:
-        """Return and cache the live servers among `holders`. Unhealthy ones are used only as a last resort.
+        """Return and cache the `holders` to read from: the healthy live servers or, if none, all live ones.
         """
         servers = [self._members.by_number[number] for number in holders]
         live = [server for server in servers if server.live]

@@ -77,7 +77,8 @@ class Placement:
         ]
 
     def found(self, batch: Batch, number: int, record: Record) -> bool:
-        """Record that a server stores a page of the batch. Return False if it differs from other replicas."""
+        """Record that web server `number` stores a page of the batch. Return False, and do not count the
+        replica, if `record` differs from the other replicas or from the digest that the client announced."""
         requested = batch.pages[record.name]
         if record.packed_extra != requested.packed_extra and (requested.packed_extra or len(batch.pages) > 1):
             # Use the metadata from Reserve: its size was validated, and older servers do not store any.
@@ -96,10 +97,10 @@ class Placement:
                 batch.found.get(number, set()).discard(record.name)
 
     def has_already(self, page: PutPage, copies: int) -> bool:
-        """Return True if the upload of a page can be skipped.
+        """Return True if the upload of a page can be skipped, because an identical page is already stored.
 
-        The visible version must have the same content, type and metadata. Both its live and its requested
-        replica count must be at least `copies`.
+        The stored page must have the same content, type and metadata. It must have been written with at least
+        `copies` replicas, and that many must be on live servers now.
         """
         _, digest = self._catalog.visible(page.name) or (0, b"")
         if not page.digest or page.digest != digest:
@@ -112,7 +113,8 @@ class Placement:
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 
     def direct_backups(self, batch: Batch, now: float) -> list[ServerRef]:
-        """Return the backup servers that the client should upload to itself, or [] for a large batch."""
+        """Return the secondary replica servers that a client uploads a small batch to itself ([] if large).
+        """
         if not batch.may_be_direct:
             return []
         batch.direct_until = now + _DIRECT_S
@@ -151,12 +153,8 @@ class Placement:
     def _backups(
         self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
     ) -> list[int]:
-        """Choose up to `missing` servers to copy an upload to.
-
-        Servers already assigned to it come first, then other eligible servers. Unhealthy or partitioned
-        servers come last. Of the `missing` servers, `slow` only duplicate copies that may be stalled, and
-        these are never unhealthy or partitioned servers.
-        """
+        """Choose up to `missing` web servers for further replicas of an upload, preferring those already
+        assigned to it. `slow` of these replicas are only spares for copy jobs that may have stalled."""
         by_number, reaches = self._members.by_number, self._partitions.reaches
         targets = [number for number in batch.targets if by_number[number].keeps_uploads]
         unasked = [number for number in targets if number not in taken]
@@ -170,6 +168,7 @@ class Placement:
             reached = [number for number in spare if reaches(number, sources)]
             count = missing - len(backups)
             backups += islice(self._in_order(reached, count, beside, set()), count)
+        # Last resort: servers that are unhealthy or cannot reach a source. They are never used as spares.
         if len(backups) < missing - slow:
             suspects = [number for number in unasked if number not in backups]
             suspects.sort(key=lambda number: not reaches(number, sources))
@@ -177,8 +176,8 @@ class Placement:
         return backups
 
     def copy_failed(self, batch: Batch, number: int, source: int, code: str, now: float) -> bool:
-        """Record a failed copy from `source` (0: unknown), and avoid that backup server for a while. Return
-        False if no such copy job is pending."""
+        """Record that web server `number` failed to copy the batch from `source` (0: unknown), and avoid it
+        as a target for a while. Return False if no such copy job is pending."""
         if number not in batch.ordered or source not in (0, batch.ordered[number]):
             return False
         self.cancel(batch, number)
@@ -191,7 +190,8 @@ class Placement:
         return True
 
     def space_error(self, batch: Batch, holders: list[int]) -> Error | None:
-        """Return a `full` error if backups ran out of disk space and no other server can replace them."""
+        """Return a `full` error if an upload lacks replicas because disks are full and no other server fits.
+        """
         if not batch.full:
             return None
         by_number, loads = self._members.by_number, self._loads
@@ -237,10 +237,8 @@ class Placement:
         self._dispatcher.done(number, ("copy", batch.version))
 
     def is_copying(self, batch: Batch, holders: list[int]) -> bool:
-        """Return True if a healthy server is copying the batch and has not failed at it repeatedly.
-
-        Clients treat this as progress and keep waiting, so endless retries must not count.
-        """
+        """Return True if a healthy web server is fetching a replica of the upload, with few failures so far.
+        Clients keep waiting while this is True, so it must become False if a copy fails again and again."""
         return any(
             self._members.by_number[number].preferred and batch.failures.get(number, 0) < _FAILURES_MAX
             for number in batch.ordered
@@ -254,7 +252,7 @@ class Placement:
         return not self._members.by_number[batch.targets[0]].keeps_uploads
 
     def _direct(self, batch: Batch, taken: set[int], now: float) -> list[int]:
-        """Return the healthy servers that the client itself is still expected to upload the batch to."""
+        """Return the healthy servers that need no copy job yet, because the client uploads to them itself."""
         if now >= batch.direct_until:
             return []
         by_number = self._members.by_number
@@ -262,8 +260,8 @@ class Placement:
         return [n for n in targets if by_number[n].keeps_uploads and by_number[n].preferred]
 
     def place(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
-        """Return the primary and backup servers for a new batch, or an error if there are too few. A small
-        batch reuses the servers of the previous small batch if that was very recent."""
+        """Return the servers for a new batch's replicas, primary first, or an error if there are too few. A
+        small batch reuses the servers of the previous small batch if that was very recent."""
         run, size_bytes = self._run, batch.size_bytes
         if not batch.may_be_direct:
             return self.targets(size_bytes, batch.copies, avoid | self._without_origin(batch, avoid))
@@ -277,7 +275,8 @@ class Placement:
         return targets
 
     def _without_origin(self, batch: Batch, avoid: set[int]) -> set[int]:
-        """For a copy of an existing page, return the servers without the original, or none if all lack it."""
+        """Return the servers to avoid when a write copies an existing page: those that do not store the
+        source page. Return an empty set for other writes, or if no eligible server stores the source page."""
         if not batch.origins:
             return set()
         candidates = set(self.candidates(batch.size_bytes)) - avoid
@@ -294,9 +293,9 @@ class Placement:
         )
 
     def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
-        """Return the primary and backup servers for an upload, or an error if there are too few. A server in
-        `avoid` is never the primary, and is a backup only if no other is in an equally good failure domain.
-        """
+        """Return the servers for an upload's replicas, primary first, or an error if there are too few. A
+        server in `avoid` is never the primary, and is used only if no other is in an equally good failure
+        domain."""
         candidates = self.candidates(size_bytes)
         targets = self._partitions.choose(self._in_order(candidates, copies, [], avoid), copies)
         if targets and targets[0] in avoid:
@@ -307,10 +306,11 @@ class Placement:
         return targets
 
     def _in_order(self, numbers: list[int], count: int, beside: list[int], avoid: set[int]) -> Iterator[int]:
-        """Yield the servers in order of upload load.
+        """Yield the servers `numbers` in order of preference for an upload, least loaded first.
 
-        The first `count` are spread across failure domains, away from each other and from `beside`, as far as
-        network partitions allow.
+        The first `count` are chosen from different failure domains than each other and than `beside`, the
+        servers already chosen, as far as possible. Among these, servers that can reach each other are
+        preferred.
         """
         loads, partitions, chosen = self._loads.upload(numbers), self._partitions, list(beside)
         while loads:
@@ -330,7 +330,7 @@ class Placement:
         return sorted(targets, key=lambda each: (each in avoid, -nearness(by_number[each].place, place)))
 
     def partition_hint(self, batch: Batch) -> str:
-        """Return an error message suffix that lists partitions between the batch's servers, or ""."""
+        """Return an error message suffix naming the batch's servers that cannot reach each other, or ""."""
         text = self._partitions.text({*batch.targets, *self.holders(batch), *batch.failed, *batch.ordered})
         return f": {text}" if text else ""
 

@@ -34,7 +34,8 @@ class ReportValidator:
         self._logged: dict[tuple[int, str], int] = {}  # (server, kind) → its process start id when logged
 
     def beat(self, server: Server, beat: Beat) -> Effects | None:
-        """Return None if a heartbeat's metrics are plausible, otherwise a list of warnings to log."""
+        """Return None if a heartbeat's metrics are plausible, else the warnings to log ([] if logged before).
+        """
         problem = self._loads.validate_beat(server.number, beat)
         return self.refuse(server, BAD_METRICS, problem) if problem else None
 
