@@ -7,7 +7,7 @@ from patterns.zeromq.service import Service
 
 
 def refuse(service: Service, peer: bytes, frame: bytes, reason: str) -> None:
-    """Send an Error reply for a rejected frame, unless the frame has no request id or is itself a reply."""
+    """Send an Error reply to a malformed or misdirected message, unless it is a reply or has no id."""
     if request_id_of(frame) is None or frame[1:3] == bytes((VERSION, REPLY)):
         return
     if reason == "realm":

@@ -81,7 +81,7 @@ def _realm(store: SharedLmdbCatalogStore) -> bytes:
 
 
 class _Incarnation:
-    """One run of a high-availability balancer, from opening the catalog as a standby until it steps down."""
+    """An HA balancer's lifetime from opening its catalog as a standby until it steps down or exits."""
 
     def __init__(self, settings: BalancerSettings, host: str) -> None:
         self._settings = settings

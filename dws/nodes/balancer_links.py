@@ -85,7 +85,7 @@ class BalancerLinks:
                 self._on_event(BalancerAdded())
 
     def close(self) -> None:
-        """Stop monitoring the connections. Call this before closing the `Calls` object."""
+        """Stop monitoring the connections to the balancers. Call this before their sockets are closed."""
         for link in self._links:
             link.unwatch()
         self._beats.unwatch()
@@ -175,8 +175,8 @@ class _Link:
         self._monitor.close()
 
     def silent(self) -> None:
-        """Handle a request timeout: if the connection is down, check for a mismatch of the cluster's keys. If
-        it is up, the balancer is just on standby or hung."""
+        """After a request timeout, test whether the balancer rejects this node's encryption key, and
+        reconnect if needed. Do nothing if the connection is up: the balancer is just on standby or hung."""
         if self._is_up:
             return
         self._refusals.silent(self.endpoint)

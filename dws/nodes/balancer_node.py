@@ -206,14 +206,15 @@ class BalancerNode:
             self.front.locate = recorder.locate
 
     def replace(self, machine: Balancer | Standby, recorder: "Recorder | None", cluster: bytes) -> None:
-        """Switch to another state machine on the same sockets, dropping the old one's pending requests."""
+        """Swap the state machine, as when a standby becomes leader. Keep the listening sockets, and drop the
+        old state machine's pending requests."""
         for number in list(self._links):
             self._unlink(number)
         self.join(cluster)
         self._set_machine(machine, recorder)
 
     def join(self, cluster: bytes) -> None:
-        """Set the cluster id that this balancer sends and expects in message headers from now on."""
+        """Set the cluster id that this balancer puts in message headers and requires in incoming ones."""
         self.cluster = cluster
         for service in self._services:
             service.replier.realm = cluster

@@ -26,16 +26,16 @@ class DecisionLog(Protocol):
 
     @property
     def refusal(self) -> Callable[[], Error | None] | None:
-        """An optional check to run before the balancer serves a client request. The check returns the error
-        to reply with (on a standby balancer, for example), or None to serve the request."""
+        """A function to call before each client request, or None if the balancer needs none. It returns an
+        Error to reject the request (on a standby balancer, for example), or None to serve it."""
 
     def attend(self, reactor: Reactor) -> None:
-        """Register the log's sockets with the node's event loop."""
+        """Make the event loop wake up when a background write or etcd request of this log finishes."""
 
     def submit(self, decision: Decision) -> None: ...
 
     def wake_at(self) -> float | None:
-        """Return the time.monotonic() value at which the log's next timer is due, or None."""
+        """Return the time.monotonic() value at which to call `on_round` for timed work, or None."""
 
     def on_round(self) -> None: ...
 
@@ -73,7 +73,7 @@ class LocalLog:
         return None
 
     def on_round(self) -> None:
-        """Do nothing, because this log has no timers."""
+        """Do nothing: a single balancer's catalog log has no periodic work for the event loop."""
 
     def close(self) -> None:
         self._writer.close()

@@ -58,9 +58,9 @@ class EndpointProcessSettings(Struct, frozen=True):
 
 
 class EndpointProcess:
-    """Keeps an HTTP endpoint running.
+    """Runs the child process that serves HTTP for a web server, and restarts it when it exits.
 
-    `on_change` receives the endpoint's URL when it is up, and "" when it is down. `on_end` is called whenever
+    `on_change` receives the child's URL when it is up, and "" when it is down. `on_end` is called whenever
     the process has exited.
     """
 

@@ -80,7 +80,7 @@ class RecordingFile:
         self._do(self._file.close)
 
     def _do(self, act: Callable[[], object]) -> bool:
-        """Run a file operation and return True on success. After an error, keep the file but stop writing."""
+        """Run an operation on the `--record` file. Return False if it, or any earlier one, failed."""
         if self._is_broken:
             return False
         try:

@@ -222,7 +222,7 @@ class _DiskThreads:
         self.written_socket, self.inspected_socket = self._writer.socket, self._checker.socket
 
     def write(self, effect: Write) -> bool:
-        """Queue a disk write without starting it yet. Return False if the write queue is full."""
+        """Queue a page store write, which `begin` later starts. Return False if the queue is full."""
         accepted = self._writer.submit(effect.kind, effect, max(1, effect.cost_bytes), ring=False)
         if accepted:
             self._pending_writes.submitted(time.monotonic())
@@ -238,7 +238,7 @@ class _DiskThreads:
         self._pending_reads.submitted(time.monotonic())
 
     def written(self) -> Iterator[Written]:
-        """Yield an event for each write that has finished since the last call."""
+        """Yield an event for each page store write that has finished since the last call."""
         for write, result in self._writer.results():
             now = time.monotonic()
             self._pending_writes.completed(now, good=not result.code)

@@ -82,7 +82,7 @@ class Addresses:
         self._next_lookup_at = 0.0
 
     def look_up(self, now: float) -> list[str]:
-        """Return the known endpoints, and start a background lookup unless one is running or recent."""
+        """Return the endpoints as last resolved by DNS. Start a background refresh if one is due."""
         self.is_pending = self._is_resolving
         found = list(dict.fromkeys(each for found in self._found.values() for each in found))
         if self.named and not self.is_pending and now >= self._next_lookup_at:

@@ -258,7 +258,7 @@ class WritableArchive(Archive):
         return len(old)
 
     def set_aside(self, digest: str) -> Path:
-        """Move a corrupt content file to `damaged/`, so that it can be replaced. Return its new path."""
+        """Move a corrupt backed-up page to `damaged/`, so it can be saved again. Return its new path."""
         aside = self.directory / "damaged" / digest
         aside.parent.mkdir(exist_ok=True)
         return self.path(digest).replace(aside)

@@ -34,10 +34,10 @@ def describe_loss(archive: Archive, baseline: str, backup: str) -> str:
 
 
 def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: float) -> tuple[int, int]:
-    """Return (pages missing from the `new` backup, pages compared), comparing with `old` by page name.
+    """Return how many page names of the `old` backup are missing from `new`, and how many were compared.
 
-    Expired and temporary pages are left out. Each deploy of a website replaces its files, so those count as
-    lost only if the whole site is gone.
+    Expired and temporary pages are left out. Deploying a website normally deletes files of its old releases,
+    so a missing file of a deployed site counts as lost only if the whole site is gone.
     """
     names = {page_key(entry.name) for entry in new}
     lost = total = 0

@@ -1,7 +1,7 @@
 """Rebuild a balancer's catalog (its page metadata) from the pages that the web servers hold.
 
-A closed catalog is a single file in a locked directory. It is replaced by one rename, so a crash leaves
-either the old catalog or the new one.
+The rebuild locks the catalog's directory, so that no balancer can use it, and writes a new catalog file. One
+rename replaces the old file, so a crash leaves either the old catalog or the new one.
 """
 
 import itertools
@@ -104,7 +104,8 @@ def install_catalog(path: Path, made: Path) -> None:
 
 
 def clear_rebuilding(path: Path) -> None:
-    """Delete the leftovers of an interrupted rebuild: its temporary file and its hard link to the catalog."""
+    """Clean up after an interrupted catalog rebuild: delete the unfinished new catalog, and any backup that
+    is still just a hard link to the current catalog."""
     for kept in path.glob(f"{CATALOG_NAME}.before-rebuild-*"):
         if (path / CATALOG_NAME).exists() and kept.samefile(path / CATALOG_NAME):
             kept.unlink()

@@ -191,8 +191,8 @@ class LmdbCatalogStore:
             self._apply(txn, group)
 
     def rest(self) -> float | None:
-        """Copy the write-ahead journal to LMDB if the writer is idle. Return the seconds until this should be
-        called again, or None if not before the next commit. Raises the same errors as `commit`."""
+        """Copy the catalog's write-ahead journal to LMDB once no commit has come for a while. Return the
+        seconds to wait before calling again, or None to wait for the next commit. Raises like `commit`."""
         if not self._pending.groups or self._failure is not None:
             return None
         wait_s = self._committed_at + _IDLE_S - time.monotonic()
@@ -273,7 +273,7 @@ class LmdbCatalogStore:
 
     @contextmanager
     def _writing(self, decisions: Sequence[Decision]) -> "Iterator[lmdb.Transaction[bytes]]":
-        """Open an LMDB write transaction for catalog updates. It also deletes some expired upload ids."""
+        """Open an LMDB transaction for catalog updates, which also prunes expired results of uploads."""
         if self._failure is not None:
             raise Refused(f"{self.path}: an earlier commit failed ({self._failure}); reopen the catalog")
         try:
@@ -326,7 +326,8 @@ class LmdbCatalogStore:
             limit -= 1
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
-        """Durably record a balancer startup and return the catalog's header. A new one gets a cluster id."""
+        """Durably record a balancer startup and return the catalog's header. A new catalog gets a cluster id
+        here."""
         tables = self._tables
         with self._environment.begin(write=True) as txn:
             if txn.get(POSITION, db=tables.meta) is not None and not self._leaves_peers:

@@ -3,15 +3,15 @@
 | database | key | value |
 | --- | --- | --- |
 | meta | `head` | StoredHead: format, cluster id, epoch of the last start, and whether it was rebuilt |
-| meta | `read-since` | the first release that reads this format |
-| meta | `decision` | number of the last decision (8 bytes, big endian) |
+| meta | `read-since` | the oldest dws version that can read this format |
+| meta | `decision` | number of the last catalog update (8 bytes, big endian) |
 | meta | `last-number` | the highest server number ever assigned (8 bytes, big endian) |
 | meta | `journal` | number of the last checkpointed journal record (8 bytes, big endian; JOURNAL_FORMAT) |
-| meta | `place` | Position in the shared log of HA mode (SHARED_FORMAT) |
+| meta | `place` | Position: how far the etcd log of HA mode has been applied (SHARED_FORMAT) |
 | pages | page key (16 bytes) | Record of the visible version |
-| batches | batch id | RememberedBatch |
-| forget | forget_at in seconds, rounded up (8 bytes, big endian), batch id | empty |
-| starts | epoch and nonce (8 bytes each, big endian) | empty |
+| batches | upload batch id | RememberedBatch: the version that the upload was committed as |
+| forget | when a `batches` entry expires, in seconds, rounded up (8 bytes, big endian), batch id | empty |
+| starts | number and random id of a balancer startup (8 bytes each, big endian) | empty |
 | servers | number (8 bytes, big endian) | KnownServer |
 """
 

@@ -58,7 +58,8 @@ class Compactor:
     def move(
         self, edits: Edits, draft: Draft, entry: FrameMetadata, bytes_max: int, *, all_waste: bool = False
     ) -> None:
-        """Copy about `bytes_max` bytes of pages into the current commit, so their old files can be freed."""
+        """Copy about `bytes_max` bytes of live pages out of partly deleted segment files and into the commit
+        being built (`draft`), so that those files can be deleted."""
         left_bytes = bytes_max
         while left_bytes > 0:
             if self._left is None:
@@ -101,9 +102,8 @@ class Compactor:
         entry.moved.append((key, len(data)))
 
     def _choose(self, edits: Edits | None, *, all_waste: bool) -> int | None:
-        """Choose the segment (data file) to compact: the one with the highest share of deleted data, or None
-        if compaction is not worthwhile. Files that the transaction `edits` has already emptied are skipped.
-        """
+        """Return the segment (data file) with the highest share of deleted data, or None if compaction is not
+        worthwhile. Skip segments that have no live pages left after the pending changes in `edits`."""
         if self.waste() <= (0 if all_waste else self._segments.bytes * WASTE_SHARE + segments.SEGMENT_BYTES):
             return None
         sizes, last = self._segments.sizes, self._segments.end.segment

@@ -237,8 +237,8 @@ class _Checker:
             self._note(record)
 
     def _touch_all(self) -> None:
-        """If the index file looks truncated, read its data, so that SIGBUS kills this checker process instead
-        of the web server."""
+        """If the index file looks truncated, read the pages stored in it. Reading past the end of a mapped
+        file causes SIGBUS, which should kill this disposable checker process, not the web server later."""
         info, page_bytes = self._environment.info(), self._environment.stat()["psize"]
         if self._size_bytes >= (info["last_pgno"] + 1) * page_bytes:
             return

@@ -29,7 +29,7 @@ class DirectReadCheck:
         return -1 if self.is_done else _read_from_disks()
 
     def after(self, path: Path, before: int) -> None:
-        """Warn if an O_DIRECT read was served without disk I/O, judging by the kernel's read counter."""
+        """Call this after an O_DIRECT read: warn if the kernel's disk read counter is still `before`."""
         if before >= 0 and _read_from_disks() == before:
             self.warn(path, "serves direct reads from memory or from another host")
         self.is_done = True

@@ -15,8 +15,8 @@ from dws.messages import Change, Dropped, Record
 
 
 class Identity(Struct, frozen=True):
-    """A web server's persistent ids, and the latest balancer epoch (restart and failover count) and catalog
-    update that the server has seen. It uses these to detect a balancer with outdated metadata."""
+    """A web server's ids (of its store, process start and cluster), and the latest balancer startup and
+    catalog update that it has seen. The server uses the last two to detect a balancer with outdated data."""
 
     server: bytes  # 16 random bytes, generated when the store is created
     incarnation: int  # start counter << 32 | nonce, incremented and fsynced at each open
@@ -58,8 +58,8 @@ class DropRecords(Struct):
 
 
 class Remember(Struct):
-    """A store operation that saves which balancer a web server has registered with: its cluster id, its epoch
-    (restart and failover count), and the number of its latest catalog update."""
+    """A store operation that saves a web server's registration: the balancer's cluster id, its epoch (restart
+    and failover count), and how many catalog updates it had made by then."""
 
     cluster: bytes
     start_epoch: int
@@ -76,9 +76,9 @@ class WriteStaged(Struct):
 
 
 class LinkStaged(Struct):
-    """A store operation that verifies part of a stored page's file and, after the last part, hard-links that
-    file as a read-only temporary upload file. It fails if the part is damaged or the link cannot be created.
-    """
+    """A store operation for reusing a stored page's file without copying it. It verifies one range of the
+    file and, if `is_last`, hard-links the file as a read-only temporary upload file. It fails if the range is
+    damaged or the link cannot be created."""
 
     handle: int
     part: "Part"
@@ -141,10 +141,10 @@ class PageStore(Protocol):
     """A store of pages, keyed by (name, version). One version never overwrites another.
 
     `commit` executes operations in order and returns one result for each. When it returns, the successful
-    ones are durable: records, files and directories are fsynced. Operations that write records share one
-    transaction. A rejected operation (Stale, Full) leaves no trace and does not affect the others. A
-    StoreBatch whose records are all stored already succeeds without changing anything. A failed fsync raises,
-    and the process must exit because the state of the disk is unknown.
+    ones are durable: metadata, files and directories are fsynced. Operations that write metadata share one
+    transaction. A rejected operation (Stale, Full) leaves no trace and does not affect the others. Adding a
+    batch of pages that are all stored already succeeds without changing anything. A failed fsync raises, and
+    the process must exit because the state of the disk is unknown.
     """
 
     @property
@@ -152,7 +152,7 @@ class PageStore(Protocol):
 
     @property
     def number(self) -> int:
-        """A counter of the durable changes to this store. Each change adds or deletes some pages."""
+        """The sequence number of the newest entry in this store's log of added and deleted pages."""
 
     def get(self, name: str, version: int) -> bytes | None:
         """Return a copy of a whole page of up to GET_MAX_BYTES, or None if it is not stored here."""
@@ -320,16 +320,16 @@ class CatalogStore(Protocol):
         fsync."""
 
     def knows_start(self, epoch: int, nonce: int) -> bool:
-        """Return True if the catalog has recorded the balancer startup with this number (`epoch`) and random
-        id (`nonce`). If a web server has seen a startup that is missing here, this catalog is outdated."""
+        """Return True if this catalog's history includes the balancer startup with this number (`epoch`) and
+        random id (`nonce`). If a web server has seen a startup that is missing, the catalog is outdated."""
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Durably apply consecutively numbered catalog updates. If it raises Stale or Full, nothing changed.
         """
 
     def rest(self) -> float | None:
-        """Do idle-time maintenance that does not affect reads. Return the seconds until the next call, or
-        None if no call is needed before the next commit."""
+        """Do background work, such as flushing the journal, without changing the catalog's content. Return
+        the seconds to wait before calling again, or None to wait for the next commit."""
 
     def close(self) -> None:
         """Close the store after the other threads have stopped. Durability must not depend on this call."""
@@ -342,7 +342,8 @@ class SharedCatalogStore(CatalogStore, Protocol):
     def position(self) -> Position: ...
 
     def coming(self, steps: Sequence[LogStep]) -> None:
-        """Make `outcome` return the uploads in these etcd log entries before they are saved locally."""
+        """Remember the uploads that these etcd log entries commit, so that `outcome` reports them as
+        committed even before the entries reach the local disk."""
 
     def take_in(self, steps: Sequence[LogStep]) -> None:
         """Durably apply entries of the balancers' etcd log in order, all or none, and save the log position.

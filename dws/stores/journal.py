@@ -77,8 +77,8 @@ class Journal:
 
 
 def read(path: Path, key: bytes, after: int) -> Iterator[bytes]:
-    """Yield the payloads in a crashed writer's journal, if the file exists. `after` is the number of the last
-    record before the most recent rewind."""
+    """Yield the payloads in a crashed writer's journal, if the file exists. The file's first record must have
+    the number `after` + 1; the caller has already saved the earlier records elsewhere."""
     try:
         data = path.read_bytes()
     except FileNotFoundError:

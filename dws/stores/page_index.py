@@ -212,7 +212,8 @@ class Edits:
 def write_index(
     environment: lmdb.Environment, tables: PageTables, pending: PendingIndex, meta: dict[bytes, bytes]
 ) -> None:
-    """Durably write the pending index updates and the `meta` entries to LMDB. Raises lmdb.Error."""
+    """Durably write the page index's in-memory updates to LMDB, and `meta` to its table of store-wide values.
+    Raises lmdb.Error."""
     with environment.begin(write=True) as txn:
         for name in PendingIndex.__slots__:
             layer: Layer = getattr(pending, name)

@@ -96,7 +96,7 @@ class PageChecks:
 class PageReader:
     """A reader of stored pages, by (name, version).
 
-    `damaged` lists up to DAMAGED_MAX pages that have a record but whose content a read found missing,
+    `damaged` lists up to DAMAGED_MAX pages that are in the index but whose content a read found missing,
     truncated or unreadable. Reads of such pages return None.
     """
 
@@ -269,7 +269,7 @@ class PageReader:
     def _walk(
         self, table: str, first: bytes, last: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and values from `first` to `last` in order, merging pending updates with LMDB."""
+        """Yield an index table's items from key `first` to `last`, including updates not yet in LMDB."""
         layer: Layer = getattr(pending, table)
         # `list` takes an atomic snapshot while the writer may be adding items.
         ahead = deque(sorted(item for item in list(layer.items()) if first <= item[0] <= last))

@@ -87,7 +87,8 @@ Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepCursor
 
 
 class OpGroup:
-    """Page store writes that will share a transaction, with their positions in the caller's list."""
+    """Page store operations that will share a transaction. `indexes` has each one's position in the list
+    passed to `commit`, so that results can be returned in order."""
 
     def __init__(self) -> None:
         self.ops: list[Recorded] = []
@@ -102,7 +103,7 @@ class OpGroup:
         self._drops = self._drops or isinstance(op, DropRecords | SetAside)
 
     def must_commit_before(self, op: PageStoreOp) -> bool:
-        """Return True if `op` conflicts with the operations collected so far, so they must commit first."""
+        """Return True if this group must commit before `op` runs, because both may use the same files."""
         if isinstance(op, LinkStaged):
             return bool(self.ops)
         if isinstance(op, WriteStaged):
@@ -198,7 +199,7 @@ class LmdbPageStore(PageReader):
 
     @property
     def number(self) -> int:
-        """A counter of the durable changes to this store. Each change adds or deletes some pages."""
+        """The sequence number of the newest entry in this store's log of added and deleted pages."""
         return self._counters.state.number
 
     def summary(self) -> tuple[int, list[int]]:

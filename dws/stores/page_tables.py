@@ -2,15 +2,15 @@
 
 | database | key | value |
 | --- | --- | --- |
-| meta | `format`, `identity`, `state` | 3; Identity; StoreState |
-| meta | `read-since` | the first release that reads this format |
-| meta | `place` | the scrubber's cursor |
+| meta | `format`, `identity`, `state` | format number (3); Identity; StoreState (counters) |
+| meta | `read-since` | the oldest dws version that can read this format |
+| meta | `place` | the position of the background corruption scan |
 | meta | `log` | IndexCheckpoint: the segment position at which recovery starts |
-| records | record key: bucket (1 byte), version (8, big endian), page key (16) | Record |
+| records | record key: bucket (1 byte), version (8, big endian), page key (16) | Record (page metadata) |
 | places | version, page key | the extent (segment, offset, size) of a page up to INLINE_MAX_BYTES |
 | inline | version, page key | a small page's content, in format 2, until it is moved to a segment |
 | lists | record key | concatenated chunk digests of a larger page, empty if it is one chunk |
-| changes | change number (8 bytes, big endian) | Change |
+| changes | change number (8 bytes, big endian) | Change: pages that were added or deleted |
 
 Records are stored apart from content, so scanning records never reads a page. `lists` has an entry for every
 page with its own file, so files can be checked at startup without scanning all records. All pages of a batch
@@ -50,7 +50,8 @@ class StoreState(Struct, frozen=True, array_like=True):
 
 
 class IndexCheckpoint(Struct, frozen=True, array_like=True):
-    """The position in the segment files up to which the LMDB index is current, and their bytes in use."""
+    """The position in the segment files up to which the LMDB index is current. `live` has the bytes that
+    undeleted pages occupy in each segment."""
 
     segment: int = 0
     offset: int = 0

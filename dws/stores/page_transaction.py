@@ -107,8 +107,8 @@ class PageTransaction:
         self._parts.compactor.move(self._edits, self._draft, self._entry, bytes_max, all_waste=all_waste)
 
     def commit(self) -> FrameMetadata | None:
-        """Make the transaction durable and return its metadata, or None if it is empty. After lmdb.Error,
-        OSError or SyncFailed, the caller must roll it back."""
+        """Make the transaction durable and return a description of its changes, or None if there are none.
+        After lmdb.Error, OSError or SyncFailed, the caller must roll it back."""
         if self._added:
             self._parts.files.sync_names(self._added)
             sync_directory(self._parts.staged.directory)
@@ -138,7 +138,7 @@ class PageTransaction:
             self._parts.files.remove(key)
 
     def abandon(self) -> None:
-        """Roll back a transaction that certainly wrote nothing durable. Temporary upload files are kept."""
+        """Roll back, moving added files back to their upload paths. Use only if nothing was committed."""
         self._parts.compactor.restart_scan()
         for key, handle in self._added.items():
             self._parts.files.undo_add(key, self._parts.staged.path(handle))
@@ -197,8 +197,8 @@ class PageTransaction:
         return OpResult(change=self._log([], gone)) if gone else OpResult()
 
     def _quarantine(self, key: bytes, record: Record, page: Damaged) -> None:
-        """Quarantine a page's content. This happens before its record is deleted, so if the transaction
-        fails, the page is missing its content rather than serving corrupt content."""
+        """Move a damaged page's content to quarantine. Call this before deleting the page from the index: if
+        that deletion fails, reads then find no content instead of corrupt content."""
         file = self._parts.files.path(key)
         left = file if record.size > INLINE_MAX_BYTES else self._bytes_left(inline_key(key))
         self._parts.quarantine.keep(file.name, record, page, left)

@@ -272,7 +272,8 @@ class Segments(SegmentReader):
         return Frame(FramePosition(segment, start, its_number), metadata, end)
 
     def _check_no_gap(self, end: FramePosition) -> None:
-        """Raise ValueError if a valid commit follows the broken one at `end`, which means disk corruption."""
+        """Raise ValueError if the segment files hold a valid commit after the broken one at `end`. A crash
+        can break only the last commit, so that means disk corruption."""
         last = (end, FramePosition(end.segment + 1, 0, end.number))
         later = [FramePosition(segment, 0, _ANY) for segment in self.sizes if segment > end.segment + 1]
         for at in (*filter(None, map(self._next_position, last)), *later):

@@ -56,8 +56,9 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
         return self._unapplied.get(batch) or super().outcome(batch)
 
     def coming(self, steps: Sequence[LogStep]) -> None:
-        """Make `outcome` return the uploads in these etcd log entries before they are saved locally. Call
-        this on the thread that reads the catalog."""
+        """Remember the uploads that these etcd log entries commit, so that `outcome` reports them as
+        committed even before the entries reach the local disk. Call this on the thread that reads the
+        catalog."""
         now = self._wall_clock()
         for step in steps:
             for decision in step.entry.decisions:

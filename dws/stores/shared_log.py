@@ -61,7 +61,8 @@ class Item(Struct, frozen=True):
 
 
 class Transacted(Struct, frozen=True):
-    """A transaction's result: whether its conditions held (`done`), and the items of each read (`found`)."""
+    """An etcd transaction's result. `done` is True if its conditions held. `found` has, for each read step,
+    the keys and values that it returned."""
 
     done: bool
     revision: int  # of the store, after the transaction
@@ -78,6 +79,6 @@ class SharedStore(Protocol):
     def transact(self, transaction: Transaction, timeout_s: float) -> Transacted: ...
 
     def compact(self, revision: int, timeout_s: float) -> None:
-        """Discard the history before `revision`, so that its space can be reused."""
+        """Make etcd discard the values that were overwritten or deleted before `revision`, to free space."""
 
     def close(self) -> None: ...

@@ -97,7 +97,8 @@ def refuse_foreign(directory: Path, name: str, owner: str) -> None:
 
 
 def wrong_format(path: Path | str, kind: str, found: str, ours: str, since: bytes | None) -> Refused:
-    """Return the error for a store in an unsupported format. `since` is the first release that reads it."""
+    """Return the error for a store whose on-disk format this dws version cannot read. `since` is the oldest
+    dws version that can read it, if known."""
     text = f"{path} is a {kind} of format {found}, and dws {__version__} reads format {ours}"
     if since is None:
         return Refused(f"{text}: use the dws release that last opened it")

@@ -37,7 +37,8 @@ def adopt_newest(data: Path) -> str:
 
 
 def last_ran_alone(data: Path) -> bool:
-    """Return True if the cluster last ran with one balancer, so that etcd and other catalogs are stale."""
+    """Return True if the cluster last ran with one balancer. If so, etcd and the other balancers' catalogs
+    are outdated."""
     if not SharedLmdbCatalogStore.exists(data / FIRST):
         return False
     with closing(SharedLmdbCatalogStore(data / FIRST)) as store:
@@ -57,7 +58,7 @@ def _catalogs(data: Path) -> list[Path]:
 
 
 def _progress(directory: Path) -> tuple[int, int]:
-    """Return a sort key that is higher for a newer page catalog: (balancer starts, catalog updates)."""
+    """Return a sort key for finding the newest catalog: its counts of balancer starts and of updates."""
     with closing(SharedLmdbCatalogStore(directory)) as store:
         return store.head.epoch, store.head.decision
 

@@ -61,7 +61,8 @@ def check_installed() -> None:
 
 
 def members_in(data: Path, balancers: int) -> tuple[EtcdMember, ...]:
-    """Load the cluster's etcd members, or create one per balancer, rounded up to an odd number."""
+    """Return the etcd members' names and ports from etcd.json. If that file is missing, choose and save them:
+    one member per balancer, plus one if needed to make the number odd."""
     file = data / _FILE
     try:
         return msgspec.json.decode(file.read_bytes(), type=_MembersFile).members

@@ -199,7 +199,8 @@ def number_of(name: str) -> int:
 
 
 def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]:
-    """Return the flags that pass the cluster's shared settings to the `number`-th node of a role."""
+    """Return the command-line flags that pass the cluster's options to one node, such as web server `number`
+    for the web server `role`."""
     values = {setting.field: getattr(options, setting.field, None) for setting in declared_for(CLUSTER)}
     log, places = options.access_log, options.places
     values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}

@@ -225,7 +225,8 @@ class Supervisor:
         return balancer_catalogs.last_ran_alone(self.options.data)
 
     def _await_lead(self, node: NodeProcess) -> None:
-        """Wait until this balancer leads, so that its page catalog, not an empty one, initializes etcd."""
+        """Wait until this balancer is the leader. The first leader's page catalog initializes etcd, so a
+        balancer with an empty catalog must not win the first election."""
         self._await_announced(node)
         self.endpoint = self._address(node)
         deadline = time.monotonic() + self.options.start_timeout_s
@@ -253,7 +254,8 @@ class Supervisor:
         return etcd_members.peers_of(members)
 
     def _leave_etcd(self) -> str:
-        """Prepare a single balancer to run without etcd, and return its --peers value."""
+        """Return a single balancer's --peers value: "" normally, or "none" if the cluster once had several
+        balancers. In that case, first give it the newest of their catalogs."""
         if not etcd_members.exist_in(self.options.data):
             return ""
         from dws.supervisor import balancer_catalogs
@@ -387,7 +389,7 @@ class Supervisor:
         return server.state
 
     def _upload_site(self, site: Path) -> None:
-        """Upload the initial site, only once, so that later changes in the cluster are not overwritten."""
+        """Upload the directory `site`, unless an earlier start did: that would overwrite later edits."""
         done_file = self.options.data / _SITES_FILE
         done = _sites_in(done_file)
         if done is None:
@@ -552,7 +554,7 @@ def _failure(node: NodeProcess, what: str) -> str:
 
 
 def _sites_in(file: Path) -> list[str] | None:
-    """Return the site directories that earlier starts uploaded, or None if their list is damaged."""
+    """Return the directories that `file` lists as already uploaded, or None if the file is damaged."""
     try:
         return msgspec.json.decode(file.read_bytes(), type=list[str])
     except FileNotFoundError:

@@ -63,13 +63,13 @@ _ABANDONED_S: Final = 5.0
 
 
 class SourcesLookup(Purpose, frozen=True):
-    """Identifies a request to the balancer for the locations of pages that a new page is built from."""
+    """The I/O label for asking the balancer which servers hold the source pages of a server-side copy."""
 
     key: int
 
 
 class SpanWrite(Purpose, frozen=True):
-    """Identifies a disk write of data that was copied from an existing page to build a new page."""
+    """The I/O label for writing data that was copied from an existing page into a new page."""
 
     key: int
     batch: bytes
@@ -78,7 +78,7 @@ class SpanWrite(Purpose, frozen=True):
 
 
 class SpanLink(Purpose, frozen=True):
-    """Identifies one step in hard-linking an existing page's file as the content of a new page."""
+    """The I/O label for verifying an existing page's file and hard-linking it as a new page's content."""
 
     key: int
     page: int
@@ -112,8 +112,8 @@ class _Assembly:
         self.unlocated = [part for part in request.parts if self._is_unfinished(part)]
 
     def _is_unfinished(self, part: AssemblePart) -> bool:
-        """Return True if this byte range is not fully copied yet. An empty range always counts as unfinished,
-        so that the existence of its source page is still checked."""
+        """Return True if this range of a source page is not yet fully copied into the new page. An empty
+        range always counts as unfinished, so that the existence of its source page is still checked."""
         return not part.span.size or self._staged_bytes(part) < part.span.size
 
     def _staged_bytes(self, part: AssemblePart) -> int:
@@ -146,7 +146,7 @@ class _Assembly:
         del self._links[page]
 
     def work(self, unwritten_max_bytes: int, now: float) -> None:
-        """Append the source data that is available to the new pages, up to about one chunk per call."""
+        """Copy up to about one chunk of already read source data into the pages being built."""
         self.work_at = inf
         cost_bytes = 0
         while self.unwritten_bytes < unwritten_max_bytes and (piece := self.reading.take(now)):
@@ -195,7 +195,7 @@ class _Assembly:
         return self.asked_at + _PROGRESS_S if self.has_progress or not self._waits_for_disk else inf
 
     def answer(self) -> None:
-        """Reply to the waiting request, if there is one, with the result or the current progress."""
+        """Send the server-side copy's result, or else its progress, to the client if one is waiting."""
         if self.token is None:
             return
         waiting = error_reply(TryAgain.code, "still waiting for data from the source pages")
@@ -245,8 +245,8 @@ class Assemblies:
         return self._collect()
 
     def _assembly(self, peer: bytes, request: Assemble, now: float) -> _Assembly:
-        """Find or start the job that builds this request's pages. It replaces any other job of the same
-        upload."""
+        """Find or start the server-side copy that this request asks for. Abort any different copy into the
+        same upload."""
         _check_parts(request.parts)
         self._staging.open(peer, request, now)
         known = next((each for each in self._running.values() if each.request.batch == request.batch), None)

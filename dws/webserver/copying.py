@@ -30,7 +30,7 @@ Expected = TypeVar("Expected")
 
 
 class Question(Purpose, frozen=True):
-    """Identifies a request that replication job `key` sent to the web server that it copies from."""
+    """The I/O label for a download request that replication job `key` sent to another web server."""
 
     key: int
     serial: int
@@ -38,20 +38,21 @@ class Question(Purpose, frozen=True):
 
 
 class ChunkWrite(Purpose, frozen=True):
-    """Identifies a disk write of a chunk that replication job `key` fetched from another web server."""
+    """The I/O label for writing a chunk that replication job `key` downloaded to a temporary file."""
 
     key: int
 
 
 class CopyLink(Purpose, frozen=True):
-    """Identifies one step in hard-linking a local file, which saves replication job `key` a download."""
+    """The I/O label for verifying and hard-linking a local file, so that replication job `key` need not
+    download the same content."""
 
     key: int
     name: str
 
 
 class CopyError(IntegrityError):
-    """The source server did not deliver the pages that the copy job listed."""
+    """A replication job failed: the web server that it copies from did not deliver the requested pages."""
 
 
 class _InPieces(Struct):
@@ -104,7 +105,7 @@ class Copying:
         return [self.blobs[record.name] for record in self._records]
 
     def link(self, link: Linking) -> Effects:
-        """Start hard-linking a local file instead of downloading a page with the same content, if any."""
+        """If a page still to be downloaded equals the local page in `link`, hard-link that file instead."""
         record = next((each for each in self._waiting if each.digest == link.origin.digest), None)
         if record is None:
             return []
@@ -125,7 +126,8 @@ class Copying:
         return []
 
     def ask(self, now: float) -> Effects:
-        """Return the next download requests, as many as the network link and the disk can keep up with."""
+        """Return this replication job's next download requests. Stop when too many bytes are in flight or
+        waiting to be written to disk."""
         effects: Effects = []
         for page in self._open.values():
             effects += self._request_pieces(page, now)
@@ -143,7 +145,7 @@ class Copying:
         return effects
 
     def answered(self, question: Question, message: Any, data: memoryview, now: float) -> Effects:
-        """Handle a reply from the source. Raises CopyError if it does not match the request."""
+        """Handle the reply to a download request. Raises CopyError if it is not what was requested."""
         about = self._in_flight.pop(question.serial, None)
         if about is None:
             return []  # the request timed out and was sent again
@@ -186,7 +188,7 @@ class Copying:
         return effects
 
     def _keep_ready(self, page: _InPieces) -> Effects:
-        """Pass on a page's verified chunks in order: to its temporary file, or to memory if it is small."""
+        """Write a downloaded page's verified chunks to its temporary file, or keep a small page in memory."""
         record, reading = page.record, page.reading
         effects: Effects = []
         while reading.ready:
@@ -206,12 +208,12 @@ class Copying:
         self._unwritten_bytes.popleft()
 
     def hoped_until(self, question: Question) -> float:
-        """Return when this request times out. Other replies from the same server postpone the timeout."""
+        """Return a download request's deadline, which is extended while its server answers other requests."""
         return self._line.silent_at(question.asked_at) if question.serial in self._in_flight else 0.0
 
     def unanswered(self, question: Question, now: float) -> Effects:
-        """Handle a timeout. If the source has replied before, the connection may have dropped, so all
-        outstanding requests are sent again, once. Otherwise raise CopyError."""
+        """Handle a download timeout. If the other server has replied before, the connection may have dropped,
+        so all outstanding requests are sent again, once. Otherwise raise CopyError."""
         if question.serial not in self._in_flight:
             return []
         self._line.reset()
@@ -233,7 +235,7 @@ class Copying:
         return effects + self.ask(now)
 
     def cancel(self) -> None:
-        """Abandon this job's requests in flight, so that other jobs can use their share of the link."""
+        """Stop counting this job's downloads as in flight, so that other jobs can use the bandwidth."""
         self._share.end()
 
     def check(self) -> None:
@@ -279,7 +281,7 @@ class Copying:
         size_bytes: int | None,
         now: float,
     ) -> AskPeer:
-        """Build a request to the source server and record it as in flight."""
+        """Build a download request to the web server being copied from, and record it as in flight."""
         # `size_bytes` is the reply's size, or None if it already counts against the send window.
         if size_bytes is not None:
             self._share.ask(size_bytes)

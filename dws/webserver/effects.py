@@ -46,8 +46,8 @@ class Write(Effect):
 
 
 class Inspect(Effect):
-    """An instruction to verify `parts` of pages on disk in the background. If `parts` is empty, it only tests
-    that the disk is readable. `tag` labels the result; only one check per label class may run at a time."""
+    """An instruction to verify `parts` of pages on disk in the background, or with no parts, to test that the
+    disk is readable. `tag` is returned with the result. Only one check per type of tag may be pending."""
 
     parts: list[Part]
     tag: Purpose
@@ -62,18 +62,18 @@ WRITE_BATCH_BYTES: Final = 16 << 20
 
 
 def write_classes(queue_bytes: int) -> dict[str, tuple[int, int]]:
-    """Return the fair-queueing settings for each kind of disk write: (bytes per turn, queue limit in bytes).
-    `queue_bytes` is Config.write_queue_bytes."""
+    """Return the disk writer's queues, which take turns, as {name: (bytes written per turn, capacity in
+    bytes)}. `queue_bytes` is Config.write_queue_bytes."""
     # An upload's commit may carry a whole batch, which must fit in the queue along with the chunks.
     limit = 8 * queue_bytes
     return {"upload": (4 << 20, limit), "copy": (4 << 20, limit), "drop": (1 << 20, 1 << 20)}
 
 
 class FilesDiscard(Purpose, frozen=True):
-    """Identifies a disk write that deletes temporary upload files that are no longer needed."""
+    """The I/O label for deleting temporary upload files that are no longer needed."""
 
 
 def discard(kind: str, handles: list[int]) -> Effects:
-    """Return a write that deletes temporary files. Pass the queue (`kind`) in which they were written, so
-    that the deletion runs after those writes."""
+    """Return an instruction to delete temporary upload files. `kind` must name the write queue that wrote the
+    files, so that the deletion runs after those writes."""
     return [Write(kind, DiscardStaged(handles), FilesDiscard(), 0)] if handles else []

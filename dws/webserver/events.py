@@ -114,7 +114,7 @@ def answered(request: Report | AskPeer, body: memoryview, data: memoryview) -> R
 
 
 def unanswered(request: Report | AskPeer) -> ReportUnanswered | PeerUnanswered:
-    """Return the event for a request that timed out."""
+    """Return the timeout event for a web server's request to a balancer or to another web server."""
     if isinstance(request, Report):
         return ReportUnanswered(request.tag, request.balancer)
     return PeerUnanswered(request.tag)

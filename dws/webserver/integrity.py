@@ -24,19 +24,19 @@ _VERDICT_TEXT: Final = {WRONG: "corrupt", UNREADABLE: "unreadable"}
 
 
 class JobsRead(Purpose, frozen=True):
-    """Identifies a disk read that verifies pages on request, or because they are suspected to be corrupt."""
+    """The I/O label for verifying pages on disk, on request or because they are suspected to be corrupt."""
 
 
 class ScrubRead(Purpose, frozen=True):
-    """Identifies a disk read of the scrubber, the background scan for corrupt pages."""
+    """The I/O label for a disk read by the scrubber, the background scan for corrupt pages."""
 
 
 class SmallRead(Purpose, frozen=True):
-    """Identifies the periodic read that tests whether the disk is readable."""
+    """The I/O label for the periodic read that tests whether the disk is readable."""
 
 
 class SmallWrite(Purpose, frozen=True):
-    """Identifies the periodic write that tests whether the disk is writable."""
+    """The I/O label for the periodic write that tests whether the disk is writable."""
 
 
 Inspection = JobsRead | ScrubRead | SmallRead

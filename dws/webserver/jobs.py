@@ -19,13 +19,13 @@ _WAITING_MAX: Final = 64
 
 
 class CopyCommit(Purpose, frozen=True):
-    """Identifies the disk write that commits all pages that replication job `key` downloaded."""
+    """The I/O label for committing all pages that replication job `key` downloaded."""
 
     key: int
 
 
 class FailureReport(Purpose, frozen=True):
-    """Identifies a report to the balancer that a replication job failed. The reply is ignored."""
+    """The I/O label for reporting a failed replication job to the balancer. The reply is ignored."""
 
 
 class CopyJobs:
@@ -110,7 +110,7 @@ class CopyJobs:
         return effects + self._advance(copying, now)
 
     def hoped_until(self, question: Question) -> float:
-        """Return the postponed deadline of a download request that timed out, or 0.0 if its job has ended."""
+        """Return a download's deadline, extended while its server keeps replying; 0.0 if the job ended."""
         copying = self._running.get(question.key)
         return copying.hoped_until(question) if copying is not None else 0.0
 
@@ -181,5 +181,5 @@ class CopyJobs:
 
 
 def _identity(job: Copy) -> tuple[int, int]:
-    """Return a key for detecting duplicate replication jobs: the job number or, if none, the page version."""
+    """Return a key to detect duplicate copy jobs: a repair's job number, or a new upload's page version."""
     return (job.job, 0) if job.job else (0, job.records[0].version)

@@ -28,7 +28,7 @@ class Linking(Struct):
 
     @property
     def is_asked(self) -> bool:
-        """True if the final step, which creates the hard link, has been submitted to the disk writer."""
+        """True once the disk writer was asked to verify the file's last range and create the hard link."""
         return self.asked_bytes == self.origin.size
 
     def step(self, kind: str, tag: Purpose) -> Write:

@@ -54,14 +54,14 @@ class LoadStats:
             self.pages[name] = [1, size_bytes, int(is_first)]
 
     def piece(self, name: str, size_bytes: int) -> None:
-        """Count the bytes sent for a follow-up read of a page, without counting another visit."""
+        """Count the bytes sent for a read that starts inside a chunk. It is not a new visit to the page."""
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
         if counted is not None:
             counted[1] += size_bytes
 
     def report(self, visits: Visits) -> None:
-        """Add the counts reported by the HTTP endpoint. Duplicate reports are ignored."""
+        """Add the traffic statistics that the server's HTTP process reported, ignoring duplicate reports."""
         if visits.number <= self._reported.get(visits.endpoint, 0):
             return
         self._reported[visits.endpoint] = visits.number
@@ -88,14 +88,14 @@ class LoadStats:
                 self.pages[name][2] += times
 
     def tallies(self) -> tuple[float, ...]:
-        """Return the counters that serving pages updates, so that `--record` can save them for replay."""
+        """Return the traffic and load counters, so that `--record` can save them for replay."""
         return (
             self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent,
             self._waiting, self._busy_s, self._busy_pages,
         )  # fmt: skip
 
     def set_tallies(self, tallies: Sequence[float]) -> None:
-        """Restore the load counters from a `--record` file during replay, except for the per-page counts."""
+        """During a replay, restore the traffic and load counters that `tallies` returned for recording."""
         counts = [int(each) for each in tallies[:6]]
         self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent, self._waiting = counts
         self._busy_s, self._busy_pages = tallies[6:]

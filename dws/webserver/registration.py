@@ -46,15 +46,15 @@ class Endpoints(Struct, frozen=True):
 
 
 class Greeting(Purpose, frozen=True):
-    """The label of a web server's request to register with the balancer. It notes which balancer start (by
-    its number, `epoch`, and its random id, `nonce`) the server knew of, to compare it with the reply."""
+    """The I/O label for a web server's registration request. `epoch` and `nonce` name the last balancer
+    startup that the server had seen when it sent the request, for comparison with the reply."""
 
     epoch: int
     nonce: int
 
 
 class ChangesReport(Purpose, frozen=True):
-    """Identifies a report of added and deleted pages, sent to the balancer in leadership term `epoch`."""
+    """The I/O label for reporting added and deleted pages to the balancer of leadership term `epoch`."""
 
     epoch: int
 
@@ -71,7 +71,7 @@ class _Balancer(Struct):
 
 
 class StartWrite(Purpose, frozen=True):
-    """Identifies the disk write that saves a balancer's registration reply. The web server starts working for
+    """The I/O label for saving a balancer's registration reply to disk. The web server starts working for
     that balancer only when the write is durable."""
 
     welcome: Welcome
@@ -157,7 +157,7 @@ class Registration:
         assert_never(tag)
 
     def _follows_another(self, index: int) -> bool:
-        """Return True if the server is registered with a balancer other than `index`."""
+        """Return True if this server is registered, but not with the balancer at list position `index`."""
         return self.epoch != 0 and index != self.leader
 
     def _hello_timed_out(self, index: int, now: float) -> Effects:
@@ -244,13 +244,14 @@ class Registration:
         return ""
 
     def remembered(self, welcome: Welcome, result: OpResult) -> bool:
-        """Handle the saving of a registration reply. Return True if the balancer is new or has restarted."""
+        """Handle the result of writing a balancer's registration reply to disk. Return True if the write
+        succeeded and the balancer is new or has restarted."""
         self._saving_epoch = 0
         return not result.code and welcome.epoch != self.epoch
 
     def begin(self, welcome: Welcome, now: float) -> Effects:
-        """Switch to a new or restarted balancer, and from now on reject uploads and jobs of earlier ones. The
-        balancer starts using this server once the next registration request confirms the switch."""
+        """Start working for a new or restarted balancer, and reject uploads and jobs from earlier balancers.
+        Return new registration requests: the balancer uses this server only after it has received one."""
         self.epoch = welcome.epoch
         for index in range(len(self._balancers)):
             if index != self.leader:
@@ -264,7 +265,7 @@ class Registration:
         return [log, *(self.hello(index, now) for index in unaware)]
 
     def changed(self) -> None:
-        """Note that a write may have added or deleted pages, so that this gets reported to the balancer."""
+        """Call this after a store write, so that any added or deleted pages get reported to the balancer."""
         self._feed.number = self._store.number
 
     def push_changes(self, now: float) -> Effects:

@@ -29,7 +29,7 @@ _REPORT_TIMEOUT_S: Final = 1.0
 
 
 class SpanQuestion(Purpose, frozen=True):
-    """Identifies a request to another web server for source data that a new page is built from."""
+    """The I/O label for reading part of a page from another web server, to copy it into a new page."""
 
     key: int  # of the assembly
     attempt: int  # identifies one try at one chunk; 0 if the reply is to be ignored
@@ -118,7 +118,7 @@ class SpanReading:
             self._waiting.append((source, part, start))
 
     def take(self, now: float) -> Piece | None:
-        """Return the next piece of data, or None if it has not arrived yet."""
+        """Return the next piece of the source pages' byte ranges, or None if it has not been read yet."""
         self._look_ahead(now)
         if not self._open:
             return None
@@ -198,7 +198,8 @@ class SpanReading:
         self._effects.append(AskPeer(attempt.holder.endpoint, message, question, timeout_s))
 
     def answered(self, question: SpanQuestion, message: Any, data: memoryview, now: float) -> bool:
-        """Handle source data from another web server. Return True if it is for the chunk needed next."""
+        """Handle another web server's reply to a read of a source page. Return True if the reply is valid and
+        for the chunk that `take` returns next."""
         attempt = self._attempts.get(question.attempt)
         if attempt is None:
             return False
@@ -229,7 +230,7 @@ class SpanReading:
         return chunk is self._open[0]
 
     def hoped_until(self, question: SpanQuestion) -> float:
-        """Return when this request times out. Other replies from the same server postpone the timeout."""
+        """Return a remote read's deadline, which is extended while its server answers other requests."""
         attempt = self._attempts.get(question.attempt)
         return 0.0 if attempt is None else attempt.share.line.silent_at(question.asked_at)
 
@@ -247,7 +248,7 @@ class SpanReading:
         self._try_next(attempt.chunk, now)
 
     def cancel(self) -> None:
-        """Cancel all queued and in-flight reads."""
+        """Cancel all queued and in-flight reads of source pages for this server-side copy."""
         for attempt in self._attempts.values():
             attempt.share.end()
         self._attempts.clear()

@@ -57,7 +57,7 @@ class _Page(Struct):
         return self.handle > 0 or part.offset + part.length > INLINE_MAX_BYTES
 
     def hash(self, data: bytes | memoryview) -> None:
-        """Update the page and chunk digests with `data`, which must not cross a chunk boundary."""
+        """Add uploaded `data`, which must not cross a chunk boundary, to the page's and the chunk's hash."""
         self.whole = self.whole or blake3()
         self.whole.update(data)
         if len(data) == CHUNK_BYTES:
@@ -111,8 +111,9 @@ class Staging:
     def stage(
         self, peer: bytes, request: Stage, data: memoryview, now: float
     ) -> tuple[int, int, list[WriteStaged]]:
-        """Accept uploaded data. Return the index of its last page, that page's bytes received so far, and the
-        disk writes to do. Raises BadRequest, OverBound or TryAgain, and then accepts none of the data."""
+        """Accept an upload request's data. Return the index of the last page in the request, the bytes
+        received for that page so far, and the disk writes to do. Raises BadRequest, OverBound or TryAgain,
+        and then accepts none of the data."""
         for part in request.parts:
             _check_part(part)
         if sum(part.length for part in request.parts) != len(data):
@@ -141,7 +142,8 @@ class Staging:
         return upload
 
     def open(self, peer: bytes, request: Assemble, now: float) -> None:
-        """Create the request's upload if needed, and reset its idle timer. Raises BadRequest or TryAgain."""
+        """Start the upload that a server-side copy writes into, or reset its idle timer if it exists. Raises
+        BadRequest or TryAgain."""
         self._upload(peer, request, now).touched = now
 
     def have(self, batch: bytes, page: int) -> int:
@@ -154,8 +156,8 @@ class Staging:
         return self._uploads[batch].pages.get(page, _Page()).digest_so_far()
 
     def adopt(self, batch: bytes, page: int, link: Linking) -> None:
-        """Use a hard link to a stored page as an uploaded page's content. Raises NotHeld if the upload has
-        ended or already has data for the page."""
+        """Fill page number `page` of an upload with a hard link to an already stored page, instead of
+        uploaded data. Raises NotHeld if the upload has ended or already has data for the page."""
         if batch not in self._uploads or self.have(batch, page):
             raise NotHeld("the upload ended or got other data while a page was being hard-linked into it")
         size, digest = link.origin.size, link.origin.digest
@@ -238,7 +240,8 @@ class Staging:
         return [page.handle for page in upload.pages.values() if page.handle]
 
     def end_of(self, batch: bytes, handle: int) -> list[int]:
-        """Forget an upload only if it owns the temporary file `handle`. Return its temporary files' ids."""
+        """Abort upload `batch` after a failed write to the temporary file `handle`, and return the ids of its
+        files to delete. Do nothing if that file belonged to an earlier attempt at the upload."""
         upload = self._uploads.get(batch)
         if upload is None or all(page.handle != handle for page in upload.pages.values()):
             return []
@@ -268,8 +271,8 @@ def _check_part(part: StagePart) -> None:
 
 
 def _new_memory_bytes(upload: Upload, parts: list[StagePart]) -> int:
-    """Return the change in the upload's memory use if these parts are staged. Duplicate parts add nothing,
-    and a page that moves to a file frees its memory."""
+    """Return how much the upload's memory use would change by accepting these pieces of page data. Duplicates
+    add nothing, and a page that grows too large for memory moves to disk and frees its memory."""
     added = 0
     pages: dict[int, _Page] = {}
     for part in parts:
@@ -289,7 +292,7 @@ def _new_memory_bytes(upload: Upload, parts: list[StagePart]) -> int:
 
 
 class PartWrite(Purpose, frozen=True):
-    """Identifies a disk write of uploaded data to a temporary file."""
+    """The I/O label for writing uploaded data to a temporary file."""
 
     token: int
     answer: Staged | None  # the reply to the client; set only for a request's last write
@@ -299,7 +302,7 @@ class PartWrite(Purpose, frozen=True):
 
 
 class BatchCommit(Purpose, frozen=True):
-    """Identifies the disk write that commits an uploaded batch of pages to the store."""
+    """The I/O label for committing an uploaded batch of pages to the store."""
 
     batch: bytes
 
@@ -409,7 +412,7 @@ class Uploads:
 
 
 def _stage_of(request: Commit) -> Stage:
-    """Convert the page content that came with a commit request into an ordinary upload request."""
+    """Build the upload request for small pages whose data a client sent along with its commit request."""
     for page in request.pages:
         if page.size > INLINE_MAX_BYTES:
             text = f"{page.size:,} bytes is too large to send with a commit (limit: {INLINE_MAX_BYTES:,})"

@@ -41,13 +41,13 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
 
 
 class SuspectCheck(Struct, frozen=True):
-    """Identifies the verification job for one page that is suspected to be corrupt."""
+    """The key of a verification job that rereads one page that is suspected to be corrupt."""
 
     key: Key
 
 
 class PageSetAside(Purpose, frozen=True):
-    """Identifies the disk write that quarantines a damaged page."""
+    """The I/O label for moving a damaged page to quarantine."""
 
     key: Key
     reason: str
@@ -76,8 +76,8 @@ class SuspectPages:
     def doubt(
         self, key: Key, why: str, part: Part | None = None, verdict: int = 0, now: float = 0.0
     ) -> Effects:
-        """Mark a page as possibly corrupt, so that it is verified. If a check has just failed, pass the range
-        that it read (`part`) and its result (`verdict`)."""
+        """Schedule a corruption check of a page. If the suspicion comes from a failed check, pass the failed
+        range (`part`) and its result code (`verdict`): that counts as the first check of that range."""
         if key in self._all or verdict == NOT_THERE:
             return []
         record = self._store.record(*key)

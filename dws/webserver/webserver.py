@@ -88,11 +88,11 @@ from patterns.jobs import Gate
 
 
 class PagesDrop(Purpose, frozen=True):
-    """Identifies a disk write that deletes replicas that the balancer no longer needs."""
+    """The I/O label for deleting replicas that the balancer no longer needs."""
 
 
 class Greeted(Purpose, frozen=True):
-    """Identifies a ping that the balancer requested, to test whether another web server is reachable."""
+    """The I/O label for pinging another web server, when the balancer asks whether it is reachable."""
 
     token: int  # the id of the balancer's request
     server: int
@@ -314,8 +314,8 @@ class WebServer:
         return self._copies.unanswered(event.tag, now)
 
     def hoped_until(self, request: Report | AskPeer) -> float:
-        """Return a later deadline for a timed-out request to a web server that is slow but still sending, or
-        0.0. The I/O layer calls this before it reports the timeout."""
+        """Return an extended deadline for a timed-out download whose server is slow but still sending. A time
+        in the past, such as 0.0, means no extension: the I/O layer then reports the timeout."""
         if isinstance(request.tag, SpanQuestion):
             return self._assemblies.hoped_until(request.tag)
         return self._copies.hoped_until(request.tag) if isinstance(request.tag, Question) else 0.0
