@@ -25,9 +25,9 @@ def demand_id(what: str, given: object) -> bytes:
 
 
 class InRealm:
-    """Base class for protocol state machines whose frames carry a changeable service id (`realm`).
+    """Base class that gives a protocol state machine a `realm` property, validated on each assignment.
 
-    Subclasses read `_realm` directly, to avoid the cost of the property on every frame.
+    The realm is the 16-byte service id sent in every frame. For speed, subclasses read `_realm` directly.
     """
 
     _realm: bytes

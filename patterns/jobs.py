@@ -112,7 +112,8 @@ class Dispatcher(Generic[Key]):
         return True
 
     def worker(self, incarnation: int | None) -> None:
-        """Record the worker's process start number, or None if it is down. A change requeues sent jobs."""
+        """Record that the worker has started or stopped, and requeue the jobs sent to its previous process.
+        `incarnation` is a number that changes with each restart of the worker, or None while it is down."""
         if incarnation == self._incarnation:
             return
         self._incarnation = incarnation
@@ -188,7 +189,8 @@ class Gate(InRealm):
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def welcome(self, realm: bytes, epoch: int) -> None:
-        """Accept jobs only for this cluster id (`realm`) and dispatcher start number (`epoch`)."""
+        """Make the worker accept jobs only from this cluster (`realm`) and this run of the job dispatcher.
+        `epoch` identifies the run: it increases each time the dispatcher restarts."""
         self.realm = realm
         if epoch != self._epoch:
             self._epoch = epoch
@@ -199,8 +201,8 @@ class Gate(InRealm):
     def accept(self, frame: bytes) -> memoryview | None:
         """Return the body of a job frame if the worker should run the job. Raise RemoteError if malformed.
 
-        Return None if it is late, a duplicate, for another cluster, or for another start of the dispatcher or
-        worker process.
+        Return None if the frame is a duplicate, was overtaken by a newer job, belongs to another cluster, or
+        was not sent between the current runs of the dispatcher and this worker (one of them has restarted).
         """
         if len(frame) < HEADER_BYTES:
             raise RemoteError(f"job frame is too short: {len(frame)} bytes", self._history)

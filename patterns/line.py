@@ -103,7 +103,7 @@ class Line:
 
     @property
     def far_bytes(self) -> int:
-        """The link's estimated bandwidth-delay product: the congestion window minus its queued bytes."""
+        """The bytes in flight that fill the network link without queueing (its bandwidth-delay product)."""
         if self._base_s == inf:
             return 0
         base_s = min(self._base_s, _LATENCY_MAX_S)
@@ -196,12 +196,13 @@ class Share:
 
     @property
     def is_wanting(self) -> bool:
-        """True if this transfer is blocked by a full congestion window, and should retry on any response."""
+        """True if this transfer is waiting for space in the link's congestion window. A response to any
+        transfer on the link can free space, so the caller should then try again to request data."""
         return self in self.line.wanting
 
     @property
     def is_rich(self) -> bool:
-        """True if this transfer uses at least 1/n of a congestion window that n transfers share."""
+        """True if this transfer has at least its equal share of the link's congestion window in flight."""
         return self.in_flight_bytes * self.line.users >= self.line.window_bytes
 
     def room(self) -> int:

@@ -72,7 +72,8 @@ class Pieces:
                 return offset, piece_bytes
 
     def came(self, offset: int, data: Chunk, source: int = 0) -> tuple[int, Chunk, set[int]] | None:
-        """Store a received byte range. If that completes a chunk, return (offset, data, ids of senders)."""
+        """Store a downloaded byte range in its chunk, the unit in which a transfer delivers data. If the
+        chunk is now complete, return its offset, its data and the ids of the sources that supplied it."""
         # A late piece may be shorter than a newer request for the same offset.
         if len(data) >= self._in_flight.get(offset, 0):
             self._in_flight.pop(offset, None)

@@ -201,8 +201,8 @@ class Pool(Generic[Request, Worker]):
     def add(self, worker: Worker, room: int, now: float) -> list[Effect[Request, Worker]]:
         """Add a worker that can handle `room` concurrent requests, and send it queued requests.
 
-        For a known worker, update its capacity and cancel any drain. The call is idempotent, and does not
-        count as evidence that the worker is alive.
+        For a known worker, update its capacity, and resume sending it requests if `drain` had stopped that.
+        The call is idempotent, and does not count as evidence that the worker is alive.
         """
         if room < 1:
             raise LocalError(f"worker capacity (room) must be at least 1, got {room}", self._history)
@@ -298,7 +298,7 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def ended(self, request: Request, now: float) -> list[Effect[Request, Worker]]:
-        """End a request that was answered or cancelled, and give its slot to a queued request."""
+        """Remove an answered or cancelled request, and use the freed worker capacity for a queued request."""
         each = self._requests.get(request)
         if each is None:
             return []
@@ -379,8 +379,8 @@ class Pool(Generic[Request, Worker]):
     def _raise_limit(self, each: _Worker[Worker], now: float) -> float:
         """Raise a worker's concurrency limit, which was lowered when the worker rejected a request.
 
-        The limit rises by one, or to full capacity if there are no queued requests to flood the worker.
-        Return the time of the next increase.
+        While requests are queued, the limit rises by one at a time, so that they do not flood the worker. If
+        the queue is empty, it returns to full capacity at once. Return the time of the next increase.
         """
         if each.limit == each.room or each.drains or each.state == LOST:
             return inf

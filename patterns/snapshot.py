@@ -6,11 +6,11 @@ Guarantees
   - Updates are applied in order and once each. Duplicates and gaps are detected.
   - Only parts whose summaries differ from the publisher's are loaded. Updates made during the load are
     applied afterwards, starting from the update number at which the summaries were taken.
-  - `Follower.seen` detects a replica that has diverged for any reason, because the summaries must be equal at
-    equal update numbers.
+  - A replica that has diverged for any reason is detected when the publisher's status is passed to
+    `Follower.seen`, because two copies that have applied the same updates must have the same checksum.
 Requirements
-  - The publisher numbers its updates from 1 and sets `Feed.number` after each one. No update above that
-    number is sent.
+  - The publisher numbers its updates from 1 and stores the latest number in `Feed.number`, in the object that
+    tracks what to send to a follower. No update above that number is sent.
   - Updates set or delete keys, so it is safe to reapply an update that a loaded part already contains.
 Not guaranteed: that the publisher's state stays unchanged while the follower reads it.
 
@@ -188,7 +188,7 @@ class Feed:
         self.counters: Counter[str] = Counter()
 
     def follow(self, applied: int | None) -> None:
-        """Start replicating to a follower whose last update number is `applied`, or stop if it is None."""
+        """Start sending a follower the updates after number `applied`, or stop if `applied` is None."""
         self._step("leave" if applied is None else "follow")
         self.applied = applied
         self._not_before = 0.0

@@ -119,7 +119,8 @@ class Transfer:
         self.size = size
 
     def resume(self, offset: int) -> None:
-        """Discard all outstanding chunks and continue from `offset`, a chunk boundary or the object's end."""
+        """Continue the download from byte `offset`, forgetting all chunks that were requested but not
+        delivered. Raise RemoteError unless `offset` is a chunk boundary or the download's total size."""
         at_edge = offset >= 0 and not offset % self.chunk_bytes
         if offset != self.size and not (at_edge and (self.size is None or offset < self.size)):
             raise RemoteError(f"cannot resume at offset {offset}: not a chunk boundary", self._history)

@@ -1,7 +1,7 @@
-"""Fair queueing benchmark: does a flood from one client starve the others, or start more workers?
+"""Fair queueing benchmark: checks that one client's flood of requests does not starve the other clients.
 
-It runs the fair queueing demo's broker, two workers and three clients, each in its own process. The queue's
-overhead is measured against serving messages straight from a socket.
+It runs the fair queueing demo's broker, a fixed pool of two workers, and three clients, each in its own
+process. The queue's overhead is measured against serving messages straight from a socket.
 """
 
 import time
@@ -27,7 +27,8 @@ ROOM: Final = 1_000
 
 
 def measure(rates: dict[str, int]) -> tuple[Broker, int]:
-    """Send load at these requests/s per client. Return (broker with its statistics, number of workers)."""
+    """Run the fair queueing demo with `rates` (client name → requests per second). Return the broker, which
+    holds the statistics, and the number of worker processes running at the end."""
     with Parent(MODULE, "broker", quiet=True) as parent:
         broker = Broker(parent)
         broker.begin_period()

@@ -57,7 +57,7 @@ class Gateway:
             self._poller.register(socket, zmq.POLLIN)
 
     def take(self, on_answer: Callable[[int, bytes], None]) -> None:
-        """Wait for replies, then call `on_answer` for each available reply."""
+        """Wait until a worker replies, then call `on_answer(worker index, reply)` for each waiting reply."""
         ready = self._poller.poll(TIMEOUT_MS)
         if not ready:
             raise TimeoutError(f"no worker replied within {TIMEOUT_MS} ms")

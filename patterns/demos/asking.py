@@ -22,7 +22,7 @@ _ID_BITS: Final = 16
 
 
 class Asker:
-    """A request/reply client for any number of servers. Call `expire` in every event loop iteration."""
+    """The demos' request/reply client. Call `expire` in every event loop iteration to report timeouts."""
 
     def __init__(
         self, context: "zmq.Context[zmq.Socket[bytes]]", on_reply: OnReply, on_expired: OnExpired

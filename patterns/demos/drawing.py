@@ -36,7 +36,8 @@ class Sequence:
         self._lines = ["sequenceDiagram", *(f"    participant {name}" for name in participants)]
 
     def sent(self, source: str, target: str, message: bytes | str, more: str = "") -> None:
-        """Add an arrow for a delivered message. A binary frame is decoded into a readable label."""
+        """Draw a delivered message as an arrow in the sequence diagram. Binary frames get a readable label.
+        """
         self._lines.append(f"    {source}->>{target}: {_text(message, more)}")
 
     def lost(self, source: str, target: str, message: bytes | str, more: str = "") -> None:

@@ -36,7 +36,7 @@ _READY_WITHIN_S: Final = 60.0
 class Work:
     """The workload of the processes (members) that compete for a lock in a demo or benchmark.
 
-    Afterwards each member reports its statistics, but keeps answering the lock messages of the others.
+    When the measurement ends, each member reports its statistics but keeps answering lock messages.
 
     Attributes:
         size, askers: The number of members, and how many of them request the lock.
@@ -197,7 +197,7 @@ def member(child: Child, number: str, incarnation: str, prefix: str, work: str) 
 class Processes:
     """Starts the processes that compete for a lock, hosts their shared resource and collects their results.
 
-    `on_use(member, fence, is_last, accepted)` is called for each use of the resource, before it replies.
+    Each resource access is reported to `on_use(process id, fencing token, last before unlock, accepted)`.
     """
 
     def __init__(self, parent: Parent, work: Work, on_use: Callable[[int, int, bool, bool], None]) -> None:

@@ -2,13 +2,15 @@
 
 Guarantees
   - A job finishes once, with a worker's result or with an error. It fails if its task raises GiveUp or has
-    raised `tries` times, or if `tries_max` workers in a row were lost while running it.
+    raised on every allowed attempt (the job's own `tries`, by default `tries_max`), or if `tries_max` workers
+    in a row were lost while running it.
   - A job is assigned to one worker at a time. A worker that is silent for `lost_after_s` is considered dead,
     and its jobs move to the front of the queue.
   - A job that raised an exception is retried after `retry_after_s`, and the delay doubles each time.
   - Workers request jobs, and get only tasks that they support. The least loaded worker is served first.
-  - If there are workers but none supports a task, its jobs are rejected and may be added again. This happens
-    after UNKNOWN_S if the producer is waiting and no worker ever had the task, else after ABSENT_S.
+  - If there are workers but none supports a task, its jobs fail and are forgotten, so they can be
+    resubmitted. They fail after one second (UNKNOWN_S) if the producer is waiting and no worker ever had the
+    task, and otherwise after ten minutes (ABSENT_S).
   - At most `jobs_max` jobs are unfinished, and the last `results_max` outcomes are kept.
 A job may run more than once: a silent worker may be alive, or a worker may die just before reporting. Jobs
 must therefore be idempotent. The first report wins.

@@ -45,7 +45,7 @@ class Digests:
         self._topics: list[dict[str, bytes]] = [{} for _ in range(PARTS)]
 
     def put(self, topic: str, frame: bytes | None) -> bool:
-        """Set a topic's latest update, or delete the topic if `frame` is None. Return True on a change."""
+        """Update the checksums for a topic's new encoded value (None: deleted). Return True if it changed."""
         part = part_of(topic)
         topics = self._topics[part]
         before = topics.pop(topic, NOTHING)

@@ -19,7 +19,8 @@ Guarantees
   - A job that raises is retried with exponential backoff, and producers log the exception. After the last
     attempt, or if the task raises GiveUp, `result` raises HandlerError.
   - A job goes to a worker that has its task. If there are workers but none ever had the task, `result` raises
-    HandlerError within two seconds. If only that task's workers are gone, the job waits ten minutes.
+    HandlerError within two seconds. If the task's workers have left but others remain, the job waits ten
+    minutes for one to return.
   - Jobs submitted under the same name (`submit_as`) are one job, whatever the producer and the arguments.
   - When the queue is full, `submit` waits for space and eventually raises TimeoutError.
 A job may run more than once, because a worker may die just before reporting it, so jobs must be idempotent.
@@ -198,7 +199,7 @@ class _QueueIO:
         self._outbox.append(partial(self._router.reply, peer, frame, answer))
 
     def _store(self, job: bytes, call: bytes, tries: int | None, now: float) -> bool:
-        """Store a job unless it is already known. Return False if the queue is full."""
+        """Add a job, if new, to the queue and its optional SQLite file. Return False if the queue is full."""
         if job not in self._backlog and self._backlog.has_room():
             self._apply(self._backlog.add(job, call, now, tries))
             if self._journal is not None:
@@ -443,7 +444,7 @@ class _ProducerIO:
             self._offer(each)
 
     def forget(self, job: bytes) -> None:
-        """Stop tracking and resubmitting a job that nobody waits for."""
+        """Drop a job that nobody waits for, so that it is not resubmitted if the job queue loses it."""
         self._jobs.pop(job, None)
 
     def tick(self, now: float) -> None:
@@ -550,8 +551,8 @@ class Producer:
         """Submit a job and return once the queue has it. Raises TimeoutError if that takes too long.
 
         `task` is a task name, or the function itself, which lets type checkers infer the result type. `tries`
-        overrides the queue's `tries_max`. A task with a parameter named `tries` also receives the value,
-        unless `arguments` fill that parameter.
+        limits the attempts for this job, overriding the queue's `tries_max`. If the task function has its own
+        parameter named `tries` and no positional argument sets it, the limit is passed to it as well.
         """
         return self._submit(
             secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords), _checked(tries)

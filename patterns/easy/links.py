@@ -1,10 +1,10 @@
 """Connection management: a client has one DEALER socket per endpoint, and a server has one ROUTER socket.
 
 When a connection breaks, its socket is closed along with all unsent messages. An abandoned request therefore
-never reaches the next server at that endpoint, and pending requests are known to get no reply.
+never reaches the next server at that endpoint, and the client need not wait for replies to pending requests.
 
 A connection is up once the server has identified itself as the expected kind. If the handshake fails or
-stalls, the peer is probed and the connection is retried.
+stalls, a raw connection reads the peer's first bytes to find out what it is, and the client tries again.
 """
 
 import logging
@@ -58,8 +58,8 @@ Reply = Callable[[memoryview | None], object]
 
 
 def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind) -> Service:
-    """Bind a ROUTER socket that passes requests to the callback `answer`, or raise OSError. At most
-    `owed_max` requests may await a later reply; deferring one more raises RemoteError."""
+    """Create a server on a ROUTER socket that passes requests to the callback `answer`, or raise OSError. The
+    callback may save up to `owed_max` requests to answer later; saving one more raises RemoteError."""
     socket = make_socket(loop.context, zmq.ROUTER, frame_max_bytes=_FRAME_MAX_BYTES, hwm=_HWM)
     if loop.keys is not None:
         handler = ZapHandler(loop.context, loop.keys.admit)
@@ -89,8 +89,9 @@ def _ignore(_peer: bytes, _frame: bytes, _reason: str) -> None:
 
 
 class Absences:
-    """Detects disconnected peers of a ROUTER socket by noticing that messages to them are unroutable. `peers`
-    returns the peers to check, and `gone` is called for each lost peer, possibly more than once."""
+    """Detects which clients of a ROUTER socket have disconnected. After any disconnect, it sends a no-op
+    message to each routing id that the callback `peers` returns, and calls `gone(routing id)` for each
+    unreachable one, possibly more than once."""
 
     def __init__(
         self,
@@ -148,7 +149,8 @@ class _Pending(NamedTuple):
 
 @dataclass
 class _Link:
-    """The connection state of one endpoint. It is reset when an established connection breaks."""
+    """A client's retry timers and handshake results for one server. Reset when a working connection breaks.
+    """
 
     endpoint: str
     log_at: float
@@ -172,10 +174,10 @@ class _Link:
 class Links:
     """A client's connections to its servers, with automatic reconnection.
 
-    The callback `told(endpoint, is_up)` runs when a connection comes up or goes down. By then, the reply
-    callbacks of a lost connection have received None. An endpoint with the wrong server type or key is logged
-    and retried. But if all endpoints are wrong and no connection was ever up, the socket loop ends with a
-    WrongServer error, which is stored in `failure`.
+    The callback `told(endpoint, is_up)` runs when a connection comes up or goes down. Before it reports a
+    loss, each pending request's callback gets None instead of a reply. An endpoint with the wrong server type
+    or key is logged and retried. But if all endpoints are wrong and no connection was ever up, the client's
+    event loop ends with a WrongServer error, which is stored in `failure`.
     """
 
     def __init__(self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind) -> None:

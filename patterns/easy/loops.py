@@ -1,8 +1,8 @@
 """Event loops that run a client's or server's sockets, in a dedicated thread or in the caller's asyncio loop.
 
 One thread owns the sockets and calls the protocol logic (a `Work`). Other threads submit actions with `do`.
-If that logic raises, the loop ends, all waiting calls fail, and `close` re-raises the exception. The
-exception WrongServer (wrong server type or key) is raised by every later call instead, and not by `close`.
+If that logic raises, the loop ends, all waiting calls fail, and `close` re-raises the exception. WrongServer
+(wrong server type or key) is a special case: every later call raises it, but `close` does not.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ class Work(Protocol):
     """The interface through which an event loop runs a client's or server's sockets and timers."""
 
     def open(self, loop: Loop) -> None:
-        """Create a client's or server's sockets. An exception here fails the event loop's constructor."""
+        """Create a client's or server's sockets as its event loop starts. Errors reach the loop's creator."""
 
     def tick(self, now: float) -> None:
         """Run timers and deferred work. Called after each loop iteration."""

@@ -137,8 +137,9 @@ class PresenceServer(Server):
 
 
 class _PresenceIO(Subscribing):
-    """The socket code of a group membership client: sends heartbeats and subscribes to the member list. It
-    calls `changed` on each membership change, and `knows` once it has the complete list."""
+    """The socket code of a group membership client: sends heartbeats and subscribes to the member list. The
+    callback `changed` gets each membership change, and the callback `knows` runs once the list is complete.
+    """
 
     _WANTED = Kind.PRESENCE
 
@@ -216,7 +217,7 @@ class _PresenceIO(Subscribing):
 
 
 class _Roster:
-    """The current members, and the latest unread change for each name."""
+    """A client's copy of a group's member list, and each member's last change until the user reads it."""
 
     def __init__(self) -> None:
         self.there: dict[str, Any] = {}

@@ -14,9 +14,9 @@ Guarantees
   - A paused, disconnected or slow subscriber catches up. So does a killed one, if it has a position file.
   - If the publisher has a file, `publish` returns when the update is on disk. All subscribers then get the
     update, even if the publisher crashes and restarts.
-A subscriber that is more than `history_max_bytes` behind, even with a new file, gets the latest values
-instead of every update. A killed subscriber may see its last update twice, because an update counts as
-processed only when the next one is requested.
+A subscriber that is more than `history_max_bytes` behind gets the latest values instead of every update. This
+also applies to a new position file, which starts at the first update. A killed subscriber may see its last
+update twice, because an update counts as processed only when the next one is requested.
 
 Built on `patterns/easy/history.py` and `patterns/snapshot.py`.
 """
@@ -270,14 +270,15 @@ def frame_of(topic: object, value: object) -> bytes:
 
 
 class Step(NamedTuple):
-    """An update received by a subscriber, and the progress to save once the application processes it."""
+    """An update that a subscriber received, and the log position from which to resume once it is processed.
+    """
 
     update: Update | None
     position: Position | None
 
 
 class Whole(NamedTuple):
-    """A marker that the updates a subscriber has received so far form a consistent snapshot of `topics`."""
+    """A notice that a subscriber now has a consistent snapshot. `topics` names all topics in the snapshot."""
 
     topics: list[str]
 
@@ -285,8 +286,9 @@ class Whole(NamedTuple):
 class Subscribing:
     """The socket code of a subscriber: fetches updates from the publisher and passes batches to `deliver`.
 
-    If `wants_all` is True, it starts at the publisher's first update instead of the latest values. The
-    callback `whole` runs once, when the delivered updates form a consistent snapshot.
+    If `wants_all` is True, it starts at the publisher's first update instead of the latest values. Topics are
+    loaded at different times, so their values may be inconsistent at first. The callback `whole` runs once,
+    when the values delivered so far equal the publisher's state at a single moment.
     """
 
     _WANTED = Kind.PUBLISHER
@@ -435,7 +437,8 @@ class Subscribing:
         return self._deliverable(steps)
 
     def _deliverable(self, steps: list[Step]) -> list[Step]:
-        """Return the updates that the application may receive while the subscriber resynchronizes."""
+        """Return the updates to pass to the application. While topics are being reloaded, hold back the last
+        one, so that it can carry the position to resume from once the reload is complete."""
         steps = self._held + steps
         if self._follower.state != snapshot.LIVE:
             # Hold back the last update, so that it can carry the position once the load is complete.
@@ -489,7 +492,7 @@ class _Inbox:
             self._steps.extend(delivery)
 
     def snapshot(self) -> dict[str, Any] | None:
-        """Consume the unread updates and return each topic's value, or None if some are still loading."""
+        """Consume the unread updates and return each topic's value, or None until all topics are loaded."""
         if self._path is not None:
             raise RuntimeError("snapshot() is not available for a subscriber with a position file")
         if self._has_begun:
@@ -578,8 +581,9 @@ class Subscriber(Generic[Value]):
         return True
 
     def close(self) -> None:
-        """Disconnect from the publisher. A subscriber that resumes from its saved progress gets the last
-        returned update again, unless this one was closed by leaving a `with` block without an exception."""
+        """Disconnect from the publisher. The last returned update is not marked as processed, so the next
+        subscriber with this position file gets it again. Leaving a `with` block without error does mark it.
+        """
         self._loop.close()
 
     def __iter__(self) -> Iterator[Update[Value]]:
@@ -645,9 +649,9 @@ class AsyncSubscriber(Generic[Value]):
             self._loop.do(self._work.taken)
 
     async def close(self) -> None:
-        """Disconnect from the publisher. A subscriber that resumes from its saved progress gets the last
-        returned update again, unless this one was closed by leaving an `async with` block without an
-        exception."""
+        """Disconnect from the publisher. The last returned update is not marked as processed, so the next
+        subscriber with this position file gets it again. Leaving an `async with` block without an exception
+        does mark it."""
         if self._loop is not None:
             self._loop.close()
 

@@ -259,7 +259,8 @@ class Member:
         return [Lost(self._fence, "the shared resource has seen a newer fencing token")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """Handle a lock grant or renewal and return the caller's actions. Raise RemoteError if invalid."""
+        """Handle a lock grant or renewal, and return the messages to send and any notice that the lock was
+        acquired or lost. Raise RemoteError if the message is invalid."""
         if message.kind != GRANT or message.sender != self._coordinator:
             raise RemoteError(
                 f"expected a GRANT from the coordinator, got kind {message.kind} from {message.sender}",

@@ -1,7 +1,7 @@
 """A simulated group of processes that share a resource under a lock, for benchmarks and fault tests.
 
-Each member repeats a cycle: acquire the lock, use the resource, wait hold_s after the response, use it again,
-release the lock after that response, and pause. Uses of the resource are not counted as messages.
+Each process repeats a cycle: acquire the lock, access the resource, wait hold_s, access it again, release the
+lock, and pause. Each access waits for the resource's response. Accesses are not counted as lock messages.
 """
 
 from collections import Counter

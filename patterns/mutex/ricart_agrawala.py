@@ -138,7 +138,8 @@ class RicartAgrawala:
         return [lost, *self._send_deferred()]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """Handle a peer's lock message and return the caller's actions. Raise RemoteError if invalid."""
+        """Handle a peer's lock message, and return the messages to send and any notice that the lock was
+        acquired. Raise RemoteError if the message is invalid."""
         kind, sender, clock, stamp, *_ = message
         self._validate(kind, sender, clock, stamp)
         self._clock = max(self._clock, clock)

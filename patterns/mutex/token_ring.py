@@ -20,11 +20,13 @@ Not guaranteed
 Messages (`fence` is the highest known token number; in TOKEN it is the token's own number)
   TOKEN   members: the current ring
   PROBE   number: the search id. Asks when the token was last seen; also sent to excluded members
-  ANSWER  number: the search id; time: since the sender saw the token, or 0 if it has it or searches first
+  ANSWER  number: the search id; time: how long ago the sender saw the token. A time of 0 stops the search:
+          the sender has the token, or is searching too and has priority because its id is lower
 
 The bits of a token number, from the highest: generation (24), creator (16), creator's restart count (24),
-passes (40), zeros (24). Token numbers are unique. In a grant the holder's restart count replaces the zeros,
-so a duplicate token that reaches a restarted holder yields a different fencing number.
+passes (40), zeros (24). Token numbers are unique. A grant's fencing number is the token number with the
+holder's restart count in the lowest 24 bits. A duplicate token that reaches a restarted holder therefore
+yields a different fencing number.
 """
 
 from collections import Counter, deque
@@ -156,9 +158,9 @@ class TokenRing:
     def refused(self, highest: int, now: float) -> list[Effect]:
         """Give up the lock and drop the ring's token, because the shared resource rejected it as outdated.
 
-        This also happens after the whole ring has restarted. The next token will be above `highest`, the
-        newest that the resource has seen. Raise LocalError unless the lock is held and `highest` fits in 128
-        bits.
+        Such a rejection is also expected after all members restart, because token numbers then start over.
+        The next token will be above `highest`, the newest that the resource has seen. Raise LocalError unless
+        the lock is held and `highest` fits in 128 bits.
         """
         if not 0 <= highest <= FENCE_MAX:
             raise LocalError(f"highest must be an unsigned 128-bit integer, got {highest}", self._history)
@@ -168,7 +170,8 @@ class TokenRing:
         return [Lost(self._fence, "the shared resource has seen a newer fencing token")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """Handle a peer's lock message and return the caller's actions. Raise RemoteError if invalid."""
+        """Handle a peer's lock message, and return the messages to send and any notice that the lock was
+        acquired or lost. Raise RemoteError if the message is invalid."""
         self._validate(message)
         kind, sender, number, fence, time_s, members = message
         if sender not in self._ring:

@@ -94,7 +94,7 @@ class Trace:
                 self._frames.append(frame if len(frame) <= _FRAME_BYTES else frame[:_FRAME_BYTES])
 
     def hexdigest(self) -> str:
-        """Return the digest of everything recorded so far."""
+        """Return the hash of the simulation's events and messages so far, for comparing two runs."""
         self._flush()
         return self._hash.hexdigest()
 

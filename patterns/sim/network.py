@@ -120,7 +120,7 @@ class Network:
             self.heal(source, target)
 
     def _silent(self, source: str, target: str, number: int) -> None:
-        """Drop the blocked connections if this network partition has outlasted the heartbeat timeout."""
+        """Simulate a heartbeat timeout: if this partition still exists, break all partitioned connections."""
         if self._cut.get((source, target)) != number:
             return
         for connection in list(self._connections):
@@ -382,7 +382,7 @@ class Outgoing:
 
     @property
     def unread(self) -> int:
-        """The number of messages that are queued here or in flight on a live connection."""
+        """The number of messages in this simulated client socket's send queue or in flight to its peer."""
         connection = self.connection
         on_the_way = 0 if connection is None or connection.lost else connection.there.unread
         return len(self._queue) + on_the_way
@@ -554,7 +554,8 @@ class Way:
         return self.unread >= self.source.hwm + self.target.hwm
 
     def is_steady(self, since: float) -> bool:
-        """Return True if messages have been delivered regularly from time `since` until now."""
+        """Return True if this connection is working and has delivered messages from time `since` until now,
+        with no gap longer than STEADY_S."""
         steady = self.steady_since <= since and self._delivered_at + STEADY_S >= self._network.clock.now
         return steady and not (self.connection.lost or self.stalled)
 
@@ -571,7 +572,8 @@ class Way:
             self.target.host.take(self, frames)
 
     def deliver(self, frames: Frames) -> None:
-        """Pass a message to the target socket, even if the connection was lost after the message arrived."""
+        """Pass a message to the target socket. One that waited at a paused host is delivered even if its
+        connection has been lost in the meantime."""
         self.unread -= 1
         self.delivered += 1
         now = self._network.clock.now

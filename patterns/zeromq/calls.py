@@ -32,10 +32,12 @@ class Calls(Generic[Tag]):
         on_socket: Called with (socket, added) when a socket is opened or closed, to update the poller.
         links_max: Maximum number of connections. At the limit the least recently used connection is closed,
             and its pending requests time out.
-        used: Called with the socket on each send (not on receives), so that the poller rechecks it.
+        used: Called with the socket on each send (not on receives). A send can consume the socket's read
+            notification, so the caller's poller must then check the socket for waiting messages.
         secure: Sets the CURVE encryption keys of each new DEALER. If the keys can rotate (`Rotating`), a
             DEALER that loses its connection after a key change is closed, and the next call creates a new
-            one. A socket monitor detects this. It is also passed to `on_socket`, and `receive` reads it.
+            one. A monitor socket reports such losses. Like a DEALER, the monitor socket is passed to
+            `on_socket`, and the caller must call `receive` on it when it is readable.
     """
 
     def __init__(
@@ -89,7 +91,8 @@ class Calls(Generic[Tag]):
         """Return the DEALER for an endpoint, connecting on first use. Raise ZMQError for a bad endpoint.
 
         `prepare` is called with a new socket before it connects, for example to attach a monitor. A socket
-        can have only one monitor, so the caller must then handle key rotation for that socket itself.
+        can have only one monitor, so this class then omits its own, which detects when to reconnect with a
+        rotated encryption key. The caller must handle key rotation for that socket itself.
         """
         socket = self._links.pop(endpoint, None)
         if socket is None:
@@ -121,7 +124,7 @@ class Calls(Generic[Tag]):
             socket.close(0)
 
     def drain_monitors(self) -> None:
-        """Close the sockets that lost their connection after a key rotation, so that they get the new key.
+        """Close disconnected sockets with an outdated CURVE key, so that the next request opens new ones.
 
         If keys can rotate, call this regularly whenever no event loop is polling the sockets.
         """
@@ -150,10 +153,10 @@ class Calls(Generic[Tag]):
             monitor.close()
 
     def receive(self, socket: "zmq.Socket[bytes]") -> "tuple[Tag, memoryview, zmq.Frame | None] | None":
-        """Return the socket's next reply as (the caller's value for that request, body, data frame), or None.
+        """Return the socket's next reply as (tag passed to `call`, body, optional bulk data frame), or None.
 
-        None means that no reply is waiting, or that UNAWAITED_MAX unexpected replies were discarded. In the
-        second case the socket stays readable.
+        None means that no reply is waiting, or that this call stopped after discarding UNAWAITED_MAX replies
+        that matched no pending request. In the second case the socket stays readable.
         """
         if socket in self._monitored:
             self._drain_monitor(self._monitored[socket])

@@ -111,7 +111,7 @@ def end_now() -> NoReturn:
 
 
 def is_ending() -> bool:
-    """Return True while the process is killing its children to exit. They must not be restarted then."""
+    """Return True while this process kills its children to exit, so that no supervisor restarts them."""
     return _program.is_ending
 
 
@@ -119,8 +119,9 @@ def is_ending() -> bool:
 def noted(in_order_s: float = IN_ORDER_S) -> Iterator[None]:
     """Make shutdown signals only set a flag inside this context, so that the program can stop gracefully.
 
-    If this module's handlers were not installed with `begin`, a second signal goes to the previous handler.
-    The context has no effect when nested or outside the main thread.
+    The context installs its own signal handler. In a program that has not called `begin`, the first signal
+    also restores the previous handler, which then gets any second signal. The context has no effect when
+    nested or outside the main thread.
     """
     if _program.is_noting or threading.current_thread() is not threading.main_thread():
         yield

@@ -25,7 +25,7 @@ _CHECK_ALL_S: Final = 1.0
 
 
 def nobody_to_tell(_: "zmq.Socket[bytes]") -> None:
-    """Do nothing. This is the default callback for notifying a poller that a socket was used."""
+    """Do nothing. The default for `used` callbacks, for pollers that need not be told about each send."""
 
 
 class Readiness:
@@ -77,12 +77,13 @@ class Readiness:
     def wait(self, timeout_s: float) -> list[Source]:
         """Wait up to `timeout_s` and return the readable sockets and file descriptors.
 
-        A socket whose sends and receives the caller reports (`is_told=True`) may turn out to have no message.
+        A socket that was added with `is_told=True` may be returned although it has no message.
         """
         return self.listen(self.ask(), timeout_s)
 
     def ask(self) -> list[Source]:
-        """Return, without blocking, the sockets with waiting messages that epoll might not report."""
+        """Return the sockets that have waiting messages, by checking them directly and without blocking.
+        epoll alone could miss them, because a send or receive can consume a socket's read notification."""
         to_check = self._to_check
         # Ignore sockets that were reported as used but are not registered.
         to_check &= self._reported
@@ -97,10 +98,10 @@ class Readiness:
         return found
 
     def listen(self, found: list[Source], timeout_s: float) -> list[Source]:
-        """Wait on epoll, and append the readable sockets and descriptors to `found`, those already known.
+        """Wait on epoll, append the readable sockets and file descriptors to the list `found`, and return it.
 
-        Other threads may meanwhile use or remove the sockets whose sends and receives the caller reports
-        (`is_told=True`), because this method does not touch them.
+        If `found` already has entries, do not block. Other threads may meanwhile use or remove the sockets
+        that were added with `is_told=True`, because this method does not touch them.
         """
         known = {None, *found}
         # Fetch all events, or a request could time out although its reply has already arrived.

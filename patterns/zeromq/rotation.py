@@ -36,8 +36,8 @@ class Rotating:
 class RekeyingMonitor(Monitor):
     """A connection monitor that also detects when its socket must reconnect with a rotated CURVE key.
 
-    Create it before the socket connects, and call `rekey` after reading its events with `drain`. The callback
-    `secure` sets the socket's keys. If they cannot rotate, `rekey` always returns False.
+    Create the monitor before the socket connects. Read the connection events with `drain`, then call `rekey`.
+    The callback `secure` sets the socket's keys. Unless it is a `Rotating`, `rekey` always returns False.
     """
 
     def __init__(self, socket: "zmq.Socket[bytes]", secure: Secure | None) -> None:

@@ -34,7 +34,8 @@ class Service:
     """Reads requests from a ROUTER socket, passes them to the `answer` callback, and sends the replies.
 
     Args:
-        used: Called with the socket on each send, so that the poller rechecks it.
+        used: Called with the socket on each send. A send can consume the socket's read notification, so the
+            caller's poller must then check the socket for waiting messages.
         knows_users: Set this if the socket uses CURVE authentication. The `user` attribute then holds the
             authenticated user id of the current request's sender.
         to_req: The error text for clients that use an unsupported REQ socket, or b"" to send nothing.

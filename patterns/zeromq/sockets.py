@@ -95,7 +95,7 @@ class Monitor:
         return [event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event in self.events()]
 
     def events(self) -> list[int]:
-        """Return the events since the last call as ZeroMQ event numbers, in order."""
+        """Return the monitored socket's connection events (zmq.EVENT_*) since the last call, in order."""
         events = []
         while is_readable(self.socket):
             # See zmq_socket_monitor(3) for the format. zmq.utils.monitor would import all of asyncio.

@@ -28,9 +28,10 @@ class Writer(Generic[Job, Result]):
 
     Args:
         execute: Takes a batch of jobs and returns one result per job, in order.
-        classes: Maps each class of jobs to (bytes served per turn, queue limit in bytes), for fair queueing.
+        classes: The job queues, which are served round robin: name → (bytes per round, size limit in bytes).
         batch_bytes: No more jobs are added to a batch once it reaches this size.
-        used: Called with `socket` whenever the event loop sends on it, so that the poller rechecks it.
+        used: Called with the `socket` attribute after each send that wakes the thread. A send can consume the
+            socket's read notification, so the caller's poller must then check the socket for messages.
         rest: Called in the thread when idle. Returns the seconds until it should be called again, or None to
             wait until after the next job.
     """

@@ -1,9 +1,10 @@
 """A ZAP handler (ZeroMQ RFC 27), which libzmq asks whether a peer with a given CURVE key may connect.
 
 Each context needs one handler, created before any CURVE socket binds; without it all peers are rejected. A
-rejected peer gets no error. Its socket keeps reconnecting, and succeeds once its key is authorized. Only the
-well-known key NOBODY gets an explicit error, so that any client can verify a server's identity
-(handshake.py).
+rejected peer gets no error. Its socket keeps reconnecting, and succeeds once its key is authorized. The
+exception is the publicly known key pair NOBODY, which is rejected with an explicit error. Only a server with
+the expected secret key can get far enough in the handshake to send that error. A client can therefore connect
+as NOBODY to find out whether it has reached the right server (handshake.py).
 """
 
 from collections.abc import Callable, Sequence
