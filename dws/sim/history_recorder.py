@@ -20,10 +20,10 @@ def to_operation(
     """Convert a client call for the linearizability checker. Return None if it read and changed nothing.
 
     Args:
-        decision: The committed result of a put or removal. It is needed even if the client got no response,
+        decision: The commit that a put or removal caused. It is needed even if the client got no response,
             because other clients may have read the written version.
         before: The version of each page just before that commit.
-        moments: Each set of page versions that was visible during the call.
+        moments: Every state of the catalog (page name → version) that the call could have seen.
         contents: The bytes of each page version.
     """
     if call.kind == ASK:
