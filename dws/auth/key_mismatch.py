@@ -78,8 +78,8 @@ class KeyMismatchLog:
             threading.Thread(target=self._diagnose, args=[endpoint], name="dws-refused", daemon=True).start()
 
     def given_up(self) -> bool:
-        """Return True, once, if the caller must recreate its socket: libzmq never reconnects an encrypted
-        socket after it has met a peer without encryption."""
+        """Return True if the caller must recreate its socket because the other node had encryption off, after
+        which libzmq never reconnects an encrypted socket. Calling this resets the flag."""
         given_up, self._given_up = self._given_up, False
         return given_up
 

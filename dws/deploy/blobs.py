@@ -53,7 +53,8 @@ class ReleaseBlobs:
             await self._client.put({name: source}, conditions={name: version})
 
     async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
-        """Copy a site's existing pages into its release folder, server-side. Return the hashes not copied."""
+        """Save an upload by copying pages that were stored without a deploy into the site's release storage.
+        `digests` maps each page's path to its expected content hash. Return the hashes not copied."""
         for path in digests:
             check_path(self._site, path)
         pages = await self._client.stat([self._site + path for path in digests])
@@ -70,8 +71,8 @@ class ReleaseBlobs:
         return [digest for digest in digests.values() if self._name(digest) not in spans]
 
     async def check(self, manifest: bytes, shown: Release | None) -> ReleaseCheck:
-        """Find the files of a new release that are not stored yet. Files of the active release (`shown`) are
-        not checked again, unless the cluster reports pages that have lost all their copies."""
+        """Find the files of a new release that are not stored yet. Files shared with the active release
+        (`shown`) are assumed to be stored, unless the cluster has lost every replica of some page."""
         if shown is None or not shown.manifest or (await self._client.status()).page_copies[0]:
             return await self._check(manifest, None)
         try:
@@ -111,8 +112,8 @@ class ReleaseBlobs:
         return ReleaseCheck({file.digest for file in new - present}, files, size_bytes)
 
     async def _missing_manifest_blobs(self, digests: set[bytes]) -> set[bytes]:
-        """Return the hashes of the unstored parts of a release's file list. Raises OverBound if one is too
-        big."""
+        """Return those `digests` that are not stored. Each is the hash of a release's manifest (its file
+        list) or of a piece of it. Raise OverBound if a stored one exceeds the size limit."""
         present = await self._present(digests)
         if any(each.size > releases.PART_MAX_BYTES for each in present):
             raise OverBound(f"a manifest or manifest part exceeds the {releases.PART_MAX_BYTES:,} byte limit")

@@ -193,7 +193,8 @@ class Deploy:
         self.sent_bytes += sum(map(self._contents.size_of, digests))
 
     def _adopt(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Have the cluster copy files that it already has as pages. Return the digests left to upload."""
+        """Avoid uploads: ask the cluster to copy files into the release from identical pages that were stored
+        without a deploy. Return the digests of the files that must still be uploaded."""
         files, site = self._contents.sources, self._contents.site
         rest = [each for each in digests if each not in files]
         for batch in self._with_progress([each for each in digests if each in files]):
@@ -212,7 +213,7 @@ class Deploy:
 
 
 def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[list[bytes]]:
-    """Split a release's files, given as sizes by digest, into upload batches. A large file goes alone.
+    """Split files into upload batches. `sizes` maps digest to file size. A large file gets its own batch.
 
     The batch size adapts to the upload speed, because a gateway limits how long a request body may take, and
     an interrupted batch is resent in full.

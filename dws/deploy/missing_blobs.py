@@ -77,7 +77,8 @@ class SiteBlobs:
         self.digests: set[bytes] = set()
 
     def add(self, entry: BackupEntry) -> bool:
-        """Record the next backup entry. Return True if it is the page that lists a site's releases."""
+        """Read the next entry of a backup, and add it to `digests` if it is a file of a site's release.
+        Return True if it is the site's list of releases, which comes after all of the site's files."""
         site, folder, _ = entry.name.partition(RELEASES_FOLDER)
         if not folder:
             return False

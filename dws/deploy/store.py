@@ -38,7 +38,7 @@ _By = Annotated[str, Meta(min_length=1, max_length=BY_MAX_CHARS)]
 
 
 class _Step(Struct, frozen=True, tag=True):
-    """The base class of a deploy's requests. Class and field names go to gateways and must not change."""
+    """The base class of deploy requests. Class and field names are part of the wire format; do not rename."""
 
 
 class Look(_Step, frozen=True):
@@ -57,7 +57,7 @@ class Store(_Step, frozen=True):
 
 
 class Adopt(_Step, frozen=True):
-    """A deploy request to copy a site's existing pages into a release, instead of uploading them again."""
+    """A deploy request to copy pages that were stored without a deploy into a release, to save an upload."""
 
     digests: Annotated[dict[str, Digest], Meta(max_length=BATCH_MAX_PAGES)]
 
@@ -95,10 +95,11 @@ Step = Look | TakeTurn | Store | Adopt | PublishRelease | Show | Sweep | EndTurn
 
 
 class StepResult(Struct, frozen=True):
-    """The result of a deploy step.
+    """The reply to one deploy request, such as lock, publish or unlock.
 
-    `other` names the deploy that holds the lock or, after an unlock, the one that waits for it. `lacking` has
-    the digests of missing files, and `may_adopt` is True if they might be copied from the site's own pages.
+    `other` names a competing deploy: the holder of the deploy lock or, in reply to an unlock, the deploy that
+    waits for the lock. `lacking` has the digests of missing files. `may_adopt` is True if the site has pages
+    that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
     """
 
     state: SiteState = SiteState()
@@ -108,7 +109,9 @@ class StepResult(Struct, frozen=True):
 
 
 class ReleaseStore:
-    """Runs the deploy requests for one site. If `is_wanted()` returns False, its releases stay unchanged."""
+    """Runs the deploy requests for one site. `is_wanted` is called before a change to the site's list of
+    releases commits. It returns False to abort the change, for example if the HTTP client has disconnected.
+    """
 
     def __init__(
         self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None,
@@ -208,7 +211,8 @@ class ReleaseStore:
         return (await self._client.listing(f"{self._site}/", delimiter=RELEASES_FOLDER[1:], limit=1)).more
 
     async def _ordinary_pages(self, now: float) -> Release | None:
-        """Return a placeholder release for the site's pages that were stored without a deploy, if any."""
+        """Describe the site's pages that were stored without a deploy as a release with no manifest, so that
+        a rollback can return to them. Return None if there are no such pages."""
         files = size_bytes = 0
         async for record in records(self._client, f"{self._site}/", delimiter=RELEASES_FOLDER[1:]):
             if not site_name_error(record.name):
@@ -227,11 +231,13 @@ class ReleaseStore:
         return lacking[: releases.FILES_MAX]
 
     async def _new_fence(self) -> dict[str, int]:
-        """Rewrite the marker page that detects concurrent deploys. Return {its name: its new version}."""
+        """Rewrite the site's fence page, which makes the pending commits of competing deploys fail. Return
+        {fence page name: new version}, to use as the condition of this deploy's own commit."""
         return {self._fence: (await self._client.put({self._fence: secrets.token_bytes(16)})).version}
 
     async def _state(self) -> tuple[SiteState, int]:
-        """Return the site's list of releases, and the page version to use when conditionally updating it."""
+        """Return the site's list of releases and the version of the page that stores it, for compare-and-set.
+        """
         # The version is read first, so it is never newer than the state. This stat also evicts an outdated
         # cached location, so the state is current even if stale reads are allowed.
         record = await self._record(state_name(self._site))

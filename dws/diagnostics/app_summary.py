@@ -35,7 +35,7 @@ class AppSummary(Struct):
 
     @property
     def is_emptied(self) -> bool:
-        """True if every live process is fully drained: it has no requests left and gets no new ones."""
+        """True if every live process of this app is drained: it has no requests left and gets no new ones."""
         return self.live == self.states.get(DRAINED, 0)
 
     @property

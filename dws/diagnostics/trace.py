@@ -181,7 +181,7 @@ class Trace:
         return step
 
     def received(self, now: float, request_id: int, body: Any, data_bytes: int) -> TraceStep:
-        """Record the reply to a pending request."""
+        """Return the `dws trace` row for the reply to a pending request, and update the trace's totals."""
         content = _decoded(decode_reply, body)
         request = self._end(request_id)
         step = self._follow_up(request, UNREADABLE if content is None else REPLY, now, content)
@@ -202,7 +202,7 @@ class Trace:
         return step
 
     def expired(self, now: float, request_id: int) -> TraceStep:
-        """Record that a request timed out."""
+        """Return the `dws trace` row for a request that timed out, and update the trace's totals."""
         request = self._end(request_id)
         step = self._follow_up(request, EXPIRED, now, request.step.content)
         self._track_in_flight(step, request.chunk_bytes, -1)
@@ -432,7 +432,8 @@ class Elision(Generic[AnyStep]):
         self._elided = Elided()
 
     def take(self, step: AnyStep) -> list["AnyStep | Elided"]:
-        """Add a trace row, and return the rows that can be printed now, in order."""
+        """Take the next row of `dws trace` output, and return the rows to print now. Repetitive rows, and
+        rows past the output limit, are held back because a placeholder may replace them."""
         if self._left <= 0 or (step.is_routine and not self._head_left):
             return self._hold(step)
         if step.is_routine:

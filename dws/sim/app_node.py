@@ -18,7 +18,7 @@ _IDLE: Final = encode(AppBeat(0, 0, 0, 0, 0.0, [], 0.0))
 
 
 class SimAppNode(Node):
-    """A simulated app process. Processes alternate between two apps that claim the same URL prefix."""
+    """A simulated process of app "blue" (odd `number`) or "green" (even). Both claim the same URL prefix."""
 
     def __init__(self, world: NodeEnvironment, number: int) -> None:
         super().__init__(world, f"app-{number}")

@@ -126,7 +126,8 @@ class SimBalancerNode(Node):
         self._beats.bind(self._beats_endpoint)
 
     def join(self, cluster: bytes) -> None:
-        """Set the cluster id that this balancer puts into every message and requires in incoming requests."""
+        """Set the simulated balancer's cluster id. It sends the id in messages and requires it in requests.
+        """
         self._cluster = self.calls.requester.realm = cluster
         for service in self.services:
             service.replier.realm = cluster

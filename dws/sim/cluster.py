@@ -266,8 +266,8 @@ class Cluster:
             self.decided(entry.decisions)
 
     def opened(self) -> None:
-        """Record that the simulated balancer has loaded its page catalog, and so knows every commit so far.
-        """
+        """Record that the simulated balancer has loaded its catalog from disk, so it serves all commits so
+        far."""
         self._set_known(len(self.truths) - 1)
         self._number_of_first = self.catalog.decision - self.known
 
@@ -276,7 +276,8 @@ class Cluster:
         self._set_known(number - self._number_of_first)
 
     def reveals(self) -> None:
-        """Record that clients may now have seen every commit that the simulated balancer knows is on disk."""
+        """Record the newest catalog state that the simulated balancer has exposed to clients in a reply.
+        Reads that start later at a caching gateway must not return anything older."""
         self.revealed = self.known
 
     def _set_known(self, index: int) -> None:
@@ -285,7 +286,8 @@ class Cluster:
             self._known_history.append((self.now, index))
 
     def known_at(self, at_s: float) -> int:
-        """Return how far the balancer knew its commits to be on disk at `at_s`, as an index into `truths`."""
+        """Return the index, in the catalog's history (`truths`), of the newest state that the simulated
+        balancer knew to be durable at time `at_s`."""
         if at_s >= self.now:
             return self.known
         return self._known_history[bisect_right(self._known_history, at_s, key=itemgetter(0)) - 1][1]
@@ -337,7 +339,7 @@ class Cluster:
         self.clock.after(away_s, self.revive, server)
 
     def refused(self, server: ServerNode, catalog: CatalogDisk) -> None:
-        """Check that a web server never registered with a balancer that ran on this old catalog backup."""
+        """Check that `server` refused to register with the balancer that ran on `catalog`, an old backup."""
         identity = server.disk.identity
         follows = (identity.start_epoch, identity.start_nonce) == (catalog.head.epoch, catalog.head.nonce)
         require(not follows, "wrong-catalog", f"{server.name} accepted a balancer with an outdated catalog")

@@ -138,9 +138,9 @@ def _restrict_to_page(operation: HistoryOp, name: str) -> HistoryOp:
 def _check_origins(
     operations: list[HistoryOp], start: dict[str, int]
 ) -> tuple[list[Violation], list[HistoryOp]]:
-    """Find page versions that were written twice, or that were read but never successfully written.
+    """Check that no two operations wrote the same page version, and that reads saw only written versions.
 
-    Return these violations, and the operations that remain to be checked, with the invalid reads removed.
+    Return the violations, and the operations for the linearizability search, without the invalid reads.
     """
     writers: dict[tuple[str, int], HistoryOp] = {}
     violations = []
@@ -181,7 +181,8 @@ def _check_origins(
 
 
 def _check_abandoned(operations: list[HistoryOp]) -> list[Violation]:
-    """Find puts by dead clients that were read after a later client had replaced or removed the page."""
+    """Find violations of the rule that a dead client's put must not overwrite a write begun after its death.
+    """
     died = {
         (name, version): each
         for each in operations

@@ -50,7 +50,8 @@ def to_operation(
 def _versions_read(
     call: ClientCall, moments: list[dict[str, int]], contents: Mapping[tuple[str, int], bytes]
 ) -> dict[str, int]:
-    """Return the page versions that a read saw, omitting pages whose content matches several versions."""
+    """Work out which version of each page a simulated read returned. If the reply named no version, identify
+    it by its content, and omit the page unless exactly one version has that content."""
     if call.outcome == MISSING and len(call.names) == 1:
         return {call.names[0]: 0}
     if call.outcome != DONE:

@@ -30,8 +30,7 @@ class LeaseHolderNode(ClientNode):
 
 
 class _Renewal(SimpleRequest):
-    """A gateway's request to extend how long it may use its cache. Any reply, even an error, is the result.
-    """
+    """A simulated gateway's request to renew its cache lease. Error replies are returned, not retried."""
 
     def __init__(self, directory: Directory, now: float, hold: Hold) -> None:
         super().__init__(directory, now + HOLD_TIMEOUT_S, hold)
@@ -46,8 +45,8 @@ class _Renewal(SimpleRequest):
 
 
 class Visit(SimpleRequest):
-    """A gateway's lookup of page locations: from its cache while its lease is valid, else from the balancer.
-    """
+    """A simulated gateway's lookup of which servers hold the pages that a visitor wants. It uses the
+    gateway's cache while the gateway holds a valid lease, and otherwise asks the balancer."""
 
     def __init__(self, holder: LeaseHolderNode, deadline: float, names: list[str]) -> None:
         super().__init__(holder.directory, deadline, Locate(names, holder.directory.table))

@@ -215,7 +215,7 @@ class Player:
         return step
 
     def _handle(self, frame: EventFrame) -> tuple[Any, Effects, str]:
-        """Feed one recorded event to the replayed node. Return it, the outputs, and any exception's text."""
+        """Replay one recorded event on the node. Return (event, node's outputs, exception text or "")."""
         try:
             event = self._event(frame)
             self._changes.put(frame.changed)

@@ -122,7 +122,7 @@ class _RepairModel:
         self._running: list[tuple[float, int, int]] = []  # a heap: (done at, source, target)
 
     def add(self, placed: PlacedBatch, page_bytes: int) -> None:
-        """Queue the copy jobs that restore the missing replicas of a batch."""
+        """Queue the modelled copy jobs that restore the lost replicas of a batch of pages."""
         holders = [number for number in placed.holders if number not in self._lost]
         missing_copies = min(self._config.copies, len(self._live)) - len(holders)
         pages_per_job = max(1, min(_JOB_PAGES, self._config.repair_job_bytes // page_bytes))

@@ -85,18 +85,18 @@ class WriteIndex:
             self._by_s[name] = by_s
 
     def again_by_s(self, name: str, now: float) -> float:
-        """Return the earliest return time of a write to `name` invoked after `now`, or inf if there is none.
-        """
+        """Return the time by which page `name` has certainly been overwritten by a write that started after
+        `now`, or inf if there is no such write."""
         index = bisect_right(self._invoked.get(name, ()), now)
         by_s = self._by_s.get(name, ())
         return by_s[index] if index < len(by_s) else inf
 
 
 class _OptionalDependencies:
-    """Tracks whether a write with an unknown outcome is still needed to explain another operation's result.
+    """Tells the linearizability search when it can ignore a write that may or may not have taken effect.
 
-    Such a write can only explain an operation that sees a page as absent or gets a conflict on it, before the
-    page has certainly been overwritten.
+    Nobody read such a write, so it matters only as the possible cause of a "not found" or a conflict on its
+    page. It stops mattering once a later write has certainly overwritten the page.
     """
 
     def __init__(self, steps: list[_Step], names: list[str], writes: WriteIndex) -> None:
@@ -131,7 +131,8 @@ class _OptionalDependencies:
         )
 
     def wanted(self, pending: Mapping[int, _Step], had: frozenset[int]) -> set[int]:
-        """Return the indexes of pages where a running operation may depend on a write that got no reply."""
+        """Return the indexes of the pages for which the linearizability search must try unacknowledged writes
+        now, because the result of a running operation may depend on one."""
         return {slot for number in (pending.keys() & self._at.keys()) - had for slot in self._at[number]}
 
     def _first(self, slot: int) -> float:
@@ -184,7 +185,7 @@ class Search:
                 conflicts[name].append(operation)
 
         def may_have_conflicted(operation: HistoryOp, name: str, returns_s: float) -> bool:
-            """Return True if this operation's write to `name` may have caused another client's conflict."""
+            """Return True if this write to page `name` could be why a conditional write was rejected."""
             until_s = inf if returns_s == inf else all_writes.again_by_s(name, returns_s)
             return any(
                 conflict.invoked_s <= until_s
@@ -269,8 +270,8 @@ class Search:
         return _undominated(found, self._steps)
 
     def _connected(self, number: int) -> list[int]:
-        """Return the pending writes that share pages with this operation, directly or through other
-        operations."""
+        """Return the running writes whose order matters to operation `number`: those that share a page with
+        it, or are linked to it by a chain of running operations that share pages."""
         reached = set(self._steps[number].slots)
         rest = dict(self._pending)
         found: list[int] = []
@@ -327,7 +328,8 @@ class Search:
         return self._linearize_reads(had | moved, tuple(after))
 
     def _linearize_reads(self, had: frozenset[int], versions: tuple[int, ...]) -> _State:
-        """Advance a linearizability search state by applying every running read that returned `versions`."""
+        """Return the search state in which every running read whose result matches the current page
+        `versions` is added to `had`, the set of operations that are already linearized."""
         more = [
             number
             for number, step in self._pending.items()
@@ -377,8 +379,8 @@ def _by_slot(pages: dict[str, int], slots: dict[str, int]) -> tuple[tuple[int, i
 
 
 def _undominated(states: set[_State], steps: list[_Step]) -> set[_State]:
-    """Drop redundant states from the linearizability search. A state is redundant if another one reaches the
-    same page versions while assuming that only some of the same unacknowledged writes took effect."""
+    """Drop redundant states from the linearizability search. If two states differ only in that one has
+    applied extra unacknowledged writes, drop that one: the other can still apply them later."""
     if len(states) < 2 or not any(steps[number].optional for had, _ in states for number in had):
         return states
     best: dict[_State, list[frozenset[int]]] = defaultdict(list)

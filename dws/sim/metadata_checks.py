@@ -41,7 +41,7 @@ class MetadataChecks:
 
     @property
     def balancer(self) -> Balancer | None:
-        """The leading balancer, or None if there is no leader or it runs on an old backup of its catalog."""
+        """The leader's state machine, to be checked. None if no balancer leads or its catalog is outdated."""
         node = self._world.balancer
         if not node.leads or self._world.faults.is_catalog_old or not isinstance(node.machine, Balancer):
             return None
@@ -53,7 +53,8 @@ class MetadataChecks:
         self._changes[len(self._world.truths)] = changes | dict.fromkeys(decision.removes, 0)
 
     def check_server_views(self) -> None:
-        """Check that the balancer's list of each web server's pages matches that disk and never goes back."""
+        """Check that the balancer's list of each web server's pages matches the server's disk, and that the
+        balancer applies each server's restarts and disk changes in order."""
         machine = self.balancer
         if machine is None or len(self._world.servers) > _COMPARED_SERVERS:
             return
@@ -94,8 +95,8 @@ class MetadataChecks:
                     self._check_entry(machine, name)
 
     def _catch_up(self) -> set[str]:
-        """Apply the balancer's latest commits to the page versions that checks expect. Return changed names.
-        """
+        """Update the checker's own map of page name → version with the commits that the balancer has learned
+        are durable since the last call. Return the names of the changed pages."""
         world = self._world
         begin, self._visible_at = self._visible_at, world.known
         changes = [self._changes.pop(number, None) for number in range(begin + 1, world.known + 1)]

@@ -174,7 +174,7 @@ class Calls:
         return socket
 
     def unread(self, endpoint: str) -> int:
-        """Return the number of requests still in flight to an endpoint, including those that timed out."""
+        """Return how many requests sent to `endpoint` the simulated network has not delivered yet."""
         return self._links[endpoint].unread if endpoint in self._links else 0
 
     def drop(self, endpoint: str) -> None:

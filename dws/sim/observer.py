@@ -34,8 +34,8 @@ FAILED, UNKNOWN, CRASHED = "failed", "unknown", "crashed"
 class ClientCall(Struct, eq=False):
     """The record of one call by a simulated client, from its start to its outcome.
 
-    `began` and `ended` are in virtual seconds. `since` is the position in the commit history of the oldest
-    state that the call may see: the last one that the balancer knew to be durable when the call began.
+    `began` and `ended` are in virtual seconds. `since` is an index into the history of catalog states
+    (`Cluster.truths`). The call is correct only if it sees that state or a newer one.
     """
 
     client: str
@@ -71,7 +71,8 @@ def _takes_body_and_asker(request: Callable[..., None]) -> bool:
 
 
 def _without_body_and_asker(request: Callable[..., None]) -> Callable[..., None]:
-    """Adapt an observer's `request` hook with the older three-argument signature to the current one."""
+    """Wrap an observer's `request` hook that has no `body` and `asker` parameters, so that it ignores them.
+    """
 
     def wrapper(
         self: object, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
@@ -93,50 +94,51 @@ class SimObserver:
             cls.request = _without_body_and_asker(cls.request)  # type: ignore[method-assign]
 
     def attach(self, world: Any) -> None:
-        """Called after the simulated world is created and before its nodes start."""
+        """Override to keep a reference to the simulated cluster. Called before its nodes start."""
 
     def started(self, node: Any) -> None:
-        """Called after a node has started or restarted and has created its state machine."""
-
-    def crashed(self, node: Any) -> None:
-        """Called after a node has crashed and lost its non-durable state."""
-
-    def heard(self, message: Any) -> None:
-        """Called when the balancer receives a web server's request or report. The reply may follow at once.
+        """Override to inspect a simulated node that has just started or restarted, with a new state machine.
         """
 
+    def crashed(self, node: Any) -> None:
+        """Override to observe that a simulated node has crashed and lost its non-durable state."""
+
+    def heard(self, message: Any) -> None:
+        """Override to inspect a web server's request or report to the balancer, before it is answered."""
+
     def told(self, node: str, message: Any) -> None:
-        """Called when the balancer sends a reply."""
+        """Override to inspect each reply that the simulated balancer sends."""
 
     def ordered(self, balancer: Any, server: Any, job: Drop | Copy) -> None:
-        """Called when the balancer sends a web server a job to copy or delete pages."""
+        """Override to inspect each job to copy or delete pages that the balancer sends to a web server."""
 
     def handed(self, decision: Decision) -> None:
-        """Called when the balancer queues a catalog change for writing to disk, before it is durable."""
+        """Override to inspect each catalog change that the balancer queues for its disk, not yet durable."""
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Called when page catalog changes reach the disk, before the simulator adds them to its history."""
+        """Override to inspect newly durable catalog changes. `Cluster.truth` does not include them yet."""
 
     def server_committed(self, server: Any, ops: list[PageStoreOp], results: list[OpResult]) -> None:
-        """Called when operations on a server's disk are durable or were refused (see each result's code)."""
+        """Override to inspect a web server's disk operations, once durable or refused (see `results`)."""
 
     def let_through(self, server: Any, frame: bytes) -> None:
-        """Record that a web server has accepted a job from the balancer to copy or delete pages."""
+        """Override to inspect each job to copy or delete pages that a web server accepts from the balancer.
+        """
 
     def request(
         self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
     ) -> None:
-        """Called when a simulated node sends a request. `asker` identifies the transfer or call that sent it,
-        if the node runs several. An override may leave out both `body` and `asker`."""
+        """Override to inspect each request that a simulated node sends. `asker` identifies the transfer or
+        call that sent it, if the node runs several. An override may leave out both `body` and `asker`."""
 
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:
-        """Called when a node replies to a request that it received at `endpoint` over connection `peer`."""
+        """Override to observe each reply of a node to a request received at `endpoint` from `peer`."""
 
     def called(self, call: ClientCall) -> None:
-        """Called when a client call starts."""
+        """Override to observe the start of each call by a simulated client, such as a put or get."""
 
     def returned(self, call: ClientCall) -> None:
-        """Called when a client call ends, even by a client crash. `call.outcome` holds the result."""
+        """Override to inspect `call.outcome` when a simulated client's call ends, even by a client crash."""
 
     def check(self) -> None:
         """Check the invariants that the last simulated event could affect. Raise BrokenInvariant on failure.

@@ -362,9 +362,10 @@ class Oracle(SimObserver):
             require(failed, "conflict", text)
 
     def _states_during(self, call: ClientCall) -> list[dict[str, int]]:
-        """Return each state of the page catalog (name → version) that a client call may have seen so far.
+        """Return every state of the page catalog (name → version) that would be correct for this call to see.
 
-        A write is invisible until durable, and the old version may be served until the balancer learns that.
+        A write is invisible until it is on disk, and the balancer may serve the old version until it is
+        notified of that.
         """
         world = self._world
         return world.truths[call.since :] if world.remembers else world.truths
@@ -483,8 +484,8 @@ class DuplicateReadChecker:
 
     If a server has been sending data continuously since a request, the reply is queued behind that data, and
     the request must not be repeated. A repeat is allowed after the server was silent for a while, from
-    another operation of the same client, or when the balancer restarted a copy job by switching its source.
-    This check runs only in simulations with slow links.
+    another operation of the same client, or from a copy job that the balancer restarted with a new source
+    server. This check runs only in simulations with slow links.
     """
 
     def __init__(self, world: World) -> None:
@@ -495,7 +496,7 @@ class DuplicateReadChecker:
         """Request id → the connection that carries the reply, and the reply's position in its queue."""
 
     def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
-        """Record a read request. Raise BrokenInvariant if it repeats one whose reply is in flight."""
+        """Raise BrokenInvariant if a node repeats a read request while the first reply is still arriving."""
         if not isinstance(_decoded(body), Read | Fetch):
             return
         key = node, asker, endpoint, body
@@ -512,7 +513,7 @@ class DuplicateReadChecker:
             self._replies.pop(oldest, None)
 
     def reply(self, endpoint: str, peer: int, request_id: int) -> None:
-        """Record the connection and queue position of a reply that is about to be sent."""
+        """Note a reply's position in its connection's send queue, to tell later if it was delivered."""
         way = self._world.network.bound[endpoint].way_to(peer)
         if way is not None and not way.is_full:
             self._replies[request_id] = way, way.delivered + way.unread + 1

@@ -147,8 +147,7 @@ class PeerNode(SimBalancerNode):
             self.host.after(0.0, world.kill, self, _RESTART_S)
 
     def _begin_on_copy(self) -> None:
-        """Copy the leading balancer's page catalog and restart. If there is no leader, restart to try again.
-        """
+        """Restart this simulated balancer, after copying the leader's catalog if a leader is available."""
         world, leader = self.world, self.world.balancer
         if leader is not self and isinstance(leader, PeerNode) and leader.up and not leader.host.paused:
             self.disk.take(leader.disk)

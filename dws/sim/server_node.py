@@ -47,7 +47,8 @@ _FIGURES = ProcessMetrics()
 
 
 def _transfer_key(tag: object) -> object:
-    """Return a key that identifies the download behind a request, as several may request the same bytes."""
+    """Identify the download that sent a read request, so that two downloads of the same bytes are not
+    mistaken for one download that repeats its request."""
     if isinstance(tag, SpanQuestion):
         return tag.key, tag.attempt
     return tag.key if isinstance(tag, Question) else None

@@ -111,7 +111,7 @@ class Items:
 
 
 class _Connections:
-    """The simulated etcd connections of one worker pool in a balancer. A restart discards them."""
+    """A simulated balancer's pool of etcd connections, with the requests that wait for a free one."""
 
     def __init__(self, life: int) -> None:
         self.life = life

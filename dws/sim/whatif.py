@@ -114,7 +114,7 @@ class Study(Struct, frozen=True, kw_only=True):
 
     @property
     def lost(self) -> int:
-        """The number of servers that fail at the end of the study."""
+        """The number of servers that `dws sim whatif` assumes to fail when it estimates the repair time."""
         return max(1, round(self.servers * _LOST_SHARE))
 
     def _check_rate(self, rate: float, what: str) -> None:

@@ -108,7 +108,7 @@ class Workload:
                 self._think(client)
 
     def parts(self, decision: Decision) -> list[tuple[Decision, ClientCall]]:
-        """Split a commit that combines several client calls into (that call's page changes, call) pairs."""
+        """Return a (page changes, client call) pair for each call that was batched into this commit."""
         if decision.batch in self.calls:
             return [(decision, self.calls[decision.batch])]
         calls = [self._call_of[caller] for caller in self._world.program.batches.get(decision.batch, ())]
@@ -244,7 +244,8 @@ class Workload:
         )
 
     def _make_of_spans(self, item: PutItem, call: ClientCall) -> None:
-        """Make a put reuse byte ranges of stored pages, which may be replaced before the put reads them."""
+        """Change a simulated put so that its content is copied from random byte ranges of stored pages. Other
+        clients may overwrite those pages before the copy, which tests that race."""
         rng, contents = self._rng_spans, self._world.contents
         visible = [key for key in self._world.truth.items() if key in contents]
         if not visible:
@@ -290,7 +291,8 @@ class Workload:
         self._run(client, call, Request(client.directory, deadline, Resume(server, number)), _do_nothing)
 
     def _think(self, client: ClientNode) -> None:
-        """Schedule a call on the client that several callers share. Most calls coincide, to test batching."""
+        """Schedule the next call of a simulated program whose concurrent callers share one client. Most calls
+        start at the same instant as others, to test request batching."""
         rng, beat_s = self._rng_callers, 2 * self._world.options.think_s
         wait_s = rng.random() * beat_s if rng.random() < 0.4 else beat_s - self._world.now % beat_s
         client.host.after(wait_s, self._share)
@@ -320,7 +322,7 @@ class Workload:
         program.arm()
 
     def _leave(self, caller: Caller, call: ClientCall) -> None:
-        """Cancel a call on the client that several callers share. Checks treat it like a client crash."""
+        """Simulate one caller of a shared client cancelling its call. The call is recorded as crashed."""
         if call in self.open:
             self._world.program.leave(caller)
             self._end(call, CRASHED, "the caller cancelled the call")

@@ -28,7 +28,8 @@ class World(Cluster):
                         self.contents[record.name, record.version] = call.pages[record.name]
 
     def opened(self) -> None:
-        """Record that the balancer has loaded its catalog, unless that catalog is an outdated backup."""
+        """Record that the balancer loaded its catalog and serves all commits, unless it loaded an old backup.
+        """
         if not self.faults.is_catalog_old:
             super().opened()
 
@@ -40,7 +41,8 @@ class World(Cluster):
         super().kill(node, away_s)
 
     def revive(self, node: Node) -> None:
-        """Restart a node. A client waits until the current catalog is restored, then resumes its workload."""
+        """Restart a simulated node, and resume its workload if it is a client. A client's restart is
+        postponed while the balancer runs on an outdated catalog backup."""
         if node.up or not isinstance(node, ClientNode):
             super().revive(node)
         elif self.faults.is_catalog_old:
