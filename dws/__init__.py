@@ -72,7 +72,7 @@ class _MovedModules:
                     vars(module).setdefault(OLD_NAMES.get(name, name), value)
 
     def get_code(self, name: str) -> "CodeType":
-        """Return the code that `python -m OLD_PATH` runs."""
+        """Return code that runs the renamed module, so that `python -m` still works with its old name."""
         from dws.moved import MOVED
 
         source = f"import runpy; runpy.run_module({MOVED[name].split()[0]!r}, run_name='__main__')"

@@ -31,7 +31,7 @@ def endpoint_error(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 
 
 
 def split_list(text: str) -> list[str]:
-    """Split a comma-separated list into its unique items. Return `[text]` if it has no items."""
+    """Return the unique, non-empty items of a comma-separated list, or the whole text if there are none."""
     return list(dict.fromkeys(filter(None, map(str.strip, text.split(","))))) or [text]
 
 

@@ -12,7 +12,7 @@ class Effect(Struct, gc=False):
 
 
 class Answer(Effect):
-    """An instruction to reply to the pending request identified by `token`. Each request gets one reply."""
+    """A state machine's instruction to the I/O layer: send `message` as the only reply to request `token`."""
 
     token: int
     message: object
@@ -26,11 +26,10 @@ class Log(Effect):
 
 
 class Purpose(Struct, frozen=True, gc=False, array_like=True, tag=True):
-    """Base class of the labels that a state machine attaches to its I/O requests. The label comes back with
-    the result and selects the handler.
+    """Base class of the context objects that a node's logic attaches to its asynchronous I/O requests.
 
-    Each subclass is defined next to the code that uses it. Debug recordings store a hash of all I/O requests,
-    so a label is encoded with its class name and all its fields must be encodable.
+    The object comes back with the result, and its class decides which handler runs. Define each subclass next
+    to its handler. All fields must be serializable, because debug recordings hash every I/O request.
     """
 
 

@@ -177,19 +177,20 @@ class Error(_Message, tag="error"):
 
 
 class Mark(_Message):
-    """A point in the balancer's history, used to tell whether cached page locations are current. `start`
-    identifies the balancer's start; `decision` counts page changes, and `states` server state changes."""
+    """A version stamp of the balancer's metadata, used to tell whether cached page locations are current."""
 
+    # An id of this run of the balancer, then its counts of page changes and of web server state changes.
     start: U64
     decision: Count
     states: Count
 
 
 class Hold(_Message, tag="hold"):
-    """A long-poll request to the balancer for a lease: the right to cache page locations until they change.
+    """A client's request to get or renew a lease, which lets it cache the servers that store each page.
 
-    The balancer replies as soon as pages change, or after a short wait. A `lease_s` of 0 releases the lease.
-    `serial` increases with each request. `heard` acknowledges the changes listed in the previous reply.
+    This is a long poll: the balancer replies as soon as pages change, naming them, or after a short wait.
+    `heard` confirms that the client has applied the previous reply. `serial` increases with each request. A
+    `lease_s` of 0 releases the lease.
     """
 
     holder: Id
@@ -199,10 +200,10 @@ class Hold(_Message, tag="hold"):
 
 
 class Held(_Message, tag="held"):
-    """The balancer's permission to cache page locations for `lease_s` seconds from when it was requested.
+    """The balancer's grant of a lease: the client may cache page locations for `lease_s` from its request.
 
-    During that time, writes stay invisible until the client acknowledges them. `names` lists the pages
-    changed since its last acknowledgement (None if unknown), and `told` is the position to acknowledge next.
+    `names` lists the changed pages to evict from the cache (None if unknown). The client confirms this by
+    sending `told` back. While the lease lasts, a write becomes visible only after that confirmation.
     """
 
     told: Mark
@@ -225,8 +226,8 @@ class Locate(_Message, tag="locate"):
 class Located(_Message, tag="located"):
     """The balancer's reply to a page lookup, with one entry in `pages` per requested name.
 
-    An entry is `[version, size, digest, digest of the chunk digests, [server numbers, best first]]`, or None
-    if the page does not exist. If an entry lists no servers, `later` gives the reason.
+    An entry is `[version, size, content hash, hash of the per-chunk hashes, [server numbers, best first]]`,
+    or None if the page does not exist. The field `later` explains each entry that has no servers.
     """
 
     epoch: Epoch
@@ -292,8 +293,8 @@ class Reserved(_Message, tag="reserved"):
 
     Attributes:
         skip: Indexes of pages that need no upload, because the current version has the same digest.
-        backups: Servers to upload to besides `primary`. Empty if they will copy the batch from `primary`.
-        knows_ends: False from an older balancer, which has ignored the requested page expiry.
+        backups: Other replica servers that the client must upload to. Empty if they copy from `primary`.
+        knows_ends: True if the balancer supports page expiry. Older ones ignore a requested expiry.
         absent: Indexes of pages that do not currently exist, or None if this is not reported.
         level: Which protocol features the balancer supports (see limits.LEVEL).
     """
@@ -311,7 +312,8 @@ class Reserved(_Message, tag="reserved"):
 
 
 class Await(_Message, tag="await"):
-    """A request to wait up to `patience_s` until an upload commits, fails or has over `seen` replicas."""
+    """A client's long poll for the progress of an upload. The balancer replies when the upload commits, fails
+    or has more replicas than the `seen` that the client knows of, and at the latest after `patience_s`."""
 
     batch: Id
     seen: Count
@@ -341,12 +343,13 @@ class RemovePage(_Message):
 
 
 class Outcome(_Message, tag="outcome"):
-    """The balancer's report on a write: `open`, `visible` (committed), `conflict` or `never` (failed).
+    """The balancer's report on a write: `open` (in progress), `visible` (committed), `conflict` or `never`
+    (failed).
 
     Attributes:
-        lost: True if the server receiving the upload died, so the client must ask for another.
+        lost: True if the server receiving the upload died, so the client must ask for another server.
         names: The conflicting pages or, for a removal, the pages that did not exist.
-        asked: If not 0, the client must send this number back, to prove it is alive, before the commit.
+        asked: A liveness challenge, or 0. The write commits only after the client echoes this number.
         copying: True while a healthy server is making another replica.
     """
 
@@ -556,7 +559,7 @@ class SilentPair(_Message):
 
 
 class RecentChoice(_Message):
-    """A sample of the balancer's choice of server for a read. `candidates` lists live servers and loads."""
+    """A record of one recent read: which web server the balancer chose for it, and each candidate's load."""
 
     age_s: float
     name: Name
@@ -662,8 +665,8 @@ class Forget(_Message, tag="forget"):
 
 
 class Maintained(_Message, tag="maintained"):
-    """The state of a server after an operator's drain, resume, forget or pause command. All but a pause are
-    saved to disk before this reply is sent."""
+    """The balancer's reply to an operator's drain, resume, forget or pause command, with the web server's new
+    state. The change is already on disk, except for a pause, which is kept only in memory."""
 
     number: ServerNo
     name: Text
@@ -713,8 +716,8 @@ class Relay(_Message, tag="relay"):
 
 
 class Hello(_Message, tag="hello"):
-    """A web server's request to register with the balancer: its ids, endpoints and last known cluster state.
-    `level` says which protocol features it supports; at 0, it accepts uploads only in whole 1 MiB chunks."""
+    """A web server's request to register with the balancer. It gives the server's identity, addresses and
+    disk usage, and says which cluster and which run of the balancer the server last worked with."""
 
     server: Id
     name: Name
@@ -730,17 +733,18 @@ class Hello(_Message, tag="hello"):
     pages: Count
     bytes_stored: Count
     bytes_free: Count
+    # The protocol feature level. At 0, the server accepts uploads only in whole 1 MiB chunks.
     level: Count = 0
     place: Place = ""
     dws_version: Text = ""
 
 
 class Welcome(_Message, tag="welcome"):
-    """The balancer's reply to a web server's registration, which assigns the server's `number`. The server
-    must store `epoch` and `nonce`, which identify this start of the balancer, and `decision`, the number of
-    the balancer's latest metadata change."""
+    """The balancer's reply that accepts a web server's registration and assigns the server its `number`."""
 
     cluster: Id
+    # The server must store the next three: two ids of this run of the balancer, and the sequence number of
+    # the balancer's latest metadata change.
     epoch: Epoch
     nonce: U64
     decision: Count
@@ -765,8 +769,9 @@ class Stored(_Message, tag="stored"):
 
 
 class Applied(_Message, tag="applied"):
-    """The balancer's acknowledgement of a web server's reports of stored and deleted pages, up to change
-    `number`. -1 means that the balancer is rereading the server's page list; the server should retry later.
+    """The balancer's acknowledgement of a web server's numbered reports of stored and deleted pages.
+
+    `number` is the last report processed, or -1 for "retry later" while it rereads the server's page list.
     """
 
     number: Annotated[int, Meta(ge=-1)]
@@ -876,7 +881,8 @@ class StagePart(_Message):
 
 
 class Stage(_Message, tag="stage"):
-    """Page data uploaded to a web server, to be committed later. The next frame holds all `parts`, joined."""
+    """Page data uploaded to a web server, to be committed later. `parts` gives the page, offset and length of
+    each piece, and the next frame holds the pieces' bytes, concatenated."""
 
     batch: Id
     version: Version
@@ -905,7 +911,8 @@ class Span(_Message):
 
 
 class AssemblePart(_Message):
-    """A stored byte range to copy to `offset` in a new page. `alone` is True if it is the entire new page."""
+    """One piece of a server-side copy: write the stored byte range `span` at `offset` of the new page.
+    `alone` is True if the new page has no other pieces."""
 
     page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
     offset: Size
@@ -984,7 +991,8 @@ class SumsAre(_Message, tag="sums-are"):
 
 
 class Manifest(_Message, tag="manifest"):
-    """The balancer's request for one hash bucket of a web server's page list, starting after a cursor."""
+    """The balancer's request to list the pages on a web server. The list is divided into 256 buckets by page
+    version, and this asks for up to `limit` records of one bucket, starting at the cursor `after`."""
 
     incarnation: U64
     bucket: Annotated[int, Meta(ge=0, lt=MANIFEST_BUCKETS)]
@@ -1001,15 +1009,18 @@ class ManifestPage(_Message, tag="manifest-page"):
 
 
 class Changes(_Message, tag="changes"):
-    """A balancer's request for the pages that a web server stored or deleted after its change `since`."""
+    """A balancer's request for a web server's log of stored and deleted pages, after log entry number
+    `since`."""
 
     incarnation: U64
     since: Count
 
 
 class ChangesAre(_Message, tag="changes-are"):
-    """A web server's numbered log of pages stored and deleted after a requested change. `number` is its
-    latest change. If that is newer but `changes` is empty, the log no longer goes back that far."""
+    """A web server's reply with the requested entries of its log of stored and deleted pages.
+
+    `number` is its newest entry. Empty `changes` means that nothing is new or the entries are no longer kept.
+    """
 
     number: Count
     changes: Annotated[list[Change], Meta(max_length=256)]
@@ -1023,8 +1034,10 @@ class Verify(_Message, tag="verify"):
 
 
 class Verified(_Message, tag="verified"):
-    """The result of checking pages on disk, as indexes into the request. Damaged pages no longer count as
-    replicas. A page that is in neither list is not stored on this server, or could not be read."""
+    """A web server's result of checking pages on disk. `good` and `damaged` hold indexes into the request.
+
+    Damaged pages no longer count as replicas. Pages that it lacks or could not read are in neither field.
+    """
 
     good: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
     damaged: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
@@ -1050,8 +1063,9 @@ class Doubt(_Message, tag="doubt"):
 
 
 class NodeStats(_Message, tag="node-stats"):
-    """A request for a node's counters, and its most visited pages in this and the last Config.period_s."""
+    """A request for a node's counters and its `top` most visited pages."""
 
+    # Visits are counted over the current and the previous interval of Config.period_s seconds.
     top: Annotated[int, Meta(ge=0, le=1000)]
 
 
@@ -1085,7 +1099,10 @@ class Visits(_Message, tag="visits"):
 
 
 class Counted(_Message, tag="counted"):
-    """A web server's acknowledgement of an HTTP traffic report. `number` is its id, or -1 if unregistered."""
+    """A web server's acknowledgement of a traffic report from the process that serves HTTP for it.
+
+    `number` is the web server's number in the cluster, or -1 if it has not registered with the balancer.
+    """
 
     number: Annotated[int, Meta(ge=-1, le=65_535)]
     epoch: Epoch
@@ -1098,8 +1115,8 @@ class Copy(_Message, tag="copy"):
     """The balancer's order that a web server fetch pages from `source`, verify them and store them
     atomically.
 
-    If `job` is 0, `records` describes one complete uploaded batch. Otherwise `job` is the number of a repair
-    job, and the records are committed pages that may have different versions.
+    It replicates either one whole new upload (`job` is 0), or existing pages that need another replica (`job`
+    identifies the repair job). Only in the second case can the `records` have different versions.
     """
 
     start_nonce: U64
@@ -1130,7 +1147,7 @@ class AppHello(_Message, tag="app-hello"):
         room: The maximum number of concurrent requests.
         since: The process's start time, on its host's clock.
         draining: True if a balancer has notified the process that it will get no new requests.
-        ending: True if the process is shutting down, which also ends an operator's drain of its name.
+        ending: True during a clean shutdown. Unlike a crash, this clears an earlier `dws node drain`.
     """
 
     peer: Id
@@ -1166,7 +1183,8 @@ class AppBeat(_Message, tag="app-beat"):
 
 
 class Apps(_Message, tag="apps"):
-    """A request for the list of app processes. `table` identifies the version that the sender has cached."""
+    """A request for the balancer's list of app processes. `table` is the version of the sender's cached list.
+    """
 
     table: U64 = 0
 
@@ -1187,7 +1205,8 @@ class AppsAre(_Message, tag="apps-are"):
     current.
 
     `settled` is False if the balancer has just started and may not know all processes yet. `reserved` lists
-    the app URL prefixes whose pages stay hidden even while no app runs there (None from an older balancer).
+    URL prefixes where stored pages must not be served, even while the app is down (None from older
+    balancers).
     """
 
     table: U64
@@ -1228,7 +1247,10 @@ class AppRequest(_Message, tag="app-request"):
 
 
 class AppGo(_Message, tag="app-go"):
-    """Permission for an app to start an HTTP request that it has acknowledged. Side effects may follow."""
+    """A gateway's or web server's go-ahead for an app to run an HTTP request that the app has only queued.
+
+    Until it sends this, the sender can safely retry the request on another app process.
+    """
 
     call: U64
 
@@ -1296,8 +1318,10 @@ class AppTalk(_Message, tag="app-talk"):
 
 
 class AppTold(_Message, tag="app-told"):
-    """An app process's reply to a long poll by a gateway or web server, with all pending messages for that
-    caller. `busy` is the number of requests that the app is handling for other callers."""
+    """An app process's reply to a long poll by a gateway or web server, with all pending messages for it.
+
+    `busy` reports the app's load: how many requests from other gateways and web servers it is handling.
+    """
 
     items: list[AppHeld | AppRefused | AppHead | AppTaken | AppPart]
     busy: Count

@@ -157,19 +157,16 @@ def page_key(name: str) -> bytes:
 
 
 def bucket_of(version: int) -> int:
-    """Return the bucket of a page version. A web server's page list has 256 buckets, each with a checksum.
-
-    It is the version's lowest byte, so a batch's pages are written together and batches rotate through all.
+    """Return which of the 256 separately checksummed buckets of a web server's page list holds this version.
     """
+    # Pages uploaded together share a version and so a bucket. Successive uploads cycle through all buckets.
     return version & _BUCKET_MASK
 
 
 def record_hash(key: bytes, version: int) -> int:
-    """Return the 64-bit hash that one page version adds to the checksum of a web server's page list.
-
-    `key` is already uniform, so one multiplication (Fibonacci hashing) is enough to mix in the version.
-    """
+    """Hash a page's storage key and version to 64 bits, for the checksum of a web server's page list."""
     (tail,) = _unpack_tail(key, 8)
+    # `key` is itself a hash, so one multiplication (Fibonacci hashing) is enough to mix in the version.
     mixed: int = (tail ^ (version * _GOLDEN)) * _GOLDEN & _MASK_64
     return mixed ^ (mixed >> 29)
 

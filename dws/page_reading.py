@@ -1,8 +1,8 @@
 """Reads one version of a page, or a byte range of it, in pieces sized for the network link.
 
-Chunks are delivered in order, exactly once, and only if their digest matches. Another replica may take over
-in the middle of a chunk. If such a chunk is corrupt, no server is blamed and it is read again from one
-server.
+A page consists of checksummed chunks, which are delivered in order, exactly once, and only after
+verification. After a failover, one chunk may contain bytes from two servers. If it is corrupt, the faulty
+server is unknown, so neither is reported and the chunk is read again from a single server.
 """
 
 from collections import deque
@@ -22,7 +22,7 @@ _CREDIT_BYTES: Final = FAR_BYTES + CHUNK_BYTES
 
 
 class Version(Protocol):
-    """The description of the page version to read, as returned by the balancer."""
+    """The name, version number, size and checksums of the page to download, as the balancer reported them."""
 
     name: str
     version: int
@@ -67,7 +67,7 @@ class PageReading:
 
     @property
     def has_begun(self) -> bool:
-        """True once the read position is past the start of the page."""
+        """True if the next byte to deliver to the caller is not the first byte of the page."""
         return self._transfer.position > 0
 
     @property
@@ -88,7 +88,8 @@ class PageReading:
         return self._pieces.is_asked
 
     def lost(self) -> None:
-        """Mark all in-flight requests as lost, so that they are sent again to another replica."""
+        """Give up on this download's unanswered read requests, so that they are sent again to another
+        replica."""
         self._pieces.lost()
 
     def came(self, read: Read, data: Chunk, source: int) -> None:
@@ -102,7 +103,10 @@ class PageReading:
             self._verify_chunks()
 
     def take_digests(self, joined: bytes, source: int) -> None:
-        """Check and store the page's per-chunk digests. Raise WrongBytes if they or a chunk are corrupt."""
+        """Store the page's list of chunk checksums, and verify the chunks that arrived before the list.
+
+        Raises WrongBytes if the list or one of those chunks is corrupt.
+        """
         has_right_length = len(joined) == -(-self._page.size // CHUNK_BYTES) * 32
         if not has_right_length or blake3(joined).digest() != self._page.list_digest:
             raise WrongBytes(f"received corrupt chunk checksums for {self._page.name}", source)

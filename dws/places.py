@@ -34,7 +34,7 @@ def full_place(configured: str, endpoint: str) -> str:
 
 
 def is_configured(whole: str) -> bool:
-    """Return True if a web server's location path, such as `north/host-1`, has more than just the host."""
+    """Return True if a server's location has a part set with --place: `north/host-1`, but not `host-1`."""
     return "/" in whole
 
 

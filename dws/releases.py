@@ -1,8 +1,9 @@
-"""The storage format of a site's releases, and the state changes of deploys and rollbacks.
+"""The storage format of a site's releases (deployed versions), and how deploys and rollbacks change them.
 
-The `state` page alone determines the active release, so a site switches atomically. Files, manifests and
-manifest parts are blobs: immutable pages named by their digest. A manifest is split into parts by a hash of
-the paths, so changing one file changes one small part.
+Each site has one page named `state`, which lists its releases and says which is active. Rewriting that page
+switches the site atomically. Everything else is a "blob", an immutable page named by its content hash: the
+site's files, and each release's list of files (its "manifest"). That list is sharded by a hash of the path,
+so changing one file rewrites only one small shard ("part").
 
 A site is a name prefix without its trailing slash: "/blog", or "" for the root. A path is the rest of a page
 name: "/index.html". Times are seconds since 1970.
@@ -72,7 +73,8 @@ class ReleaseManifest(Struct, frozen=True):
     parts: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=_PARTS_MAX)]
 
     def part_of(self, path: str) -> bytes:
-        """Return the digest of the piece of the release's file list in which `path` would be listed."""
+        """Return the content hash of the shard to look `path` up in. A release's file list is sharded by
+        path."""
         return self.parts[_part_index(path, len(self.parts))]
 
 
@@ -82,7 +84,10 @@ def check_count(files: int) -> None:
 
 
 def pack_manifest(files: Mapping[str, File]) -> tuple[bytes, dict[bytes, bytes]]:
-    """Encode a release's file list. Return the digest of its index, and all data to store, by digest."""
+    """Serialize a release's file list as several shards plus an index that names the shards.
+
+    Return the content hash of the index, and a dict {content hash: bytes} with the index and all shards.
+    """
     check_count(len(files))
     # The number of parts is a power of two, so files are redistributed only when the site doubles.
     parts: list[dict[str, File]] = [{} for _ in range(1 << (len(files) // _PART_FILES).bit_length())]
@@ -129,7 +134,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
 class SiteState(Struct, frozen=True):
     """A site's releases (deployed versions), ordered by number. `shown` is the number of the active one.
 
-    `shown` is 0 while there are only unpublished previews. Visitors then see the site as if it had none.
+    `shown` is 0 if only previews were deployed. Visitors then get the pages uploaded with `dws put`, if any.
     """
 
     format: int = FORMAT
@@ -168,18 +173,22 @@ class SiteState(Struct, frozen=True):
         return next((each for each in self.releases if each.number == number), None)
 
     def in_grace(self, now: float) -> list[Release]:
-        """Return the replaced releases whose files are still served to open browser tabs, newest first."""
+        """Return the replaced releases that are still in their grace period, newest first. Their files stay
+        available so that HTML loaded before the switch can still fetch its scripts and images."""
         return [each for each in self._latest_first() if now < each.grace_until]
 
     def graces_cut(self, grace_s: float, now: float) -> Self:
-        """Return a copy in which replaced releases stay readable for at most `grace_s` more seconds. This
-        withdraws a file that was deployed in error."""
+        """Return this release list with the files of replaced releases served for at most `grace_s` more
+        seconds. Use this to take a file that was deployed by mistake offline sooner."""
         until = _grace_end(grace_s, now)
         cut = (replace(each, grace_until=min(each.grace_until, until)) for each in self.releases)
         return replace(self, releases=tuple(cut))
 
     def deployed(self, release: Release, now: float, *, is_preview: bool = False) -> Self:
-        """Return the site's release list after a deploy. A retry, or unchanged content, adds no release."""
+        """Return this release list with `release` added and, unless it is a preview, made active.
+
+        Nothing is added if the list already has `release` (a retry), or it would replace identical content.
+        """
         is_same = not is_preview and self.current is not None and self.current.manifest == release.manifest
         if is_same or self.with_secret(release.secret):
             return self.pruned(now)
@@ -187,7 +196,7 @@ class SiteState(Struct, frozen=True):
         return (state if is_preview else state.showing(state.last_number, now)).pruned(now)
 
     def adding(self, release: Release) -> Self:
-        """Return a copy with `release` added under the next release number, but not yet published."""
+        """Return this release list with `release` appended under the next number, but not yet active."""
         number = self.last_number + 1
         return replace(self, releases=(*self.releases, replace(release, number=number)), last_number=number)
 
@@ -206,8 +215,8 @@ class SiteState(Struct, frozen=True):
         return self._switched(release, now)
 
     def restored(self, saved: "SiteState", now: float) -> Self:
-        """Return a copy that reactivates the release that was active in the backup `saved`. Existing releases
-        are kept, and no release number is reused."""
+        """Return this release list switched to the release that is active in `saved`, the list from a backup.
+        Existing releases are kept, and no release number is reused."""
         if (was := saved.current) is None:
             return self
         state = self if self.with_secret(was.secret) else self.adding(was)
@@ -215,9 +224,10 @@ class SiteState(Struct, frozen=True):
         return state._switched(replace(release, previous=self.shown, is_retired=False), now)
 
     def pruned(self, now: float) -> Self:
-        """Return a copy without old releases. It keeps the last `keep` published releases, the last `keep`
-        previews (so previews never displace a rollback target), and releases still served to open tabs."""
+        """Return this release list without old releases. Keep the last `keep` published ones, the last `keep`
+        unpublished previews, and replaced releases whose files are still served during their grace period."""
         shown = [each for each in self._latest_first() if each.shown_at and not each.is_retired][: self.keep]
+        # Previews are counted separately, so that they never push out a release needed for a rollback.
         previews = [each for each in self.releases if not each.shown_at][-self.keep :]
         retired = [replace(each, is_retired=True) for each in self.in_grace(now) if each not in shown]
         staying = sorted(shown + previews + retired[:RETIRED_MAX], key=lambda each: each.number)
@@ -247,7 +257,8 @@ class SiteState(Struct, frozen=True):
 
 
 def _grace_end(grace_s: float, now: float) -> float:
-    """Return until when a replaced release stays readable, or 0 if not at all (safe under clock skew)."""
+    """Return the time until which a release replaced `now` is still served, or 0 if `grace_s` is 0."""
+    # 0 rather than `now`, which would still be in the future on a host whose clock is behind.
     return now + grace_s if grace_s else 0.0
 
 

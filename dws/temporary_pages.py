@@ -1,7 +1,8 @@
 """Pages that dws itself stores with an expiry: deploy locks, and S3 multipart uploads with their parts.
 
-Only the catalog knows a page's expiry, because a put can change the expiry without contacting a web server.
-The pages here are the exception: their lifetime is fixed, so a rebuild can compute their expiry.
+Only the balancer knows a page's current expiry, because a put can change it without contacting a web server.
+So expiries are lost with the balancer's database. These pages have a fixed lifetime, so theirs can be
+recomputed.
 """
 
 from math import ceil
@@ -26,10 +27,10 @@ def is_temporary(name: str) -> bool:
 
 
 def expiry_after_rebuild(record: Record) -> int:
-    """Return a page's expiry time (0: never) when the balancer's lost metadata is rebuilt from web servers.
+    """Return a page's expiry time when the balancer's lost database is rebuilt from the web servers.
 
-    The expiry stored on the web server is ignored. It may be out of date, and would then delete a page that
-    was extended or made permanent. Deploy locks expire at once: a running deploy takes its lock again.
+    Ordinary pages get 0 (never): the web server's value may be outdated, and could delete a page too early.
+    S3 multipart uploads get their fixed lifetime. Deploy locks expire at once; a running deploy locks again.
     """
     if not is_temporary(record.name):
         return 0

@@ -99,7 +99,8 @@ class HttpCall(AppResponseWriter):
             await asyncio.sleep(0)  # let other requests run, even if this client is fast
 
     def _ignore(self, part: bytes) -> None:
-        """Discard body data that the app sends after the response has ended, as with HEAD."""
+        """Discard body data sent after the response ended. Raise ClientDisconnected if the app keeps sending.
+        """
         if part:
             self.send(part)
         self._ignored += 1

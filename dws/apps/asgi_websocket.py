@@ -147,8 +147,8 @@ class WebSocketCall(HttpCall):
             await asyncio.sleep(0)
 
     def _read_once(self) -> bool | None:
-        """Read WebSocket data from the client, or close the WebSocket if the worker is draining. Return None
-        if there was nothing to do, otherwise True. Raises ClientDisconnected."""
+        """Pass the client's available bytes to the WebSocket parser, or close the WebSocket if this worker is
+        being taken out of service. Return True, or None if nothing can be read. Raises ClientDisconnected."""
         exchange, socket = self.exchange, self._socket
         if exchange.has_room():
             self._are_pongs_waiting = False

@@ -130,9 +130,8 @@ class AppExchange:
         return self._parts_bytes < ROOM_BYTES
 
     def watch(self, wake: Callable[[], None]) -> None:
-        """Register a callback for new request data, free response buffer space or a client disconnect. It
-        runs in the socket loop's thread. To miss no event, check the awaited state before and after waiting.
-        """
+        """Have the worker's network thread call `wake` when request data arrives, response buffer space frees
+        up or the client disconnects. Earlier events are not repeated: check before and after each wait."""
         self._wake = wake
 
     def _check(self) -> None:

@@ -181,13 +181,13 @@ class AppResponseWriter:
             self.exchange.respond(self.status, self._headers, body)
 
     def expect(self, size: int) -> None:
-        """Declare the body size before sending it. Raises InvalidResponse if it is below Content-Length.
+        """Set Content-Length to the body's `size`, unless the app has set that header itself.
 
-        Adds Content-Length if the app gave none, except for an empty body: for HEAD an app may leave out the
-        body and its length.
+        Raises InvalidResponse if the body is shorter than the app's Content-Length.
         """
         if self.exchange.status or self.status in (204, 304):
             return
+        # An empty body gets no Content-Length: for HEAD, an app may leave out the body and its length.
         if self._length < 0 < size:
             self._headers = [*self._headers, ("content-length", str(size))]
             self._length = size

@@ -265,7 +265,7 @@ class _Call(AppResponseWriter):
         return self.exchange.has_room() or None
 
     def watch(self) -> Condition:
-        """Create the `threading.Condition` on which the app's threads wait to read or write more data."""
+        """Return a new Condition that is notified when the app can read or write more, or the client left."""
         # An app may read the request and write the response in different threads.
         progress = self._progress = Condition()
 

@@ -1,11 +1,11 @@
 """The `dws backup` command, which copies every page of a running cluster into a directory.
 
-Each page is saved whole, in the version that it has when it is downloaded. The backup is a point-in-time
-snapshot if the balancer committed no change during the listing. Listing is cheap, so it is repeated until
-that holds, up to `_ROUNDS_MAX` times.
+The command lists the pages, and then saves each one whole, in the version that it has when it is downloaded.
+The backup is a point-in-time snapshot only if no page changed during the listing. Listing is cheap, so it is
+tried up to `_ROUNDS_MAX` times to get such a snapshot.
 
-A deployed site is complete even without such a snapshot. Its list of releases (the "state" page) is saved
-together with every file and manifest ("blob") of those releases, even if the listing missed some.
+A site published with `dws deploy` is always saved consistently: the page that lists its releases ("state") is
+saved with all files and file lists ("blobs") of those releases, even those that the listing missed.
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -62,8 +62,8 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
     pages with their modification times and content types. An interrupted backup does not affect earlier
     backups; run the same command again to resume it.
 
-    If a deployed site is incomplete, or if --keep finds that more than half of the pages are gone, no old
-    backup is deleted and the exit code is 5.
+    If a deployed site lacks files, or if --keep is given and the new backup lacks more than half of the pages
+    of the last good backup, no old backup is deleted and the exit code is 5.
     """
     if force_prune and not keep:
         raise click.UsageError("--force-prune requires --keep")
@@ -108,7 +108,8 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
 
 
 def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
-    """Return a warning if the new backup lacks most pages of an earlier one or cannot be compared, or ""."""
+    """Compare the new backup `name` with the last good one. Return a warning if over half of that backup's
+    pages are gone or the comparison fails, and "" otherwise."""
     try:
         baseline = baseline_for(archive, name)
         if baseline is None:
@@ -162,14 +163,14 @@ def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar
 def _rest_of_site(
     client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: output.ProgressBar
 ) -> Iterator[BackupEntry]:
-    """Back up the files of a deployed site that the listing missed. Yield their entries, then `state`.
+    """Complete the backup of a deployed site: save the files of its releases that are not saved yet.
 
-    `state` is the page that lists the site's releases. If the cluster lacks some of their files, a deploy may
-    have removed them, so the current version of that page is tried instead.
+    Yield their backup index entries, and finally `state`, the entry of the page that lists the releases.
     """
     for _ in range(_STATE_RETRIES_MAX):
         if (yield from _missed_blobs(client, archive, blobs, state, bar)):
             break
+        # Files are missing from the cluster. A deploy may have removed them, so try the current release list.
         [page] = client.stat([state.name])
         record = _download(client, archive, page.record, bar) if page else None
         if record is None:
@@ -183,7 +184,8 @@ def _rest_of_site(
 def _missed_blobs(
     client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: output.ProgressBar
 ) -> Generator[BackupEntry, None, bool]:
-    """Back up and yield the files of a site's releases that are not saved yet. Return True if all exist."""
+    """Download the files that a site's releases need and the backup still lacks, and yield their index
+    entries. Return True if the backup then has every file of those releases."""
     # Each pass goes one level down: manifests, their parts, the files.
     while True:
         try:

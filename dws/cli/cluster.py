@@ -145,9 +145,10 @@ def _balancers_text(status: ClusterStatus) -> str:
 
 
 def _balancer_text(balancer: BalancerStatus, is_name_online: bool) -> str:
-    """Describe one balancer. `is_name_online` says whether its name is in use at any address."""
+    """Describe one balancer's state for `dws status`, such as `balancer-2 away for 5 s`."""
     heard = output.duration_text(balancer.heard_age_s)
     if balancer.state == AWAY:
+        # If a balancer of the same name is online, the address shows which of the two is away.
         return f"{balancer.name} away{f' from {balancer.endpoint}' if is_name_online else ''} for {heard}"
     behind = f" {balancer.behind:,} entries behind" if balancer.behind else ""
     silent = f", last seen {heard} ago" if balancer.heard_age_s > _SILENT_S else ""
@@ -245,7 +246,8 @@ def _note(server: ServerStatus) -> str:
 
 
 def _table_with_places(places: list[str], headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Format a status table, with a failure domain column unless all rows share one unlabelled host."""
+    """Format a status table. Add a column with each node's location (`place`), unless all nodes are on one
+    host and have no configured location."""
     if len(set(places)) <= 1 and not any(map(is_configured, places)):
         return output.table(headings, rows)
     placed = ((*row, place or "-") for row, place in zip(rows, places, strict=True))
@@ -362,7 +364,8 @@ class StatusWatch:
                 self._show_until_key_changes(client, show)
 
     def _show_until_key_changes(self, client: "Client", show: Callable[[str], None]) -> None:
-        """Show reports until a poll fails and the key file has a new key, as after `dws keys rotate`."""
+        """Show the cluster status repeatedly. Return when a poll fails and the client's key has changed on
+        disk, as after `dws keys rotate`, so that the caller can reconnect with the new key."""
         while True:
             sent_at, replied_at = self._clock(), self._replied_at
             show(self.report(client))
@@ -416,16 +419,17 @@ Examples:
 def why(session: Session, /, name: str) -> None:
     """Show which server would serve a page, and why.
 
-    A server's download load is rtt + (waiting + assigned) × service time / workers, where rtt is its
-    round-trip time. `waiting` estimates the requests queued at the server, and `assigned` the unfinished
-    requests that the balancer has sent there since the server's last report.
+    A server's `load` estimates how long a read would take: rtt + (waiting + assigned) × service / workers.
+    `rtt` is its round-trip time, `service` its time per request, and `workers` the requests that it handles
+    at once. `waiting` estimates the requests queued at the server, and `assigned` the unfinished requests
+    that the balancer has sent there since the server's last report.
 
     The least-load policy picks the server with the lowest load among the live servers that store the page.
     Round-trip times under 10 ms count as equal, so the chosen server may show a slightly higher load than
     another. If several are idle, the policy picks the one that has been idle longest.
 
     With --place, the nearest server is preferred unless it is much busier (see the near_s setting). The
-    upload load decides where new pages are stored.
+    `upload load` column does not affect reads: it is a separate score that decides where new pages go.
     """
     check_name(name)
     others = candidates(name) + candidates(f"{name}/")

@@ -87,7 +87,9 @@ def _hidden_pages(client: "Client", status: ClusterStatus) -> dict[str, str]:
 
 
 def _site_findings(session: Session, status: ClusterStatus) -> list[Finding]:
-    """Check the sites' rule files and releases, and app prefixes. A check that fails becomes a notice."""
+    """Return the `dws doctor` findings for invalid `_headers` and `_redirects` files, URL prefixes reserved
+    for absent apps, and deployed sites that lack files. If a request fails, return only a notice about that.
+    """
     if status.log or not status.pages:
         return []
     sites = session.settings.get("sites")
@@ -165,10 +167,8 @@ def _probe_http(url: str, probe: ServerProbe) -> None:
 
 
 def _connection(url: str) -> http.client.HTTPConnection:
-    """Return an HTTP or HTTPS connection to `url` that trusts the certificate the server presents.
-
-    Python exposes the validity dates only of trusted certificates. The issuer and host name are not checked,
-    which is safe because nothing secret is sent.
+    """Return an HTTP or HTTPS connection to `url`. With HTTPS, accept a certificate from any issuer and for
+    any host name, so that `dws doctor` can read its expiry date. This is safe because nothing secret is sent.
     """
     parts = urlsplit(url)
     host = parts.hostname or ""
@@ -178,6 +178,8 @@ def _connection(url: str) -> http.client.HTTPConnection:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    # Python exposes the validity dates only of trusted certificates, so trust the one that the server
+    # presents.
     context.load_verify_locations(cadata=ssl.get_server_certificate((host, port), timeout=_HTTP_TIMEOUT_S))
     return http.client.HTTPSConnection(host, port, timeout=_HTTP_TIMEOUT_S, context=context)
 

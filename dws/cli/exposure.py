@@ -61,7 +61,7 @@ def review(
 
 
 def warn_of_kept(names: Iterable[str], to: str) -> None:
-    """Warn that `put --delete` keeps stored dotfiles, since users may expect --no-hidden to remove them."""
+    """Warn that `put --delete --no-hidden` does not remove the dotfiles that are already in the cluster."""
     if hidden := _hidden(names, to):
         output.warn(f"previously stored hidden pages are kept: {_listed(hidden)}; remove them with dws rm -r")
 
@@ -80,7 +80,7 @@ def is_interactive() -> bool:
 
 
 def _hidden(names: Iterable[str], to: str) -> list[str]:
-    """Return the hidden files and topmost hidden directories in `names`, ignoring dots in the prefix `to`."""
+    """Return the dotfiles and outermost dot-directories in `names`, looking only below the folder `to`."""
     start = len(to.rstrip("/"))
     return sorted({name[: found.end()] for name in names if (found := _HIDDEN.search(name, start))})
 

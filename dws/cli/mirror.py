@@ -53,7 +53,7 @@ class Difference(NamedTuple):
     def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
         """Remove the stored pages in `names` that have no local file, and return how many were removed.
 
-        `warning_start` begins the warning that is printed after a failure, and says which files were stored.
+        If that fails, print a warning that begins with `warning_start`, such as "all files were stored, but".
         """
         versions = {record.name: record.version for record in self.surplus if record.name in names}
         if not versions:

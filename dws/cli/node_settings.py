@@ -22,7 +22,7 @@ Values = dict[str, Any]
 def node_options(role: str) -> Callable[[_Command], _Command]:
     """Return a decorator that adds the setting flags of one kind of node, such as a gateway, to a command.
 
-    The flags' values are stored in the Session. Only `--set` is passed to the command, as `pairs`.
+    The command function gets the `--set KEY=VALUE` flags as `pairs`, and reads all others from the Session.
     """
     settings = [*declared_for(role), *map(config_setting, CONFIG_FLAGS)]
     if role == CLUSTER:
@@ -51,7 +51,8 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
 
 
 def _cluster_table(setting: Setting) -> str:
-    """Return the dws.toml table from which a cluster reads a setting. Shared ones come from the gateway's."""
+    """Return the node type whose `[serve.TYPE]` table in dws.toml supplies a setting to `dws cluster run`. If
+    gateways and other nodes both have the setting, the gateway's table is used."""
     return "gateway" if "gateway" in setting.roles else setting.roles[0]
 
 
@@ -69,7 +70,8 @@ def check_http_files(values: Values) -> None:
 
 
 def build(kind: type[_Struct], values: Mapping[str, Any], **overrides: object) -> _Struct:
-    """Create a settings structure from the values that match its fields. None selects a field's default."""
+    """Create the struct `kind`, filling each field from the same key in `overrides` or `values`. Other keys
+    are ignored, and a field whose value is None or missing keeps its default."""
     fields = {**values, **overrides}
     if "access_log" in values:
         fields["access_log"] = AccessLogSettings(values["access_log"], values["trust_proxy"])

@@ -131,8 +131,8 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 class ProgressBar:
     """A progress bar on stderr, usable as a client's `on_progress` callback. It is shown only on a terminal.
 
-    For work that takes several client calls, `shift_pages` and `shift_bytes` count the work already done, and
-    `pages` and `total_bytes` replace the totals that each call reports.
+    To show several client calls in one bar, pass their overall totals as `pages` and `total_bytes`. Before
+    each call, set `shift_pages` and `shift_bytes` to the amount that the earlier calls transferred.
     """
 
     def __init__(self, label: str, *, pages: int | None = None, total_bytes: int | None = None) -> None:

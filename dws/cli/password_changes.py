@@ -1,7 +1,7 @@
-"""Find the pages that a put must replace or remove before it stores its `_headers` files.
+"""Keeps `dws put` from exposing old, password-protected pages when the same upload removes the password.
 
-`_headers` files are normally stored first (see `dws.sdk.write_order`). If a new version drops a password,
-that would expose the old content of the pages that the same command is about to replace or remove.
+Basic-Auth passwords are set in `_headers` files, which are normally stored first (see `dws.sdk.write_order`).
+This module finds the pages that must be replaced or removed even earlier, while they are still protected.
 """
 
 from collections.abc import Collection, Sequence
@@ -24,10 +24,10 @@ _PUT_TIMEOUT_S: Final = 60.0
 
 
 def losing_protection(session: Session, plan: Sequence[PlannedFile], removed: Collection[str]) -> set[str]:
-    """Return the pages to replace or remove first, so that a new `_headers` file exposes no old content.
+    """Return the pages that an upload must replace or remove before it stores its new `_headers` files.
 
-    These are the uploaded files that lose their password, and the removed pages that a new user could read. A
-    file whose password is only changed is not among them: its new content must not get the old password.
+    Those files set Basic-Auth passwords. Storing them first would expose the old content of pages that lose
+    their password, and would let newly added users read pages that are about to be removed.
     """
     planned = {file.name: _read_file(file) for file in plan if is_headers_file(file.name)}
     if not planned:
@@ -41,6 +41,8 @@ def losing_protection(session: Session, plan: Sequence[PlannedFile], removed: Co
         if (old := auth_rule_for(name, before)) is None:
             continue
         new = auth_rule_for(name, after)
+        # A replaced page whose password only changes must wait, or the old password would open its new
+        # content.
         if new is None or (name in removed and _admits_more(new, old)):
             found.add(name)
     return found
@@ -58,8 +60,8 @@ def _read_file(file: PlannedFile) -> Passwords:
 def _read_stored(client: "Client", names: Collection[str]) -> AuthFiles:
     """Read the Basic-Auth passwords from the named `_headers` files in the cluster, skipping missing files.
 
-    As at a gateway, a file that is too large or unreadable blocks access to its folder. It does not fail the
-    put, which may be the one that repairs it.
+    A file that is too large or unreadable counts as "deny everyone", which is also how gateways treat it. It
+    raises no error, because the current upload may be the one that repairs the file.
     """
     pages = [page for page in client.stat(sorted(names)) if page]
     passwords = {page.record.name: Passwords.closed("it cannot be read") for page in pages}

@@ -52,8 +52,7 @@ _EXIT_CODES = "\n".join(f"  {code:>3}  {meaning}" for code, meaning in exits.MEA
 
 
 class _Outline(click.Group):
-    """A group of placeholder commands that have only a summary, for listing commands without importing them.
-    """
+    """A stand-in for the `dws` command group that lists the subcommands without importing their modules."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)

@@ -22,7 +22,7 @@ _REPAIR: Final = (
 
 
 def check_releases(client: "Client") -> Iterator[Finding]:
-    """Yield a problem for each incomplete site, and a notice if some sites could not be checked."""
+    """Yield a `dws doctor` finding for each deployed site that lacks files or could not be checked."""
     deadline = time.monotonic() + _CHECK_MAX_S
     try:
         for record in client.list():

@@ -73,9 +73,10 @@ def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
 
 
 def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new: bool) -> None:
-    """Warn after a deploy if one site is nested in another and hides its files. Errors become warnings.
+    """After a deploy, warn if an inner site, such as /a/b/, hides the files of an outer site, such as /a/.
 
-    An enclosing site is reported only on the first deploy of `site` (`is_new`).
+    If `site` is the inner one, warn only on its first deploy (`is_new`). A failed check also prints a
+    warning.
     """
     try:
         for other, _ in _deployed(client, _states_above(client, names)):
@@ -105,7 +106,7 @@ def note_active_release(client: "Client", names: Iterable[str]) -> None:
 def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> str:
     """Return the name of the stored page that visitors get when they request `name`.
 
-    Raise NotFound if the site's release lacks the file. The error suggests the first of `others` that exists.
+    Raise NotFound if `name` is in a deployed site that lacks it. `others` are candidates for "did you mean".
     """
     nearest = next(_deployed(client, _states_above(client, [name, *others])), None)
     if nearest is None:
@@ -135,8 +136,8 @@ def _stored_as(client: "Client", site: str, state: SiteState, release: Release, 
 
 
 def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
-    """Find the deployed sites that contain `names`. Return the page that lists each site's releases,
-    innermost site first."""
+    """Look in the parent folders of `names` for deployed sites. Return the names of the internal pages that
+    hold those sites' release lists, deepest folder first."""
     folders = set()
     for name in filterfalse(is_in_releases, names):
         while name and (name := name.rpartition("/")[0]) not in folders:
@@ -146,7 +147,8 @@ def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
 
 
 def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, SiteState]]:
-    """Yield the prefix and release list of each of these sites that serves a deployed release."""
+    """Read the named pages, each of which holds one site's list of releases. Yield (site prefix, list) for
+    the sites whose visitors currently get a release made by `dws deploy`."""
     for name in states:
         if (state := read_state(client.get(name))).hides_pages:
             yield site_of(name), state

@@ -99,7 +99,7 @@ def deploy(
 
 
 def _report(session: Session, site: str, state: SiteState, new: Release | None, run: Deploy) -> None:
-    """Print the result of a deploy. `new` is None if the active release already has the same files."""
+    """Print the result of a deploy. `new` is the release that it created, or None if nothing changed."""
     made = new or state.current
     assert made is not None
     fields = _release_json(session, site, state, made)

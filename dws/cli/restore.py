@@ -45,7 +45,7 @@ class PlannedRestore(Struct):
 
     Attributes:
         version: The version that the page must have in the cluster to be replaced.
-        state: If the page lists a site's releases: the backup's list merged with the cluster's, to be stored.
+        state: Only for a page that holds a site's release list: the list to store instead of the backup's.
         has_other_settings: The cluster has the same content with another expiry, copy count or content type.
     """
 
@@ -81,17 +81,17 @@ def restore(
 ) -> int:  # fmt: skip
     """Restore pages from a backup.
 
-    Missing pages are restored with their content type, modification time and number of copies. Pages whose
-    content has changed are kept and cause exit code 5, unless --overwrite replaces them. Pages that are not
-    in the backup are never removed.
+    Missing pages are restored with their content type, modification time and number of copies. Pages that
+    have changed since the backup are left alone and cause exit code 5, unless --overwrite replaces them.
+    Pages that are not in the backup are never removed.
 
     Pages that were put with --keep get their original expiry. Pages that have already expired are skipped.
 
     With --overwrite, each site returns to the release that was active in the backup, and keeps its later
-    releases. Pages with unchanged content get back their expiry, number of copies and content type, which a
-    rebuild of the catalog can lose.
+    releases. Pages with unchanged content also get back their expiry, number of copies and content type,
+    which can be lost when the balancer is started with --rebuild.
 
-    The exit code is also 5 if a deployed site is incomplete, in the backup or after the restore.
+    The exit code is also 5 if a deployed site lacks files, in the backup or after the restore.
     """
     archive = Archive(directory)
     if lists:
@@ -134,7 +134,8 @@ def _is_within(prefixes: Sequence[str], name: str) -> bool:
 
 
 def _warn_of_loss(archive: Archive, backup: str) -> None:
-    """Warn if the backup to restore has lost most pages, and name the last backup that passed this check."""
+    """Warn if `backup` lacks over half of the pages of the last good backup, and suggest restoring that one.
+    """
     baseline = archive.baseline()
     try:
         if baseline != backup and baseline in archive.backups():
@@ -145,7 +146,7 @@ def _warn_of_loss(archive: Archive, backup: str) -> None:
 
 
 def _check_sites(client: "Client", sites: Iterable[str]) -> Iterator[IncompleteSite]:
-    """Yield the sites that are incomplete in the cluster, and warn of those that cannot be read now."""
+    """Yield the deployed sites whose releases lack files in the cluster. Warn if one cannot be checked."""
     for site in sites:
         try:
             if found := check_site(client, site):
@@ -155,7 +156,7 @@ def _check_sites(client: "Client", sites: Iterable[str]) -> Iterator[IncompleteS
 
 
 def _warn_of_sites(sites: Iterable[IncompleteSite], where: str) -> set[str]:
-    """Print a warning for each incomplete site, and return their prefixes."""
+    """Print a warning for each of these sites, whose releases lack files, and return the sites' prefixes."""
     prefixes = set()
     for site, reason in sites:
         output.warn(f"site {released.site_text(site)} is incomplete in {where}: {reason}")
@@ -216,8 +217,8 @@ class _Restorer:
         return plan
 
     def _plan_settings(self, entry: BackupEntry, record: Record) -> PlannedRestore:
-        """Decide how to restore a page whose content is unchanged but whose expiry, copies or type may
-        differ."""
+        """Plan the restore of a page whose content matches the backup: leave it alone or, with --overwrite,
+        give it back the expiry, copy count and content type that it has in the backup."""
         settings = (record.expires, record.copies, record.content_type)
         if settings == (entry.expires, entry.copies, entry.content_type):
             return PlannedRestore(entry, SAME)
@@ -230,13 +231,15 @@ class _Restorer:
 
     @cached_property
     def _rebuild_epoch(self) -> int:
-        """The value of the balancer's start counter ("epoch") at the last catalog rebuild, which makes the
-        counter jump. A page version includes this counter, so a lower value shows that the page predates the
-        rebuild."""
+        """The first epoch (balancer start number) since the balancer's metadata was last rebuilt, or 0.
+
+        Each page version contains an epoch, so a page with a lower one was written before that rebuild.
+        """
         return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
     def _plan_state(self, entry: BackupEntry, version: int) -> PlannedRestore:
-        """Decide how to restore the page that lists a site's releases, if it has changed since the backup."""
+        """Plan the restore of a site's release list that has changed since the backup. With --overwrite, the
+        release that was active in the backup becomes active again, and newer releases are kept."""
         try:
             saved = read_state(self._archive.read(entry.digest))
             state = read_state(self._client.get(entry.name))
@@ -279,7 +282,8 @@ class _Restorer:
         return plan
 
     def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, Any]]:
-        """Yield the name and content of each page to store. Mark damaged pages and warn about them."""
+        """Yield the name and content of each page to upload. If the backup's copy of a page is corrupt, print
+        a warning instead and set the page's action to DAMAGED."""
         for page in plan:
             if page.action not in (STORE, EXPIRE):
                 continue

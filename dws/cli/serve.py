@@ -34,7 +34,7 @@ _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=Tru
 
 
 def _child_options(command: _Command) -> _Command:
-    """Add the arguments that a node passes to the internal commands that run its child processes."""
+    """Add SETTINGS, --log-level and --lifeline to an internal command that runs a node's child process."""
     return click.argument("settings")(click.option("--log-level", default="info")(_lifeline_option(command)))
 
 

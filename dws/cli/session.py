@@ -56,8 +56,9 @@ class Session:
 
     @property
     def gateway(self) -> str:
-        """The gateway URL for `dws deploy` and related commands, or "" to use the balancer (as with `-b`)."""
+        """The URL of the HTTP gateway to deploy through, or "" to connect directly to the balancer."""
         flag = self.flags.get("gateway")
+        # An explicit -b overrides a gateway from the environment or dws.toml.
         url: str = "" if flag is None and "balancer" in self.flags else self.settings.get("gateway", flag)
         return url
 

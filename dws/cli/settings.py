@@ -85,7 +85,7 @@ class Settings:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from None
 
     def of(self, role: str) -> Self:
-        """Return the settings for one kind of node: `[serve.ROLE]` in dws.toml overrides `[serve]`."""
+        """Return the settings for a node type. For "gateway", `[serve.gateway]` overrides `[serve]`."""
         own = copy.copy(self)
         own._role = role
         return own
@@ -119,8 +119,8 @@ class Settings:
         return bool(self._environ.get(SETTINGS[key].variable)) or key in self._table
 
     def own(self, key: str) -> Any:
-        """Return a setting's value from the `[serve.ROLE]` table of dws.toml only, or None if it is not
-        there."""
+        """Return a setting from this node type's own table in dws.toml, such as `[serve.gateway]`, or None.
+        Do not fall back to the shared `[serve]` table."""
         return self._table.get(_with_role(key, self._role))
 
     def config(self, flags: Mapping[str, Any], pairs: tuple[str, ...] = ()) -> Config:
@@ -135,7 +135,7 @@ class Settings:
 
 
 def _with_role(key: str, role: str) -> str:
-    """Return the key in a role's own table, such as `serve.gateway.port` for `serve.port`."""
+    """Insert a node type into a dws.toml key: `serve.port` and `gateway` give `serve.gateway.port`."""
     return key.replace("serve.", f"serve.{role}.", 1) if role else key
 
 
@@ -163,7 +163,7 @@ def _is_file(path: Path) -> bool:
 
 
 def _parsed(setting: Setting, value: Any, source: str) -> Any:
-    """Parse a value. It is converted to text first, so that all sources get the same validation."""
+    """Parse a setting's value via text, so that flags, variables and dws.toml are all validated alike."""
     try:
         return setting.parse(as_text(value))
     except ValueError as error:

@@ -1,7 +1,7 @@
 """Checks of the `_headers` and `_redirects` files of sites, both before upload and in the cluster.
 
-Each gateway has its own list of site prefixes. This module knows only the local `sites` setting, so its
-findings about a file outside those prefixes are worded as conditional.
+Which folders are site roots is configured on each gateway, and this module sees only the local `sites`
+setting. A file outside those folders may still be used by some gateway, so its warnings allow for that.
 """
 
 import re
@@ -71,7 +71,8 @@ def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]
 
 
 def as_line(finding: Finding) -> str:
-    """Format a finding as a warning for `dws put`. The obvious remedy for an invalid line is omitted."""
+    """Format a problem in a `_headers` or `_redirects` file as a one-line warning for `dws put`."""
+    # The remedy for a syntax error is obvious, so it is left out.
     advice = "" if finding.code == "rules-unusable" else f"; {finding.next}"
     return printable(f"{finding.where}: {finding.text}{advice}")
 

@@ -52,7 +52,8 @@ class TracePrinter:
         self.trace.began = time.monotonic()
 
     def end(self) -> None:
-        """Print the trace rows that were held back while shortening the output."""
+        """Print the last rows of the trace, which are still buffered by the filter that omits repetitive
+        rows."""
         for step in self._elision.rest() if self._elision is not None else ():
             self._show(step)
 

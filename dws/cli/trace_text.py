@@ -77,7 +77,7 @@ def _frames(step: TraceStep) -> str:
 
 
 def _pattern(step: TraceStep) -> str:
-    """Return the `dws trace` column that shows a row's role: request, reply time, timeout or bytes in flight.
+    """Return a short label for one message in `dws trace`, such as `request`, `reply: 1.20 ms` or `expired`.
     """
     if step.kind == EXPIRED:
         return "expired"

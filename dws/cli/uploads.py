@@ -94,8 +94,8 @@ def put(
     match --exclude or --no-hidden, and the page named PREFIX itself. With --dry-run, it lists the pages that
     would be stored, left unchanged and removed.
 
-    _headers files are stored first and removed last. If a changed _headers file drops a password, the pages
-    that it protected are replaced or removed before that file is stored.
+    _headers files, which can set Basic-Auth passwords, are stored first and removed last. If the upload takes
+    a password off some pages, those are replaced or removed first, so their old content is never public.
     """
     if "/" in paths[1:]:
         raise click.UsageError("/ as a source would upload every file on this host; did you mean --to /?")
@@ -142,8 +142,9 @@ def _apply(
     condition: int | None,
     options: dict[str, Any],
 ) -> dict[str, Any]:
-    """Upload the files and remove the pages that --delete selected. Pages that lose a password go first."""
+    """Upload the files, remove the pages that --delete selected, and return a summary of the result."""
     surplus = {record.name for record in change.surplus} if change else set()
+    # Pages whose Basic-Auth password this upload removes go first, so that their old content is never public.
     # With --if-absent, nothing is replaced or removed.
     first = set() if condition == ABSENT else password_changes.losing_protection(session, plan, surplus)
     if change is None:

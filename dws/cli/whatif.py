@@ -171,7 +171,8 @@ def _row(outcome: "PolicyResult") -> tuple[str, ...]:
 
 
 def _warnings(findings: "StudyResult") -> list[str]:
-    """Return warnings about conditions that make the study's results misleading."""
+    """Return warnings if a `dws sim whatif` simulation was overloaded or too short to give reliable results.
+    """
     study = findings.study
     warnings = []
     if findings.holders_needed > study.copies:
