@@ -1009,8 +1009,7 @@ class ManifestPage(_Message, tag="manifest-page"):
 
 
 class Changes(_Message, tag="changes"):
-    """A balancer's request for a web server's log of stored and deleted pages, after log entry number
-    `since`."""
+    """A balancer's request for a web server's log of stored and deleted pages, after entry `since`."""
 
     incarnation: U64
     since: Count
@@ -1034,10 +1033,8 @@ class Verify(_Message, tag="verify"):
 
 
 class Verified(_Message, tag="verified"):
-    """A web server's result of checking pages on disk. `good` and `damaged` hold indexes into the request.
-
-    Damaged pages no longer count as replicas. Pages that it lacks or could not read are in neither field.
-    """
+    """A web server's result of checking pages on disk. `good` and `damaged` hold indexes into the request,
+    and omit pages that it lacks or could not read. Damaged pages no longer count as replicas."""
 
     good: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
     damaged: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
@@ -1099,10 +1096,8 @@ class Visits(_Message, tag="visits"):
 
 
 class Counted(_Message, tag="counted"):
-    """A web server's acknowledgement of a traffic report from the process that serves HTTP for it.
-
-    `number` is the web server's number in the cluster, or -1 if it has not registered with the balancer.
-    """
+    """A web server's acknowledgement of a traffic report from the process that serves HTTP for it. `number`
+    is the web server's number in the cluster, or -1 if it has not registered with the balancer."""
 
     number: Annotated[int, Meta(ge=-1, le=65_535)]
     epoch: Epoch
@@ -1183,8 +1178,7 @@ class AppBeat(_Message, tag="app-beat"):
 
 
 class Apps(_Message, tag="apps"):
-    """A request for the balancer's list of app processes. `table` is the version of the sender's cached list.
-    """
+    """A request for the balancer's list of app processes. `table` is the version of the cached list."""
 
     table: U64 = 0
 
@@ -1205,8 +1199,7 @@ class AppsAre(_Message, tag="apps-are"):
     current.
 
     `settled` is False if the balancer has just started and may not know all processes yet. `reserved` lists
-    URL prefixes where stored pages must not be served, even while the app is down (None from older
-    balancers).
+    URL prefixes where no stored page is served, even while the app is down (None from older balancers).
     """
 
     table: U64
@@ -1248,9 +1241,7 @@ class AppRequest(_Message, tag="app-request"):
 
 class AppGo(_Message, tag="app-go"):
     """A gateway's or web server's go-ahead for an app to run an HTTP request that the app has only queued.
-
-    Until it sends this, the sender can safely retry the request on another app process.
-    """
+    Until it sends this, the sender can safely retry the request on another app process."""
 
     call: U64
 
@@ -1319,9 +1310,7 @@ class AppTalk(_Message, tag="app-talk"):
 
 class AppTold(_Message, tag="app-told"):
     """An app process's reply to a long poll by a gateway or web server, with all pending messages for it.
-
-    `busy` reports the app's load: how many requests from other gateways and web servers it is handling.
-    """
+    `busy` is the app's load: how many requests from other gateways and web servers it is handling."""
 
     items: list[AppHeld | AppRefused | AppHead | AppTaken | AppPart]
     busy: Count

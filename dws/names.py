@@ -157,8 +157,7 @@ def page_key(name: str) -> bytes:
 
 
 def bucket_of(version: int) -> int:
-    """Return which of the 256 separately checksummed buckets of a web server's page list holds this version.
-    """
+    """Return which of the 256 checksummed buckets of a web server's page list holds this page version."""
     # Pages uploaded together share a version and so a bucket. Successive uploads cycle through all buckets.
     return version & _BUCKET_MASK
 

@@ -88,8 +88,7 @@ class PageReading:
         return self._pieces.is_asked
 
     def lost(self) -> None:
-        """Give up on this download's unanswered read requests, so that they are sent again to another
-        replica."""
+        """Give up on this download's unanswered requests, so that they are resent to another replica."""
         self._pieces.lost()
 
     def came(self, read: Read, data: Chunk, source: int) -> None:

@@ -73,8 +73,7 @@ class ReleaseManifest(Struct, frozen=True):
     parts: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=_PARTS_MAX)]
 
     def part_of(self, path: str) -> bytes:
-        """Return the content hash of the shard to look `path` up in. A release's file list is sharded by
-        path."""
+        """A release's file list is sharded by path. Return the content hash of the shard for `path`."""
         return self.parts[_part_index(path, len(self.parts))]
 
 

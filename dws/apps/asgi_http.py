@@ -99,8 +99,7 @@ class HttpCall(AppResponseWriter):
             await asyncio.sleep(0)  # let other requests run, even if this client is fast
 
     def _ignore(self, part: bytes) -> None:
-        """Discard body data sent after the response ended. Raise ClientDisconnected if the app keeps sending.
-        """
+        """Discard body data sent after the response ended. Raise ClientDisconnected if it keeps coming."""
         if part:
             self.send(part)
         self._ignored += 1

@@ -88,8 +88,7 @@ def _hidden_pages(client: "Client", status: ClusterStatus) -> dict[str, str]:
 
 def _site_findings(session: Session, status: ClusterStatus) -> list[Finding]:
     """Return the `dws doctor` findings for invalid `_headers` and `_redirects` files, URL prefixes reserved
-    for absent apps, and deployed sites that lack files. If a request fails, return only a notice about that.
-    """
+    for absent apps, and deployed sites that lack files. A failed request yields only a notice."""
     if status.log or not status.pages:
         return []
     sites = session.settings.get("sites")
@@ -178,8 +177,7 @@ def _connection(url: str) -> http.client.HTTPConnection:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    # Python exposes the validity dates only of trusted certificates, so trust the one that the server
-    # presents.
+    # Python exposes validity dates only of trusted certificates, so trust the one presented.
     context.load_verify_locations(cadata=ssl.get_server_certificate((host, port), timeout=_HTTP_TIMEOUT_S))
     return http.client.HTTPSConnection(host, port, timeout=_HTTP_TIMEOUT_S, context=context)
 

@@ -41,8 +41,7 @@ def losing_protection(session: Session, plan: Sequence[PlannedFile], removed: Co
         if (old := auth_rule_for(name, before)) is None:
             continue
         new = auth_rule_for(name, after)
-        # A replaced page whose password only changes must wait, or the old password would open its new
-        # content.
+        # A page whose password only changes must wait, or the old password would open its new content.
         if new is None or (name in removed and _admits_more(new, old)):
             found.add(name)
     return found

@@ -75,8 +75,7 @@ def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
 def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new: bool) -> None:
     """After a deploy, warn if an inner site, such as /a/b/, hides the files of an outer site, such as /a/.
 
-    If `site` is the inner one, warn only on its first deploy (`is_new`). A failed check also prints a
-    warning.
+    If `site` is the inner one, warn only on its first deploy (`is_new`). Also warn if the check fails.
     """
     try:
         for other, _ in _deployed(client, _states_above(client, names)):

@@ -134,8 +134,7 @@ def _is_within(prefixes: Sequence[str], name: str) -> bool:
 
 
 def _warn_of_loss(archive: Archive, backup: str) -> None:
-    """Warn if `backup` lacks over half of the pages of the last good backup, and suggest restoring that one.
-    """
+    """Warn if `backup` lacks over half of the pages of the last good backup, and suggest that one."""
     baseline = archive.baseline()
     try:
         if baseline != backup and baseline in archive.backups():
@@ -231,10 +230,8 @@ class _Restorer:
 
     @cached_property
     def _rebuild_epoch(self) -> int:
-        """The first epoch (balancer start number) since the balancer's metadata was last rebuilt, or 0.
-
-        Each page version contains an epoch, so a page with a lower one was written before that rebuild.
-        """
+        """The epoch (count of balancer starts) to which the last rebuild of the balancer's database jumped,
+        or 0. A page whose version contains a lower epoch was written before that rebuild."""
         return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
     def _plan_state(self, entry: BackupEntry, version: int) -> PlannedRestore:

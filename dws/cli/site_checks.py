@@ -1,7 +1,7 @@
 """Checks of the `_headers` and `_redirects` files of sites, both before upload and in the cluster.
 
-Which folders are site roots is configured on each gateway, and this module sees only the local `sites`
-setting. A file outside those folders may still be used by some gateway, so its warnings allow for that.
+Each gateway configures which folders are site roots, and this module sees only the local `sites` setting. So
+it reports a file outside those folders as having no effect "unless a gateway has a site there".
 """
 
 import re

@@ -52,8 +52,7 @@ class TracePrinter:
         self.trace.began = time.monotonic()
 
     def end(self) -> None:
-        """Print the last rows of the trace, which are still buffered by the filter that omits repetitive
-        rows."""
+        """Print the trace's last rows, which the filter for repetitive rows is still buffering."""
         for step in self._elision.rest() if self._elision is not None else ():
             self._show(step)
 

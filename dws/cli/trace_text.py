@@ -77,8 +77,7 @@ def _frames(step: TraceStep) -> str:
 
 
 def _pattern(step: TraceStep) -> str:
-    """Return a short label for one message in `dws trace`, such as `request`, `reply: 1.20 ms` or `expired`.
-    """
+    """Return a message's label in `dws trace`, such as `request`, `reply: 1.20 ms` or `expired`."""
     if step.kind == EXPIRED:
         return "expired"
     if step.kind == LATE:

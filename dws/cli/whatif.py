@@ -171,8 +171,7 @@ def _row(outcome: "PolicyResult") -> tuple[str, ...]:
 
 
 def _warnings(findings: "StudyResult") -> list[str]:
-    """Return warnings if a `dws sim whatif` simulation was overloaded or too short to give reliable results.
-    """
+    """Return warnings if a `dws sim whatif` simulation was overloaded or too short to be reliable."""
     study = findings.study
     warnings = []
     if findings.holders_needed > study.copies:
