@@ -4,7 +4,7 @@ The command lists the pages, and then saves each one whole, in the version that 
 The backup is a point-in-time snapshot only if no page changed during the listing. Listing is cheap, so it is
 tried up to `_ROUNDS_MAX` times to get such a snapshot.
 
-A site published with `dws deploy` is always saved consistently: the page that lists its releases ("state") is
+A site published with `dws deploy` does not need a snapshot: the page that lists its releases ("state") is
 saved with all files and file lists ("blobs") of those releases, even those that the listing missed.
 """
 
