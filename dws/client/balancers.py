@@ -1,12 +1,12 @@
 """Client-side tracking of which balancer is the leader, and of how to reach it.
 
-A relay is a standby balancer that forwards requests to a leader that the client cannot reach. Send each
-request to the endpoint `asked`, in the form that `wrapped` returns. After SILENT_S without a reply, send
-`probes` every PROBE_S. Pass their replies to `answered`, and also any Error whose `leader` field is set.
+After SILENT_S without a reply, the client pings all balancers every PROBE_S. A silent balancer may be busy,
+or delaying its reply until a write finishes. So the client switches only to a balancer that claims leadership
+or, if a ping goes unanswered, to a relay: a standby that forwards requests to the leader. Relaying doubles
+the number of messages, so the client retries the direct route every DIRECT_RETRY_S.
 
-A silent balancer may be busy or waiting on purpose. So the client switches only to a balancer that claims
-leadership or, if a Ping goes unanswered, to a relay that can reach the leader. Relaying doubles the number of
-messages, so the client retries the direct route every DIRECT_RETRY_S.
+This module does no I/O. Its user sends each request to `asked`, encoded by `wrapped`, sends the pings from
+`probes`, and passes their replies and any Error that names a leader to `answered`.
 """
 
 from collections.abc import Sequence
@@ -57,7 +57,7 @@ class LeaderTracker:
 
     @property
     def asked(self) -> str:
-        """Where to send requests: the leader, or a standby balancer that forwards them to the leader."""
+        """The endpoint for balancer requests: the leader, or a standby balancer that forwards to it."""
         return self.relay or self.endpoint
 
     def wrapped(self, request: Any, timeout_s: float) -> Any:
@@ -83,22 +83,22 @@ class LeaderTracker:
         return probes
 
     def direct_probes(self, now: float) -> list[tuple[str, Ping | Relay]]:
-        """Return the pings that test whether the leader is directly reachable again. Call on every send."""
+        """While a standby forwards our requests to the leader, return periodic pings to try a direct route.
+        """
+        # Callers check this on every send.
         if not self.relay or now < self._direct_retry_at:
             return []
         self._direct_retry_at = now + DIRECT_RETRY_S
         return [(self.endpoint, Ping()), (self.relay, Ping())]
 
     def late(self) -> None:
-        """Record that a request to the current balancer timed out."""
+        """Record a balancer timeout, after which the client accepts a leader with an older election term."""
         self._has_timed_out = True
 
     def answered(self, endpoint: str, answer: Any, look: Ping | Relay | None = None) -> bool:
-        """Update which balancer is presumed to lead, from the reply to a ping or an error that names a
-        leader.
+        """Update which balancer is presumed to lead, from a ping reply or an error that names a leader.
 
-        Return True if the client switched balancers, in which case all pending requests must be resent. A
-        switch after an error returns False, because each failed request is retried after its `retry_s`.
+        Return True if a ping reply made the client switch balancers, so all pending requests must be resent.
         """
         if type(look) is Relay:
             return self._on_relayed_reply(endpoint, answer)
@@ -107,10 +107,12 @@ class LeaderTracker:
         if type(answer) is Error and answer.leader is not None:
             self._on_standby_reply(endpoint, answer.leader)
             self.why_leaderless = "" if answer.leader else answer.text
+        # Even after a switch, nothing needs resending: each failed request has its own retry (`retry_s`).
         return False
 
     def _on_relayed_reply(self, endpoint: str, answer: Any) -> bool:
-        """Handle the leader's ping reply, forwarded by a standby balancer. Return True if we now use it."""
+        """Route requests via the standby `endpoint` if it forwarded a ping to the leader. Return True if so.
+        """
         leader = self._leader_by_standby.get(endpoint)
         if type(answer) is not Pong or leader is None or not self._has_pinged or self._is_stale(answer.epoch):
             return False

@@ -1,7 +1,7 @@
 """Operations that look up pages and read batches of small pages, with retries and failover.
 
-If a replica is slow, down or corrupt, the read moves to the next one. When a page has no replica left, all
-names are looked up again, so that the result never mixes two states of the catalog.
+If a replica is slow, down or corrupt, the read moves to the next one. When a page has no replica left, the
+balancer is asked again about every page of the read, so that the result is a snapshot of one moment.
 """
 
 from collections import deque
@@ -57,7 +57,7 @@ class Page(Struct, gc=False):
 
 
 class LocatePages(Operation):
-    """Asks the balancer which servers store some pages, and retries while a replica may still come online.
+    """Asks the balancer which servers store some pages. Retries if it expects an offline replica to return.
 
     Cached locations are tried first if they are fresh enough. Subclasses override `located` to read the data.
     """
@@ -144,14 +144,14 @@ class LocatePages(Operation):
         return self.start(now)
 
     def again(self, now: float, why: str) -> list[Send]:
-        """Back off, then look up all pages again, so that the result is still one consistent snapshot."""
+        """Restart a failed read after a backoff. All its pages are located again, to get one snapshot."""
         self.release_links()
         self._last_error = why
         self._round += 1
         return self.pause(now, min(_BACKOFF_MAX_S, _BACKOFF_S * self._round))
 
     def outdated(self, now: float) -> list[Send]:
-        """Repeat the lookup at once because a cached location was stale, without blaming the server."""
+        """Locate the pages again at once, as a cached location was stale. No server is marked as failed."""
         self.release_links()
         return self.start(now)
 
@@ -182,7 +182,7 @@ class _ServerQueue(Struct, gc=False):
 class ReadPages(LocatePages):
     """Reads many small pages. The result is a pair: the content by name, and the pages too large to read.
 
-    The names must be distinct. On a slow link, pages are read in pieces. Any data extends the deadline.
+    The names must be distinct. On a slow link, pages are read in pieces. The timeout restarts on progress.
     """
 
     def __init__(self, directory: Directory, deadline: float, names: list[str]) -> None:

@@ -70,14 +70,15 @@ class Directory:
         self._lines_up: dict[int, Line] = {}
 
     def line(self, server: int) -> Line:
-        """Return the flow-control state for downloads from a server."""
+        """Return the link measurements that limit how many bytes to request from a web server at once."""
         line = self._lines.get(server)
         if line is None:
             line = self._lines[server] = Line()
         return line
 
     def upload_line(self, server: int) -> Line:
-        """Return the flow-control state for uploads to a server, which includes its disk latency."""
+        """Return the link measurements that pace uploads to a web server. They include its disk write time.
+        """
         line = self._lines_up.get(server)
         if line is None:
             line = self._lines_up[server] = Line(_DISK_TIMEOUT_S)
@@ -85,7 +86,8 @@ class Directory:
 
     @property
     def is_near(self) -> bool:
-        """True if past uploads were so fast that the client can send small pages to each replica itself."""
+        """True if an upload link has proved fast enough to send small pages once per replica, not just once.
+        """
         return any(line.piece_bytes >= DIRECT_MAX_BYTES for line in self._lines_up.values())
 
     def learn(self, located: Located) -> None:
@@ -182,14 +184,16 @@ class Operation:
         raise NotImplementedError
 
     def hoped_until(self, tag: Any) -> float:
-        """Return a later deadline for an overdue request if its server is still sending data, else 0."""
+        """Return an extended deadline for the timed-out request `tag` if its server is still active, else 0.
+        """
         return 0.0
 
     def release_links(self) -> None:
-        """Return this transfer's share of each server's flow-control window, once it awaits no replies."""
+        """Free the bandwidth reserved for this transfer for others to use. Call when no replies are pending.
+        """
 
     def resume(self, now: float) -> list[Send]:
-        """Continue the operation after a pause, and return the requests to send."""
+        """Continue the operation when its retry delay has passed, and return the requests to send."""
         return self.start(now)
 
     def tick(self, now: float) -> list[Send]:
@@ -209,7 +213,7 @@ class Operation:
 
     @property
     def waits_for_caller(self) -> bool:
-        """True while the caller must supply or consume data, so that no reply from the cluster is due."""
+        """True while the transfer is blocked on the application's own I/O rather than on the cluster."""
         return False
 
     def wake_at(self) -> float:
@@ -221,7 +225,8 @@ class Operation:
         return TimedOut(f"timed out: {self._why_leaderless}") if is_leaderless else None
 
     def late(self) -> DwsError:
-        """Return the error to report if the deadline passes in the current state."""
+        """Return this operation's timeout error: Unreachable if the balancer is silent, otherwise TimedOut.
+        """
         if not self._heard_balancer or self._asked_balancer:
             return Unreachable("the balancer did not answer")
         return TimedOut("the operation timed out")
@@ -297,7 +302,7 @@ class SimpleRequest(Operation):
 
 
 def _names_in(request: Any) -> int:
-    """Return the number of page names in a request, or the maximum number in its reply."""
+    """Return how many pages a Stat or List request can cover, to scale its timeout. 0 for other requests."""
     match request:
         case Stat(names):
             return len(names)

@@ -47,9 +47,10 @@ class _Sent(Struct):
 
 
 class Outbox:
-    """The send queue of one upload attempt: all `items` except those whose index is in `skip`.
+    """The send queue of one upload attempt, which turns the pages in `items` into data messages.
 
-    `in_pieces` is True if the server accepts partial chunks, which work better on a slow link.
+    `skip` has the indexes of pages not to send. `in_pieces` allows messages smaller than a chunk, which suit
+    a slow link but need the server's support.
     """
 
     def __init__(
@@ -89,7 +90,7 @@ class Outbox:
         return self._serial
 
     def described(self) -> list[tuple[int, PutItem, int, bytes]]:
-        """Return (index, item, size, digest) for every page to commit."""
+        """Return (index in the batch, PutItem, final size, digest) for every page that was not skipped."""
         return [
             (index, self._items[index], self._sizes.get(index, self._items[index].size), self._digest(index))
             for index in self._to_send
@@ -191,12 +192,13 @@ class Outbox:
         return have < last.offset and have < self._acknowledged.get(last.page, 0)
 
     def acknowledged(self, serial: int, have: int) -> bool:
-        """Process the reply to message `serial`: the server now has `have` bytes of the last page in it.
-        Return False, and queue a resend, if the message arrived out of order."""
+        """Mark the upload message `serial` as delivered, or queue a resend and return False if it came too
+        early."""
         if serial not in self._sent:
             return True
         sent = self._sent[serial]
         last = sent.parts[-1]
+        # `have` is how many bytes the server holds of the last page in this message.
         if have < last.offset + last.length:
             self.failed(serial)
             return False

@@ -28,7 +28,7 @@ class BatchOperation(Operation):
     """The base class of atomic writes of a batch of pages, which the balancer either commits or rejects.
 
     The batch can take effect until `deadline`. `patience_s` is the longest time without progress, which ends
-    a stalled upload long before its deadline. Each request is labeled (request kind, attempt number, ...).
+    a stalled upload long before its deadline.
     """
 
     places_at_once = False
@@ -109,15 +109,16 @@ class BatchOperation(Operation):
         raise NotImplementedError
 
     def place(self, now: float) -> list[Send]:
-        """Return the request that announces this batch of changes to the balancer."""
+        """Return the request that begins the write at the balancer: a space reservation or a removal."""
         raise NotImplementedError
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
-        """Handle the reply to a request that the subclass sent."""
+        """Handle a reply specific to puts or removals. The base class handles pings, outcomes and aborts."""
         raise NotImplementedError
 
     def missed(self, tag: Any, now: float) -> list[Send]:
-        """Handle the timeout of a request that the subclass sent."""
+        """Handle the timeout of a request specific to puts or removals, such as one that carries page data.
+        """
         raise NotImplementedError
 
     def still_open(self, outcome: Outcome, now: float) -> list[Send]:
@@ -128,7 +129,7 @@ class BatchOperation(Operation):
         raise NotImplementedError
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
-        """Handle a rejected conditional write: a page did not have the expected version."""
+        """Fail the write with Conflict, because a page did not have the version that the write required."""
         self.fail(Conflict(text))
         return []
 
@@ -136,6 +137,7 @@ class BatchOperation(Operation):
         return True
 
     def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
+        # Every request's tag starts with (request kind, attempt number).
         kind, attempt = tag[0], tag[1]
         if self.is_balancer_request(kind):
             self.heard_balancer(message)
@@ -209,7 +211,7 @@ class BatchOperation(Operation):
         return self.give_up(NeverStored("the write was cancelled by its caller"), now)
 
     def refused(self, error: Any, now: float) -> list[Send]:
-        """Handle an error reply, or an unexpected reply, to a request about the batch."""
+        """React to an error reply to a write: retry, ask the balancer for the outcome, or fail the write."""
         if not isinstance(error, Error):
             return self.give_up(DwsError(f"unexpected reply to a write: {type(error).__name__}"), now)
         if error.retry_s:
@@ -232,7 +234,8 @@ class BatchOperation(Operation):
         return [self.to_balancer(request, ("await", self._attempt), AWAIT_TIMEOUT_S + BALANCER_TIMEOUT_S)]
 
     def _was_never(self, text: str) -> list[Send]:
-        """Handle a batch that will never commit: ask if the balancer restarted, which allows a retry."""
+        """Ping the balancer after it dropped the batch. The write is retried only if the balancer restarted.
+        """
         self._last_error = text
         self._may_be_decided = False
         self._awaiting = self._attempt
@@ -251,7 +254,7 @@ class BatchOperation(Operation):
         return []
 
     def begin_anew(self, now: float) -> list[Send]:
-        """Retry the write under a new batch id. Call this only if the old batch can never commit."""
+        """Restart the write as a new batch. The previous attempt must be certain never to take effect."""
         self._batch = self._new_id()
         return self.start(now)
 

@@ -60,7 +60,8 @@ class StreamPage(LocatePages):
 
     @property
     def is_asked(self) -> bool:
-        """True if all bytes have been requested or received, so that the caller can start its next read."""
+        """True once no bytes of this read remain to be requested, so that the caller can start its next read.
+        """
         return self._reading is not None and self._reading.is_asked
 
     def start(self, now: float) -> list[Send]:
@@ -107,7 +108,7 @@ class StreamPage(LocatePages):
             self.share = None
 
     def _begin(self, reading: PageReading, holder: int, now: float) -> list[Send]:
-        """Continue the read from server `holder`, and request again all bytes that have not arrived."""
+        """Switch the download to web server number `holder`, and request all missing bytes from it."""
         reading.lost()
         self.release_links()
         # After a new lookup, a replica that sent corrupt data may be the only one left.

@@ -18,14 +18,18 @@ class SpanSource:
 
     @property
     def origin(self) -> tuple[str, int] | None:
-        """The (name, version) of the source page if the new page may be identical and can share its file."""
+        """The (name, version) of the source if this may be a copy of one whole page, whose file can be
+        reused."""
         first = self.spans[0]
         may_share = len(self.spans) == 1 and not first.start and first.end > INLINE_MAX_BYTES
         return (first.name, first.version) if may_share else None
 
 
 class SpanOutbox:
-    """Splits the byte ranges that a server must copy into new pages (`sources`, by index) into requests."""
+    """The request queue of a server-side copy: tells a web server which stored byte ranges to concatenate.
+
+    `sources` maps each new page's index in the batch to its byte ranges.
+    """
 
     def __init__(self, sources: Mapping[int, SpanSource]) -> None:
         self.bytes_done = 0

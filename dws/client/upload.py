@@ -223,9 +223,9 @@ class PutBatch(BatchOperation):
         return [Send(primary.number, Unstage(self._batch), tag, _UNSTAGE_TIMEOUT_S)]
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
-        """Handle a version conflict. Retry if the caller set no condition on the conflicting pages: they were
-        skipped as unchanged, and another client has changed them since."""
+        """Fail the put with Conflict if a caller's version condition failed. Retry after other conflicts."""
         conditional = {item.name for item in self._items if item.condition != ANY}
+        # A page without a condition conflicts if it was skipped as unchanged and another client changed it.
         if names and conditional.isdisjoint(names) and self.can_repeat():
             return self.begin_anew(now)
         return super().conflicted(text, names, now)
@@ -259,7 +259,8 @@ class PutBatch(BatchOperation):
         return self._stage_more(now)
 
     def _unsupported_feature(self, reserved: Reserved) -> str:
-        """Describe the node that is too old for a feature of this batch, or return "" if there is none."""
+        """Return an error text if the balancer or web server is too old to store these pages, otherwise "".
+        """
         items, primary = self._items, reserved.primary
         if not reserved.knows_ends and (self._keep_s or any(item.expires for item in items)):
             return "the balancer runs an older dws version without page expiry"
@@ -338,7 +339,8 @@ class PutBatch(BatchOperation):
         return self.pause(now, message.retry_s or _RETRY_S)
 
     def _restage(self, error: Any, now: float) -> list[Send]:
-        """Handle an error from the server that receives the upload: restart the upload, or else fail."""
+        """Retry the upload if the web server lost its data or (once) has a full disk. Fail on other errors.
+        """
         if not isinstance(error, Error):
             return self.give_up(DwsError(f"unexpected reply to an upload: {type(error).__name__}"), now)
         if error.code == Full.code and not self._met_full and self.can_repeat():
@@ -387,7 +389,8 @@ class PutBatch(BatchOperation):
         return sends
 
     def _take_primary(self, message: Any, now: float) -> list[Send]:
-        """Fail the upload if the balancer reports that the receiving server restarted or was replaced."""
+        """Fail a stalled stream upload if the balancer no longer assigns it to the same web server process.
+        """
         primary = self._primary
         assert primary is not None
         named = message.primary if isinstance(message, Reserved) else None
@@ -415,7 +418,8 @@ class PutBatch(BatchOperation):
     ) -> list[Send]:
         """Send a small batch with its data to all servers that will store it, in parallel.
 
-        Only the primary's reply is needed: the balancer has the batch copied to any server that missed it.
+        Only the first server must reply: the balancer has the batch copied to any other server that missed
+        it.
         """
         if not self.is_wanted():
             return self.cancelled_by_caller(now)

@@ -1,8 +1,9 @@
 """The server side of `dws deploy` over HTTP.
 
-`POST /_dws/deploy/SITE/` runs one operation of a deploy, and `PUT` with `?DIGEST` uploads a large file. A
-request changes only the site in its path. It has already been authorized as a write to that path, which is
-all that a `dws token --deploy` token allows. No state is kept, so any process can continue a deploy.
+A deploy is a series of requests to `/_dws/deploy/SITE/`. A POST runs one step, such as taking the site's
+lock. A PUT uploads a large file, with its hash as the query string. A request changes only the site in its
+path. It has already been authorized as a write to that path, which is all that a `dws token --deploy` token
+allows. No state is kept, so any process can continue a deploy.
 """
 
 import re

@@ -243,7 +243,7 @@ class UploadHandler:
 
 
 async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIterator[bytes]:
-    """Yield the request body in chunks, starting with the already hashed `first`, and hash the others."""
+    """Yield `first`, then the rest of the request body. Only the rest is added to `hasher`."""
     yield first
     while chunk := await reader.next():
         hasher.update(chunk)

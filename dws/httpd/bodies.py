@@ -134,7 +134,8 @@ class BodyReader:
         self.ended = True
 
     async def up_to(self, size_bytes: int, keep: Callable[[int], None]) -> list[bytes]:
-        """Read until the body ends or exceeds `size_bytes`, calling `keep` with the size of each chunk."""
+        """Return body chunks until the body ends or exceeds `size_bytes`. `keep` accounts for their memory.
+        """
         parts = []
         while self.received <= size_bytes and not self.is_complete:
             chunk = await self.next()

@@ -1,7 +1,8 @@
-"""One HTTP request and its response. Applications get it as both arguments of RSGI, `scope` and `proto`.
+"""One HTTP request and its response, as an object that is both `scope` and `proto` of the RSGI interface.
 
-If an application responds twice, only the first response is sent. Its end is always marked, so that the next
-response on the connection cannot be mistaken for a part of it. A truncated body never looks complete.
+If an application responds twice, only the first response is sent. The client can always tell where a response
+ends, so the next one on the connection is never taken for a part of it. A truncated body never looks
+complete.
 """
 
 import asyncio

@@ -113,9 +113,10 @@ class RequestParser:
             self._incoming = None
 
     def _without_upgrade(self) -> bytes:
-        """Ignore a request's Upgrade header: restart the parser, and return a dummy head to feed it.
+        """Make httptools read the body of a request with an Upgrade header, which it would otherwise skip.
 
-        httptools skips the body of a request with an Upgrade header, which `curl --http2` and Java send.
+        Replace the parser, and return artificial headers that prepare the new one for that body. `curl
+        --http2` and Java send such requests.
         """
         assert self._incoming is not None
         self._parser = httptools.HttpRequestParser(self)

@@ -106,7 +106,7 @@ class ResponseWriter:
         self._notify_if_drained()
 
     def unblock(self) -> None:
-        """Record that the kernel has accepted everything that the transport had buffered."""
+        """Allow writing again and wake waiting senders, now that the transport's write buffer is empty."""
         self.is_blocked = False
         self._notify_if_drained()
 

@@ -46,7 +46,7 @@ class HostCheck:
 
 
 def suspected_buckets(host: str, path_bucket: str, own_hosts: frozenset[str]) -> Iterator[str]:
-    """Yield each BUCKET for which `host` is BUCKET.ENDPOINT and ENDPOINT looks like a name of the gateway."""
+    """Yield the leading parts of a Host header that may be a bucket name, as in `photos.s3.example.org`."""
     for end, character in enumerate(host[:64]):
         if character == "." and is_dns_bucket(bucket := host[:end]):
             endpoint = host[end + 1 :]

@@ -83,8 +83,8 @@ _NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYL
 class Operations:
     """Routes authenticated S3 requests to their handlers, and runs them on the event loop of `runner`.
 
-    `calls` must be the cluster connection that `runner` uses, and `balancer` is the balancer's address.
-    `s3_hosts` and `advertise` are the gateway's own host names; see HostCheck.
+    `runner` executes cluster reads and writes, and must use the sockets in `calls`. `balancer` is the
+    balancer's address. `s3_hosts` and `advertise` are the gateway's own host names; see HostCheck.
     """
 
     def __init__(
@@ -97,7 +97,8 @@ class Operations:
         self._reader = ObjectReader(self._storage, runner, Cache(cache_bytes), self._lease, lookups)
 
     def ending(self) -> None:
-        """Stop using the metadata cache when shutdown begins, so that writes do not wait to invalidate it."""
+        """At shutdown, give up the metadata cache, so that the balancer stops delaying writes to notify it.
+        """
         self._lease.release()
 
     async def handle(self, request: S3Request) -> None:

@@ -93,7 +93,8 @@ class Storage:
             after, more = listing.last, listing.more
 
     async def condition(self, request: S3Request, name: str) -> int:
-        """Check an S3 write's headers such as If-Match. Return the version it must replace, or ANY."""
+        """Check an S3 write's If-* headers. Return the object version to require at commit (ANY: no check).
+        """
         return await self.version_for(name, WriteCondition(*map(request.headers.get, DELETE_CONDITIONS)))
 
     async def version_for(self, name: str, condition: WriteCondition) -> int:

@@ -473,7 +473,8 @@ class ClientCalls(ClientState):
         return listing
 
     async def _next_listing(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
-        """Return the next part of a listing, or None at its end. `before` is the previous part, if any."""
+        """Fetch the batch of page names under `prefix` that follows the batch `before`, or None at the end.
+        """
         if before is None:
             return await self.listing(prefix)
         return await self.listing(prefix, after=before.last) if before.more else None
@@ -566,9 +567,9 @@ class ClientCalls(ClientState):
 
 
 class _IsWantedGuard:
-    """Wraps the callback that can cancel a write, because another caller's thread may run it.
+    """Keeps an exception in a write's `is_wanted` callback from reaching an unrelated thread that runs it.
 
-    An exception from the callback cancels the write, and is re-raised when the `with` block exits.
+    The exception cancels the write, and is re-raised in the writer's own thread when the `with` block exits.
     """
 
     def __init__(self, is_wanted: IsWanted) -> None:

@@ -155,7 +155,7 @@ class Client(ClientState):
 
 
 def calls_of(client: Client) -> ClientCalls:
-    """Return a blocking client's methods as coroutines, for code that serves both kinds of client."""
+    """Return the coroutine API behind a blocking client, so that code can be shared with the asyncio one."""
     return client._calls
 
 

@@ -139,7 +139,8 @@ def _awaitable(runner: Dispatcher, method: Callable[..., Any]) -> Callable[..., 
 class BatchWriter:
     """Uploads one batch of pages, and reads its source and reports progress in the caller's thread.
 
-    Call `run`. Or start `operation` yourself, and call `attend` whenever `needs_caller` returns True.
+    `run` does the whole upload. To drive several at once, start each one's `operation` attribute, and call
+    its `attend` method whenever `needs_caller` returns True.
     """
 
     def __init__(
@@ -188,7 +189,8 @@ class BatchWriter:
         return self.operation.finished or has_progress or (self._fed is not None and self._fed.needs_data)
 
     async def attend(self) -> bool:
-        """Report upload progress and buffer more source data. Return True once stored, or raise the error."""
+        """Report progress and read more source data. Return True if the upload is done; raise if it failed.
+        """
         with self._runner.lock:
             is_over = self.operation.finished
         self._report_progress(self._on_progress or (lambda progress: None))
@@ -220,7 +222,7 @@ def put_deadline(items: list[PutItem], timeout_s: float) -> float:
 async def items_of(
     runner: Dispatcher, pages: Mapping[str, Any], files: ExitStack, *, has_expiry: bool
 ) -> list[PutItem]:
-    """Prepare the `pages` argument of `put` for upload. Files that are opened are closed with `files`.
+    """Convert the `pages` argument of `put` to PutItems. Files left open are registered on the stack `files`.
 
     Small sources are read at once, so that unchanged pages can be skipped by digest. A large file with an
     expiry time is also hashed first, because it may be unchanged and need only the new expiry time.

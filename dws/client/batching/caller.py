@@ -94,7 +94,8 @@ AnyCaller = TypeVar("AnyCaller", bound=Caller)
 class SharedOperation(Operation, Generic[AnyCaller]):
     """A mixin that lets one read or write operation serve several callers, each with its own deadline.
 
-    List it first among the base classes. The operation's own deadline must be the latest caller deadline.
+    List it first among the base classes, and give the operation the deadline of the caller that waits
+    longest.
     """
 
     def serve(self, callers: list[AnyCaller]) -> None:

@@ -1,11 +1,11 @@
 """Request coalescing: combines the concurrent calls of one client into shared operations.
 
-- A read never shares a lookup that was already sent, so it sees all writes that finished before it began.
+- A read never joins a page lookup already in flight, so it sees all writes that finished before it began.
 - A call starts at once if nothing is in flight, and never waits long for calls on other pages.
 - Each caller has its own deadline and result. Cancelling one call does not affect the others.
 
-Calls are only queued here. `due` turns them into operations, which notify their callers directly. `wake_at`
-can change after any call, and after any event that an operation handles.
+The I/O driver calls `due()` at the time `wake_at()` to turn queued calls into operations, which notify their
+callers directly. It must check `wake_at()` again after every new call, reply or timeout.
 """
 
 from collections import deque
@@ -57,7 +57,7 @@ def can_share(items: list[PutItem]) -> bool:
 
 
 class _LookupQueue:
-    """A queue of calls that wait to be combined into one page lookup or stat request to the balancer."""
+    """A queue of calls that wait to share one balancer request for page locations or page metadata."""
 
     def __init__(self, make: Callable[[list[ReadCaller]], SharedRead | SharedStat]) -> None:
         self._make = make
@@ -131,9 +131,10 @@ class Coalescer:
         return reader
 
     def get_located(self, page: Page, timeout_s: float, now: float, on_done: OnDone) -> Caller:
-        """Queue a read of a page that the caller has looked up. It fails if the page's content has changed.
+        """Queue a read of a page whose servers are already known. It fails if the content is no longer the
+        same.
 
-        The page is looked up again only if none of its replicas delivers it.
+        The balancer is asked for the page's servers only if none of the known ones delivers it.
         """
         reader = ReadCaller(self._callers, [page.name], timeout_s, now, on_done)
         reader.digest = page.digest
@@ -180,7 +181,7 @@ class Coalescer:
         self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
 
     def leave(self, caller: Caller) -> Operation | None:
-        """Cancel a call without notifying it. Return its read or write for stopping, if no call needs it."""
+        """Cancel a call silently. Return the operation that served it if that is now unused and can stop."""
         operation = caller.operation
         if not caller.finished:
             caller.leave()
@@ -242,7 +243,7 @@ class Coalescer:
             self._ready.append(self._read(readers, remembered=remembered))
 
     def _start_located_reads(self) -> None:
-        """Start one shared read of the pages that their callers have looked up."""
+        """Start one shared read for the queued calls that already know which servers store their page."""
         readers: list[ReadCaller] = []
         located: dict[str, PageLocation] = {}
         for reader, page in self._located:

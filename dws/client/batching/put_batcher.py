@@ -1,9 +1,9 @@
 """Write batching: decides which small pending uploads go into one batch, and when the batch starts.
 
 A batch costs the cluster little more than a single page. Two batches are kept in flight, each with half of
-the uploads, so that requests for one arrive while the other is stored. The batcher briefly waits for clients
-that just got a reply and usually upload again at once; otherwise every other batch would be small. No upload
-waits long for another batch, which may be stalled by a server that hangs.
+the uploads, so that new uploads can be collected while others are being stored. The batcher briefly waits for
+clients that just got a reply and usually upload again at once; otherwise every other batch would be small. No
+upload waits long for another batch, which may be stalled by a server that hangs.
 """
 
 from collections import deque
@@ -50,7 +50,7 @@ class PutBatcher(Generic[Upload]):
         return not (self._waiting or self._batches)
 
     def offer(self, names: list[str], size_bytes: int, upload: Upload, now: float) -> None:
-        """Queue an upload. It is never split, so it must fit in one batch and in SMALL_MAX_BYTES."""
+        """Queue an upload for the next write batch. It must fit in one batch and in SMALL_MAX_BYTES."""
         self._waiting.append(_Waiting(names, size_bytes, now, upload))
         self._expected = max(0, self._expected - 1)
 
@@ -76,7 +76,8 @@ class PutBatcher(Generic[Upload]):
         return uploads
 
     def ended(self, uploads: int, now: float) -> None:
-        """Record that a batch with this many uploads has finished, successfully or not."""
+        """Record the end of a write batch (even a failed one), and expect its clients to upload again soon.
+        """
         self._batches -= 1
         self._uploads -= uploads
         if now >= self._ended_at + REJOIN_WAIT_S:
@@ -85,7 +86,7 @@ class PutBatcher(Generic[Upload]):
         self._ended_at = now
 
     def wake_at(self) -> float:
-        """Return the start time of the next batch. At least one upload must be queued."""
+        """Return the time at which the next write batch should start. At least one upload must be queued."""
         if self._batches >= _BATCHES_IN_FLIGHT:
             return self._waiting[0].since + STALLED_WAIT_S
         if len(self._waiting) < self._target_size:
@@ -94,5 +95,5 @@ class PutBatcher(Generic[Upload]):
 
     @property
     def _target_size(self) -> int:
-        """The target number of uploads per batch: an equal share of all current and expected uploads."""
+        """The batch size that divides all running, queued and expected uploads evenly among the batches."""
         return -(-(self._uploads + len(self._waiting) + self._expected) // _BATCHES_IN_FLIGHT)

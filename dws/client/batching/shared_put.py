@@ -56,8 +56,9 @@ class PutCaller(Caller):
 class SharedPut(SharedOperation[PutCaller], PutBatch):
     """Writes the pages of several callers as one atomic batch. No two callers may write the same page.
 
-    `begin` starts a retry operation. `ended` is called with the time of the last progress when this batch
-    finishes, successfully or not.
+    If the batch fails because of one caller, smaller batches are created as retries and passed to the
+    callback `begin`, which must run them. When this batch succeeds or fails, the callback `ended` receives
+    the time at which the upload last advanced.
     """
 
     def __init__(

@@ -41,8 +41,8 @@ def names_of(callers: Iterable[Caller]) -> list[str]:
 class SharedRead(SharedOperation[ReadCaller], ReadPages):
     """Reads the pages of several concurrent callers with shared requests.
 
-    `begin` starts a separate read for callers that must retry. `remembered` holds cached locations of all the
-    pages, to skip the lookup.
+    Callers that must retry are moved to a new SharedRead, which the callback `begin` must run. `remembered`
+    gives the servers of all the pages, if they are known, so that the balancer need not be asked.
     """
 
     def __init__(
@@ -116,7 +116,8 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         return super().located(sorted(pages, key=attrgetter("size")), now)
 
     def _without_replaced(self, pages: list[Page]) -> list[Page]:
-        """Fail the callers that want content which a page no longer has. Return the pages still wanted."""
+        """Fail the reads that require a digest which their page no longer has. Return the pages still needed.
+        """
         exact = [reader for reader in self.callers if reader.digest]
         if not exact:
             return pages
@@ -179,7 +180,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         return super()._fail_over(server, [page for page in pages if page.name not in lost], now, why)
 
     def _split_off(self, readers: list[ReadCaller]) -> "SharedRead":
-        """Move these callers to a separate read and return it, or return `self` if there are no others."""
+        """Move `readers` to a new SharedRead and return it. If they are all of our callers, return `self`."""
         if len(readers) == len(self.callers):
             return self
         for reader in readers:

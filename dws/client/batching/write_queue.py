@@ -1,8 +1,8 @@
 """A per-page write queue: concurrent puts of the same page run one after another.
 
-Whenever a write of a page commits, the balancer asks every other pending writer of that page whether it still
-wants to write. N concurrent puts therefore cost N² messages. The queue is only an optimization, so a put is
-queued under its first page alone, and skips the queue once half of its timeout has passed.
+Without it, N concurrent puts of a page cost N² messages, because after each commit the balancer asks all
+remaining writers to confirm their write. The queue is only an optimization: a put of several pages waits only
+in the queue of the first one, and any put starts anyway once half of its timeout has passed.
 """
 
 from collections.abc import Callable

@@ -30,7 +30,10 @@ class AppReservations:
         self._task: asyncio.Task[None] | None = None
 
     def reserve(self, prefixes: Collection[str]) -> None:
-        """Start storing a marker page per prefix. Does nothing during an earlier run; the caller retries."""
+        """Reserve app URL prefixes by storing a marker page for each, in a background task.
+
+        Does nothing if the previous task is still running, so the caller must call again later.
+        """
         if prefixes and (self._task is None or self._task.done()):
             self._task = self._loop.create_task(self._store(prefixes))
 

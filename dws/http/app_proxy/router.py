@@ -104,10 +104,10 @@ class AppRoute(NamedTuple):
 
 
 class _AppCall:
-    """The state of one request to an app.
+    """The state of one HTTP request that is being forwarded to an app.
 
-    `waiting` is completed with the next part of the response, and `answered` when the response is finished.
-    `unacked` holds the sizes of the body parts that the app has not consumed yet.
+    Two futures track the response: `waiting` yields its next part, and `answered` resolves at its end.
+    `unacked` holds the sizes of the request body parts that the app has not consumed yet.
     """
 
     __slots__ = (
@@ -149,8 +149,8 @@ class _AppCall:
 class AppRouter:
     """A router that forwards HTTP requests to app processes.
 
-    It calls `reserve` with the running apps' prefixes that are not reserved yet. `own_origins` and `proxies`
-    determine the scheme and client address that apps see.
+    The callback `reserve` must durably record new apps' URL prefixes, so that their pages stay hidden while
+    an app is down. `own_origins` and `proxies` determine the scheme and client address that apps see.
     """
 
     def __init__(
@@ -284,10 +284,10 @@ class AppRouter:
         return process
 
     def route(self, site: str, path: str) -> AppRoute | None:
-        """Return the route to the app with the longest prefix of `path`, or None if no prefix matches.
+        """Return the route to the app whose URL prefix is the longest match for `path`, or None.
 
-        `site` is the prefix of the requested site, and `path` must have no dot segments. An app at the site's
-        root is not matched here, because pages take precedence over it: see `root_route`.
+        `site` is the folder that the requested host name maps to, and `path` must have no dot segments. An
+        app at the site's root is not matched here, because pages take precedence over it: see `root_route`.
         """
         directory = f"{site}{path}/"
         for prefix in self._prefixes:

@@ -98,7 +98,7 @@ def is_retryable(request: AppRequest) -> bool:
 
 
 def filter_response_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> Headers:
-    """Return an app's response headers without hop-by-hop ones, and with Content-Length only if requested."""
+    """Return an app's response headers without hop-by-hop ones. Keep Content-Length if `keeps_length`."""
     connection = ""
     lengths: Headers = []
     kept: Headers = []

@@ -2,7 +2,7 @@
 
 Requests and body parts ("items") that are queued in one event loop iteration are sent as one message. Each
 message gets one reply, which carries all response data that is ready, so higher load means fewer messages per
-request. The app process can only send replies, so one message always awaits a reply while requests are open.
+request. The app process cannot send unprompted, so this side long-polls it while any request is open.
 """
 
 import asyncio

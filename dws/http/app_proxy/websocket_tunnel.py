@@ -44,7 +44,7 @@ class Tunnel:
             _log.debug("%s disconnected from its WebSocket", self._client.client)
 
     def handle_item(self, item: object) -> None:
-        """Handle a flow control acknowledgement or a data part from the app process."""
+        """Handle an app's message: bytes for the WebSocket client, or an acknowledgement of bytes we sent."""
         if isinstance(item, AppTaken) and self._unacked:
             self._unacked_bytes -= self._unacked.popleft()
             self._window_open.set()

@@ -1,8 +1,9 @@
 """Password protection of pages through `Basic-Auth` rules in `_headers` files.
 
 A password protects a page under all its paths: `/about`, `/about.html` and `/about.html.br`. A `_headers`
-file applies to everything below its folder, because any folder may be a site's root at one gateway and is
-reachable by its full name at the others. Passwords are kept only as digests and never appear in errors.
+file in any folder protects the pages below it. Otherwise a site that one gateway serves from `/shop/` could
+be read without a password at a gateway that serves `/`. Passwords are kept only as digests and never appear
+in errors.
 """
 
 import base64
@@ -51,7 +52,7 @@ class Passwords:
 
     @classmethod
     def closed(cls, reason: str) -> "Passwords":
-        """Return password rules that deny access to all pages, for an unreadable or ambiguous `_headers`."""
+        """Return rules that deny all access (fail closed), used when a `_headers` file cannot be trusted."""
         return cls([(Pattern("/*"), AuthRule(error=reason))])
 
     def rule_for(self, path: str) -> AuthRule | None:
@@ -82,12 +83,12 @@ def headers_files_for(name: str) -> tuple[str, ...]:
 
 
 def states_above(name: str) -> tuple[str, ...]:
-    """Return, for each ancestor folder of a page, the name of the file that would list its releases."""
+    """Return the names of the `dws deploy` state files that may exist in the folders above a page."""
     return _states_from(_folder_of(name))
 
 
 def names_above(name: str) -> tuple[str, ...]:
-    """Return the names of the files in a page's ancestor folders that can set its password or release."""
+    """Return the names of all `_headers` files and deploy state files that may exist above a page."""
     folder = _folder_of(name)
     return _files_from(folder) + _states_from(folder)
 

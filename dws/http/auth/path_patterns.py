@@ -1,12 +1,12 @@
 """Path patterns for site rules, such as `/news/*`, `/blog/:year/:slug` and `/*.css`.
 
-A path is tested only against the rules for its ancestor folders, in file order, each in linear time. Patterns
-are not regular expressions, because anyone who can upload a page could otherwise write a slow one.
+A path is tested only against patterns whose literal prefix it shares, in file order, each in linear time.
+Patterns are not regular expressions, because anyone who can upload a page could otherwise write a slow one.
 
-`*` matches anything, including slashes, and `/news/*` also matches `/news`. A placeholder matches non-empty
-text without a slash. It starts a segment and may have a suffix (`/:slug.html`). Inside a segment
-(`/post-:id`) it counts only if its name is used, because many page names contain colons
-(`/wiki/Help:Contents`). A trailing slash is ignored, except after `*`.
+`*` matches anything, including slashes, and `/news/*` also matches `/news`. A placeholder (`:slug`) matches
+non-empty text without a slash, and may have a suffix (`/:slug.html`). In the middle of a segment
+(`/post-:id`), `:id` is literal text unless the rule refers to it elsewhere, because many page names contain
+colons (`/wiki/Help:Contents`). A trailing slash is ignored, except after `*`.
 """
 
 import re

@@ -100,10 +100,10 @@ def as_precompressed(rep: Representation, sibling: Record) -> Representation:
 
 
 def as_released(rep: Representation, own: Mapping[str, str], removed: Collection[str]) -> Representation:
-    """Adapt a representation for a file of a deployed site: drop Last-Modified and extend the ETag.
+    """Return `rep` for a file of a deployed site: no Last-Modified, and an ETag that also covers its headers.
 
-    A 304 cannot remove a cached header or update one that describes the body. So the ETag changes when the
-    site's added (`own`) or `removed` headers change in such a way, which forces a full response.
+    `own` and `removed` are the headers that the site adds and removes. A 304 cannot remove a cached header or
+    update one that describes the body, so such changes must alter the ETag to force a full response.
     """
     values = [f"{name}:{own[name] if name in _NOT_IN_304 else ''}" for name in own if name != "cache-control"]
     checksum = crc32("\n".join(sorted([*values, *removed])).encode())
@@ -215,7 +215,7 @@ def etag_matches_page(field: str, digest: str, *, weakly: bool) -> bool:
 def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:
     """Return True if the request's headers allow serving a possibly outdated cached page with this digest.
 
-    Browser reloads do not allow it, and neither do clients that have another version, which may be newer.
+    False for a browser reload, and if conditional headers show that the client may hold a newer version.
     """
     if "cache-control" in fields:
         return False

@@ -28,7 +28,7 @@ _LOADING_S: Final = 5.0
 
 
 class Visitor(Struct, frozen=True, gc=False):
-    """The request properties that decide which release of a site to serve: its purpose and its cookies.
+    """The parts of a request that decide which release (deployed version) of a site it is served from.
 
     `navigates` is True for opening a document, False for loading an asset, and None if that is unknown.
     """
@@ -67,7 +67,7 @@ def is_navigation(visitor: Visitor, path: str) -> bool:
 
 
 def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: float) -> list[Release]:
-    """Return the site's releases to search for the requested file, best first, or [] if none is active."""
+    """Return the deployed versions of a site in which to look for `path`, in order; [] if none is active."""
     cookie = _cookie_of(visitor, site)
     opened = state.with_secret(cookie) if cookie else None
     if opened is not None and not opened.shown_at:
@@ -105,7 +105,8 @@ def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Relea
 
 
 def set_cookie(site: str, root: str, value: str) -> str:
-    """Return a Set-Cookie value that selects a release of `site`. An empty `value` deletes the cookie."""
+    """Return a Set-Cookie value that pins a browser to a deployed version of `site` (empty `value`: unpin).
+    """
     # `root` is the page name prefix that the requested host maps to, so URLs do not contain it.
     folder = site[len(root) :]
     path = folder if _COOKIE_PATH.fullmatch(folder) else "/"

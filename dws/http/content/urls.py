@@ -58,7 +58,7 @@ def parse_version_path(path: str) -> VersionPath | None:
 
 
 def names_read_by(path: str) -> tuple[str, ...]:
-    """Return the names to check for read permission: the /_dws/ path itself, and any page named inside it."""
+    """Return the names that need read permission: `path`, and the page in a URL like /_dws/why/PAGE."""
     if path.startswith(WHY):
         return path, path[len(WHY) - 1 :]
     if path.startswith(VERSIONS):

@@ -40,7 +40,8 @@ class VisitCounter:
         return not (self.served or self.failed or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
-        """Count requests for a page and bytes sent. `demand` of the requests can earn it more replicas."""
+        """Count requests for a page and bytes sent. `demand` is how many count towards hot-page replication.
+        """
         self.served += visits
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
@@ -61,19 +62,20 @@ class VisitCounter:
             self.damaged[name, version] = None
 
     def report(self) -> Visits:
-        """Return the request counts to send to the web server: an unconfirmed report, or else a new one."""
+        """Return the next request-count report to send. It stays the same until the web server confirms it.
+        """
         if not self._waiting:
             self._build_reports()
         return self._waiting[0]
 
     def counted(self, report: Visits) -> bool:
-        """Drop a request-count report that the web server has confirmed. Return True if more are queued."""
+        """Dequeue a request-count report that the web server has received. Return True if more are queued."""
         if self._waiting and self._waiting[0] is report:
             self._waiting.popleft()
         return bool(self._waiting)
 
     def _build_reports(self) -> None:
-        """Queue the request counts as size-limited reports, with the totals in the first, and reset them."""
+        """Move the request counters into queued reports of limited size, and restart counting from zero."""
         pages = iter(self.pages.items())
         for _ in range(_WAITING_MAX):
             part = list(islice(pages, VISITS_MAX_PAGES))
@@ -83,6 +85,7 @@ class VisitCounter:
             visited = [(name, visits, size) for name, (visits, size, _) in part]
             demand = [(name, times) for name, (_, _, times) in part if times]
             report = Visits(self._endpoint, self._number, 0, 0, 0, visited, demand=demand)
+            # Only the first report carries the totals for all pages.
             if not self._waiting:
                 report.served, report.failed, report.bytes_sent = self.served, self.failed, self.bytes_sent
                 report.response, report.response_s = self.response, self.response_s

@@ -45,7 +45,7 @@ def increase(before: int | None, now: int) -> int:
 
 
 def increases(before: Sequence[int] | None, now: Sequence[int]) -> Counts:
-    """Return the increase of each histogram bucket. A decrease in any bucket means a reset."""
+    """Return each histogram bucket's increase. If any has decreased, the node restarted: return `now`."""
     if before is None or len(before) != len(now):
         return [0] * len(now)
     if any(new < old for old, new in zip(before, now, strict=True)):
@@ -304,7 +304,8 @@ class DashboardModel:
         }
 
     def hot(self) -> list[dict[str, Any]]:
-        """Return the most requested pages on all servers in the current and previous Config.period_s.
+        """Return the cluster's most requested pages in the last two statistics periods (30 s each by
+        default).
 
         Pages whose traffic earns them extra replicas come first, with current and target copy counts.
         """

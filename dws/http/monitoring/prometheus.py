@@ -234,7 +234,7 @@ def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:
 
 
 def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> Iterator[Metric]:
-    """Yield the state of each balancer in a high-availability cluster, or only a flag if etcd is failing."""
+    """Yield a gauge for whether etcd rejects writes and, if it does not, the metrics of each balancer."""
     text = "1 if the balancers' shared log (etcd) rejects writes, so that no balancer can lead."
     yield GaugeMetricFamily("dws_shared_log_trouble", text, float(bool(log_error)))
     if log_error:

@@ -1,4 +1,4 @@
-"""Reports HTTP request counts to a web server once a second, for its load statistics, without duplicates."""
+"""Reports HTTP request counts to a web server once a second. A resent report is not counted twice."""
 
 import logging
 import secrets

@@ -82,7 +82,7 @@ def list_release_folder(files: Mapping[str, File], prefix: str, modified: float)
 
 
 def hide_protected(folder: Folder, name: str, auth: AuthFiles) -> None:
-    """Remove `_headers`, `_redirects` and entries with a password other than the folder's from a listing."""
+    """Remove from a directory listing the rule files, and entries that need a password of their own."""
     above = name.rstrip("/")
     allowed = (None, auth_rule_for(f"{above}/{INDEX}", auth))
     folder.files = [

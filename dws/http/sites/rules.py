@@ -223,9 +223,9 @@ class Rules:
 
 
 class FolderRules(Rules):
-    """The `_redirects` and `_headers` rules of a site, combined with those of a subsite in a folder.
+    """The `_redirects` and `_headers` rules of a site (`outer`) plus those of a site nested in its `folder`.
 
-    The subsite's rules take precedence. Their paths, like those of its passwords, are relative to the folder.
+    The nested site's rules take precedence. Their paths, also in password rules, are relative to the folder.
     """
 
     def __init__(self, outer: Rules, folder: str, inner: Rules) -> None:
@@ -236,7 +236,8 @@ class FolderRules(Rules):
         self.has_forced = outer.has_forced or inner.has_forced
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
-        """Return the redirect or rewrite for `path`, which must be inside the subsite's folder."""
+        """Return the redirect or rewrite for a `path` inside the nested site, trying that site's rules first.
+        """
         target = self._inner.target(path.removeprefix(self._folder), query, page_exists=page_exists)
         if isinstance(target, Rewrite):
             return Rewrite(target.status, self._folder + target.path)

@@ -51,13 +51,14 @@ Work = Operation | Caller
 
 
 class _Waiters:
-    """The callers that wait for a read or write. Separate, so operations need not reference the client."""
+    """A registry of callbacks that wake the threads or tasks waiting for a read or write."""
 
+    # This is a class of its own so that operations can hold it without referencing the client.
     def __init__(self) -> None:
         self._of: dict[Work, tuple[Callable[[], bool], Callable[[], None]]] = {}
 
     def add(self, works: Collection[Work], is_over: Callable[[], bool], wake: Callable[[], None]) -> None:
-        """Register `wake`, to be called whenever one of these reads or writes advances and `is_over()` is
+        """Register a waiter for the operations `works`: after each step, call `wake()` if `is_over()` is
         True."""
         for work in works:
             self._of[work] = is_over, wake
@@ -116,13 +117,15 @@ class Dispatcher(ABC):
 
     @abstractmethod
     def has_concurrent_calls(self) -> bool:
-        """Return True if other calls are in progress that a new call might be batched with. Only a hint."""
+        """Return True if the client may have other calls in progress, so that batching a new one could help.
+        """
 
     @abstractmethod
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
-        """Wait until `is_over()` is True. It must be True, at the latest, when all `works` have finished.
+        """Wait for the operations `works` until the condition `is_over()` holds, which it must once they
+        finish.
 
-        `is_over` is called under the lock, immediately and whenever one of those operations may have
+        The condition is checked under the lock, immediately and whenever one of the operations may have
         advanced.
         """
 
@@ -132,7 +135,8 @@ class Dispatcher(ABC):
 
     @abstractmethod
     async def during(self, operation: Operation, step: Awaitable[None]) -> None:
-        """Await `step`. It may be cancelled as soon as the read or write `operation` finishes."""
+        """Await the caller's own I/O (`step`) for a transfer. It may be cancelled if the transfer ends first.
+        """
 
     @abstractmethod
     def close(self) -> None:
@@ -212,7 +216,8 @@ class Dispatcher(ABC):
             self._reschedule()
 
     def nudge(self, operation: Operation) -> None:
-        """Resume an upload or download that was waiting for its caller to supply or consume data."""
+        """Continue a paused transfer after the application has provided upload data or read downloaded data.
+        """
         with self.lock:
             if operation in self._running:
                 self._advance(operation, ())
@@ -246,7 +251,8 @@ class Dispatcher(ABC):
         self._advance(operation, operation.start(now))
 
     def _advance(self, operation: Operation, sends: Sequence[Send]) -> None:
-        """Send one operation's requests, run its timers, and wake its caller if the wait is over."""
+        """Send an operation's requests, run its timers, and wake its caller if the awaited condition now
+        holds."""
         if sends:
             self._send(operation, sends)
         if not operation.finished:
@@ -339,9 +345,10 @@ class Dispatcher(ABC):
             self._advance(operation, ())
 
     def _fail_if_lost(self, caller: Caller) -> bool:
-        """Fail an overdue call that has no running operation, and return True if it did.
+        """Time out a call that is past its deadline but was never started. Return True if it was failed.
 
-        This happens if a KeyboardInterrupt hits the thread that was about to start the operation.
+        A call is lost like this when Ctrl-C interrupts another thread that was starting it as part of a
+        batch.
         """
         is_lost = caller.operation not in self._running and time.monotonic() > caller.deadline + _LOST_S
         if is_lost:
@@ -430,12 +437,13 @@ class Dispatcher(ABC):
         self._silence_limit_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S
 
     def _refused(self, error: NotAllowed | None) -> None:
-        """Fail operations with `error` because the cluster rejects the client's key. Operations that began
-        before the last reply may have taken effect, so they continue until their deadline."""
+        """Fail running operations with `error` and reconnect, because the cluster rejects the client's key.
+        """
         if error is not None:
             for endpoint in (self.balancers.endpoint, *self.balancers.others):
                 # The socket may have stopped reconnecting.
                 self._drop(endpoint)
+            # An operation older than the cluster's last reply may have taken effect, so it keeps running.
             self._fail([each for each in list(self._running) if each.began >= self._heard_at], error)
 
 

@@ -52,10 +52,10 @@ class _BalancerRequest:
 
 
 class LeaderCalls(LoopCalls):
-    """Sends requests from an event loop, and routes those addressed to `balancer` to the current leader.
+    """An asyncio request sender that redirects balancer requests to whichever balancer currently leads.
 
-    `balancer` is one endpoint, or several separated by commas. `max_stale_s` and `place` configure
-    `directory`, the view of the cluster that the whole process shares.
+    `balancer` lists the balancers' endpoints, separated by commas; use the same string to address the leader.
+    `max_stale_s` (read staleness limit) and `place` (this process's location) apply to the whole process.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class LeaderCalls(LoopCalls):
 
     @property
     def patience_s(self) -> float:
-        """The timeout for balancer requests. With several balancers, it allows time for a failover."""
+        """The timeout for balancer requests. It is longer with several balancers, to outlast a failover."""
         return TAKEOVER_WITHIN_S if self.balancers.others else BALANCER_WITHIN_S
 
     def send(

@@ -39,8 +39,8 @@ class _PageInfo(Struct):
 
 
 class _PendingChunk(Struct):
-    """A chunk that is being fetched. `is_asked` is True once all its bytes have been requested.
-    `wanted_until` is the page offset up to which later chunks should then be prefetched."""
+    """A chunk of a page that is being fetched. Once all its bytes have been requested (`is_asked`),
+    read-ahead continues with the following chunks, up to the byte offset `wanted_until`."""
 
     task: "asyncio.Task[Chunk]"
     is_asked: bool = False
@@ -104,7 +104,8 @@ class PageFetcher:
         return (page.name, page.version, offset) in self._chunks
 
     def want(self, page: Page, offset: int, until: int) -> None:
-        """Prefetch the chunks from `offset` to `until` back to back, so that the link is never idle."""
+        """Prefetch a page's bytes from `offset` to `until`, requesting each chunk without waiting for the
+        previous."""
         for each in range(offset, until, CHUNK_BYTES):
             if not self.is_kept(page, each):
                 self.begin(page, each)
@@ -114,7 +115,8 @@ class PageFetcher:
                 return
 
     def _on_requested(self, page: Page, offset: int) -> None:
-        """Record that a chunk is fully requested, and start to prefetch the next one."""
+        """Start to prefetch the next chunk, now that all read requests for the one at `offset` have been
+        sent."""
         pending = self._pending.get((page.name, page.version, offset))
         if pending is not None and not pending.is_asked:
             pending.is_asked = True

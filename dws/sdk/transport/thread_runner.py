@@ -2,8 +2,8 @@
 
 This is the leader/followers pattern: one waiting thread polls the sockets for all, and the others sleep until
 their calls finish or the polling thread leaves. A single caller therefore needs no thread switch. Sockets are
-used only under the lock, which is released while waiting. No per-thread state is kept between calls. There is
-no background thread, except that a client with a `RotatingKey` has one to keep its sockets' keys current.
+used only under the lock, which is released while waiting. No per-thread state is kept between calls. A
+background thread exists only if the client's encryption key can be rotated, to give idle sockets the new key.
 """
 
 import os
@@ -181,7 +181,8 @@ class Runner(Dispatcher):
                 self._hand_over()
 
     def _should_yield_polling(self) -> bool:
-        """Return True if the main thread should let another thread poll, as Ctrl-C could lose replies."""
+        """Return True if this is the main thread and another thread can take over polling the sockets."""
+        # Ctrl-C interrupts only the main thread, and could make it drop a reply meant for another thread.
         return bool(self._followers) and threading.current_thread() is threading.main_thread()
 
     def _hand_over(self) -> None:
@@ -296,7 +297,7 @@ class Runner(Dispatcher):
 
 
 def _drain_monitors(calls: Calls[PendingRequest], lock: "threading.RLock", closing: threading.Event) -> None:
-    """Handle an idle client's socket events, so that its sockets reconnect with the current cluster key."""
+    """Process ZeroMQ connection events in the background, so that idle sockets pick up a rotated key."""
     while not closing.wait(_LONGEST_WAIT_S):
         with lock:
             calls.drain_monitors()

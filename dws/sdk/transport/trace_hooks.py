@@ -28,13 +28,13 @@ class Observer(Protocol):
         """Report a sent request. `is_on_the_way` is False if a full send queue dropped the request."""
 
     def received(self, now: float, request_id: int, body: memoryview, data_bytes: int) -> None:
-        """Report the reply to a pending request."""
+        """A tracing hook, called when the client receives the reply to a pending request."""
 
     def expired(self, now: float, request_id: int) -> None:
         """Report that a request got no reply by its deadline."""
 
     def late(self, now: float, request_id: int, endpoint: str, body: memoryview) -> None:
-        """Report a reply whose request is no longer pending."""
+        """A tracing hook, called when a reply arrives for a request that the client no longer waits for."""
 
 
 class _ObservedRequester(Requester[Tag]):
