@@ -83,8 +83,7 @@ class LeaderTracker:
         return probes
 
     def direct_probes(self, now: float) -> list[tuple[str, Ping | Relay]]:
-        """While a standby forwards our requests to the leader, return periodic pings to try a direct route.
-        """
+        """While a standby forwards our requests, return periodic pings that try the leader directly."""
         # Callers check this on every send.
         if not self.relay or now < self._direct_retry_at:
             return []
@@ -111,8 +110,7 @@ class LeaderTracker:
         return False
 
     def _on_relayed_reply(self, endpoint: str, answer: Any) -> bool:
-        """Route requests via the standby `endpoint` if it forwarded a ping to the leader. Return True if so.
-        """
+        """Switch to the standby `endpoint` as a relay if it reached the leader. Return True if so."""
         leader = self._leader_by_standby.get(endpoint)
         if type(answer) is not Pong or leader is None or not self._has_pinged or self._is_stale(answer.epoch):
             return False

@@ -77,8 +77,7 @@ class Directory:
         return line
 
     def upload_line(self, server: int) -> Line:
-        """Return the link measurements that pace uploads to a web server. They include its disk write time.
-        """
+        """Return the link measurements that pace uploads to a web server, including its disk latency."""
         line = self._lines_up.get(server)
         if line is None:
             line = self._lines_up[server] = Line(_DISK_TIMEOUT_S)
@@ -86,8 +85,7 @@ class Directory:
 
     @property
     def is_near(self) -> bool:
-        """True if an upload link has proved fast enough to send small pages once per replica, not just once.
-        """
+        """True if the network has proved fast enough for the client to upload to all replicas itself."""
         return any(line.piece_bytes >= DIRECT_MAX_BYTES for line in self._lines_up.values())
 
     def learn(self, located: Located) -> None:
@@ -184,13 +182,11 @@ class Operation:
         raise NotImplementedError
 
     def hoped_until(self, tag: Any) -> float:
-        """Return an extended deadline for the timed-out request `tag` if its server is still active, else 0.
-        """
+        """Return a new deadline for the timed-out request `tag` if its server is still active, else 0."""
         return 0.0
 
     def release_links(self) -> None:
-        """Free the bandwidth reserved for this transfer for others to use. Call when no replies are pending.
-        """
+        """Free this transfer's reserved bandwidth for other transfers. No replies may be pending."""
 
     def resume(self, now: float) -> list[Send]:
         """Continue the operation when its retry delay has passed, and return the requests to send."""
@@ -225,8 +221,7 @@ class Operation:
         return TimedOut(f"timed out: {self._why_leaderless}") if is_leaderless else None
 
     def late(self) -> DwsError:
-        """Return this operation's timeout error: Unreachable if the balancer is silent, otherwise TimedOut.
-        """
+        """Return the error for a timeout: Unreachable if the balancer is silent, otherwise TimedOut."""
         if not self._heard_balancer or self._asked_balancer:
             return Unreachable("the balancer did not answer")
         return TimedOut("the operation timed out")

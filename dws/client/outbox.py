@@ -192,8 +192,7 @@ class Outbox:
         return have < last.offset and have < self._acknowledged.get(last.page, 0)
 
     def acknowledged(self, serial: int, have: int) -> bool:
-        """Mark the upload message `serial` as delivered, or queue a resend and return False if it came too
-        early."""
+        """Mark upload message `serial` as delivered. If out of order, queue a resend and return False."""
         if serial not in self._sent:
             return True
         sent = self._sent[serial]

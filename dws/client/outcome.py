@@ -117,8 +117,7 @@ class BatchOperation(Operation):
         raise NotImplementedError
 
     def missed(self, tag: Any, now: float) -> list[Send]:
-        """Handle the timeout of a request specific to puts or removals, such as one that carries page data.
-        """
+        """Handle the timeout of a request specific to puts or removals, such as a data message."""
         raise NotImplementedError
 
     def still_open(self, outcome: Outcome, now: float) -> list[Send]:
@@ -234,8 +233,7 @@ class BatchOperation(Operation):
         return [self.to_balancer(request, ("await", self._attempt), AWAIT_TIMEOUT_S + BALANCER_TIMEOUT_S)]
 
     def _was_never(self, text: str) -> list[Send]:
-        """Ping the balancer after it dropped the batch. The write is retried only if the balancer restarted.
-        """
+        """Ping the balancer after it dropped the batch, to retry the write if the balancer restarted."""
         self._last_error = text
         self._may_be_decided = False
         self._awaiting = self._attempt

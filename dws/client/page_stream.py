@@ -60,8 +60,7 @@ class StreamPage(LocatePages):
 
     @property
     def is_asked(self) -> bool:
-        """True once no bytes of this read remain to be requested, so that the caller can start its next read.
-        """
+        """True once this read has requested all its bytes, so that the caller can start its next read."""
         return self._reading is not None and self._reading.is_asked
 
     def start(self, now: float) -> list[Send]:

@@ -259,8 +259,7 @@ class PutBatch(BatchOperation):
         return self._stage_more(now)
 
     def _unsupported_feature(self, reserved: Reserved) -> str:
-        """Return an error text if the balancer or web server is too old to store these pages, otherwise "".
-        """
+        """Return an error text if the balancer or web server is too old for this upload, otherwise ""."""
         items, primary = self._items, reserved.primary
         if not reserved.knows_ends and (self._keep_s or any(item.expires for item in items)):
             return "the balancer runs an older dws version without page expiry"
@@ -339,8 +338,7 @@ class PutBatch(BatchOperation):
         return self.pause(now, message.retry_s or _RETRY_S)
 
     def _restage(self, error: Any, now: float) -> list[Send]:
-        """Retry the upload if the web server lost its data or (once) has a full disk. Fail on other errors.
-        """
+        """Retry the upload if the web server lost its data or (once) has a full disk. Otherwise fail."""
         if not isinstance(error, Error):
             return self.give_up(DwsError(f"unexpected reply to an upload: {type(error).__name__}"), now)
         if error.code == Full.code and not self._met_full and self.can_repeat():
@@ -389,8 +387,7 @@ class PutBatch(BatchOperation):
         return sends
 
     def _take_primary(self, message: Any, now: float) -> list[Send]:
-        """Fail a stalled stream upload if the balancer no longer assigns it to the same web server process.
-        """
+        """Fail a stalled stream upload if the balancer has since assigned it to another server process."""
         primary = self._primary
         assert primary is not None
         named = message.primary if isinstance(message, Reserved) else None

@@ -97,8 +97,7 @@ class Operations:
         self._reader = ObjectReader(self._storage, runner, Cache(cache_bytes), self._lease, lookups)
 
     def ending(self) -> None:
-        """At shutdown, give up the metadata cache, so that the balancer stops delaying writes to notify it.
-        """
+        """At shutdown, give up the metadata cache, so that the balancer delays no writes to notify it."""
         self._lease.release()
 
     async def handle(self, request: S3Request) -> None:

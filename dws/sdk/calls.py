@@ -473,8 +473,7 @@ class ClientCalls(ClientState):
         return listing
 
     async def _next_listing(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
-        """Fetch the batch of page names under `prefix` that follows the batch `before`, or None at the end.
-        """
+        """Fetch the listing of `prefix` that continues the partial listing `before`; None at the end."""
         if before is None:
             return await self.listing(prefix)
         return await self.listing(prefix, after=before.last) if before.more else None

@@ -189,8 +189,7 @@ class BatchWriter:
         return self.operation.finished or has_progress or (self._fed is not None and self._fed.needs_data)
 
     async def attend(self) -> bool:
-        """Report progress and read more source data. Return True if the upload is done; raise if it failed.
-        """
+        """Report progress and read more source data. Return True if the upload is done, or raise."""
         with self._runner.lock:
             is_over = self.operation.finished
         self._report_progress(self._on_progress or (lambda progress: None))

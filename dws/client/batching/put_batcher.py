@@ -76,8 +76,7 @@ class PutBatcher(Generic[Upload]):
         return uploads
 
     def ended(self, uploads: int, now: float) -> None:
-        """Record the end of a write batch (even a failed one), and expect its clients to upload again soon.
-        """
+        """Record that a write batch succeeded or failed, and expect its clients to upload again soon."""
         self._batches -= 1
         self._uploads -= uploads
         if now >= self._ended_at + REJOIN_WAIT_S:

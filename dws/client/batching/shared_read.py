@@ -116,8 +116,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         return super().located(sorted(pages, key=attrgetter("size")), now)
 
     def _without_replaced(self, pages: list[Page]) -> list[Page]:
-        """Fail the reads that require a digest which their page no longer has. Return the pages still needed.
-        """
+        """Fail the reads that require content which has been replaced. Return the pages still needed."""
         exact = [reader for reader in self.callers if reader.digest]
         if not exact:
             return pages

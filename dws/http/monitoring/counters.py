@@ -62,8 +62,7 @@ class VisitCounter:
             self.damaged[name, version] = None
 
     def report(self) -> Visits:
-        """Return the next request-count report to send. It stays the same until the web server confirms it.
-        """
+        """Return the next request-count report to send: the same one until the web server confirms it."""
         if not self._waiting:
             self._build_reports()
         return self._waiting[0]

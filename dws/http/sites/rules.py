@@ -236,8 +236,7 @@ class FolderRules(Rules):
         self.has_forced = outer.has_forced or inner.has_forced
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
-        """Return the redirect or rewrite for a `path` inside the nested site, trying that site's rules first.
-        """
+        """Return the redirect or rewrite for a `path` in the nested site, whose rules are tried first."""
         target = self._inner.target(path.removeprefix(self._folder), query, page_exists=page_exists)
         if isinstance(target, Rewrite):
             return Rewrite(target.status, self._folder + target.path)

@@ -58,8 +58,7 @@ class _Waiters:
         self._of: dict[Work, tuple[Callable[[], bool], Callable[[], None]]] = {}
 
     def add(self, works: Collection[Work], is_over: Callable[[], bool], wake: Callable[[], None]) -> None:
-        """Register a waiter for the operations `works`: after each step, call `wake()` if `is_over()` is
-        True."""
+        """Register a waiter: after each step of the operations `works`, call `wake()` if `is_over()`."""
         for work in works:
             self._of[work] = is_over, wake
 
@@ -117,8 +116,7 @@ class Dispatcher(ABC):
 
     @abstractmethod
     def has_concurrent_calls(self) -> bool:
-        """Return True if the client may have other calls in progress, so that batching a new one could help.
-        """
+        """Return True if the client may have other calls in progress to batch a new call with."""
 
     @abstractmethod
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
@@ -216,8 +214,7 @@ class Dispatcher(ABC):
             self._reschedule()
 
     def nudge(self, operation: Operation) -> None:
-        """Continue a paused transfer after the application has provided upload data or read downloaded data.
-        """
+        """Continue a paused transfer after the application has supplied or consumed some of its bytes."""
         with self.lock:
             if operation in self._running:
                 self._advance(operation, ())
@@ -251,8 +248,7 @@ class Dispatcher(ABC):
         self._advance(operation, operation.start(now))
 
     def _advance(self, operation: Operation, sends: Sequence[Send]) -> None:
-        """Send an operation's requests, run its timers, and wake its caller if the awaited condition now
-        holds."""
+        """Send an operation's requests, run its timers, and wake its caller if it has work or a result."""
         if sends:
             self._send(operation, sends)
         if not operation.finished:
