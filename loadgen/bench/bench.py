@@ -1,7 +1,7 @@
 """The bench: rounds of everything, growth among it if wanted, then what it comes to.
 
-What lives here: the order, and how a run ends. What must not: measuring (stages, s3, releases, growth),
-judging (figures).
+What lives here: the order, and how a run ends. What must not: measuring (stages, s3, browsers, long_tail,
+growth), judging (figures).
 """
 
 import os
@@ -12,9 +12,10 @@ from pathlib import Path
 from msgspec import Struct
 
 from loadgen.bench import table
+from loadgen.bench.browsers import BROWSER_STAGES
 from loadgen.bench.figures import Result, conclude
 from loadgen.bench.growth import measure_growth
-from loadgen.bench.releases import RELEASE_STAGES
+from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
 from loadgen.bench.stages import STAGES, measure_round
@@ -31,6 +32,7 @@ class Options(Struct, frozen=True, kw_only=True):
     small: bool = False
     show_unbelieved: bool = False
     data: Path | None = None
+    site: Path | None = None
 
 
 def bench(options: Options, command: Sequence[str], say: Say) -> Result:
@@ -41,7 +43,7 @@ def bench(options: Options, command: Sequence[str], say: Say) -> Result:
             small=options.small, started=datetime.now(UTC).isoformat(timespec="seconds"),
             command=list(command),
         )  # fmt: skip
-        run = Run(result, options.keys, directory, SMALL if options.small else Sizes(), say)
+        run = Run(result, options.keys, directory, SMALL if options.small else Sizes(), say, options.site)
         try:
             _measure(run, options)
         except KeyboardInterrupt:
@@ -58,7 +60,7 @@ def _measure(run: Run, options: Options) -> None:
     for number in range(1, options.rounds + 1):
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
-        measure_round(run, (*STAGES, *S3_STAGES, *RELEASE_STAGES))
+        measure_round(run, (*STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *S3_STAGES))
         if run.wants(*table.GROWTH):
             measure_growth(run)
         run.end_round()

@@ -27,6 +27,7 @@ Examples:
   dws-loadgen bench --json bench.json --html bench.html
   dws-loadgen bench --only reads --rounds 3
   dws-loadgen bench --only lookup-1 --only weed-lookup
+  dws-loadgen bench --only browsers --site ./public
   dws-loadgen bench --only growth
   dws-loadgen bench --small --rounds 1 --show-unbelieved     (a two-minute smoke test)
 
@@ -43,7 +44,7 @@ Exit codes:
     0  all targets were met
     1  a target was missed
     2  usage error
-    3  a program to compare with is missing, or a server did not start
+    3  a program to compare with or the site is missing, or a server did not start
     4  unreliable results: the machine was busy with other work, or --small was used
   130  interrupted""",
 )
@@ -90,6 +91,12 @@ Exit codes:
     "--data", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path), help=_DATA_HELP
 )
 @click.option(
+    "--site",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="The static site that the browser rows request.  [default: the Python documentation, from the "
+    "Debian package python3.11-doc]",
+)
+@click.option(
     "--json",
     "json_path",
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
@@ -104,13 +111,15 @@ Exit codes:
 )
 def bench(
     rounds: int, seconds: float, only: tuple[str, ...], growth: bool, keys: bool, small: bool,
-    show_unbelieved: bool, data: Path | None, json_path: Path | None, html_path: Path | None,
+    show_unbelieved: bool, data: Path | None, site: Path | None, json_path: Path | None,
+    html_path: Path | None,
 ) -> int:  # fmt: skip
     """Benchmark dws against SeaweedFS and nginx.
 
     Everything runs on this machine. Each round measures bare sockets and disk, then a dws cluster of one
     balancer and four web servers, then the other servers, and with --growth also growing clusters. Each is
-    stopped before the next one starts. Results are medians over all rounds.
+    stopped before the next one starts, except for browser traffic and the long tail, where the servers take
+    turns of one second. Results are medians over all rounds.
 
     The machine must be otherwise idle. If other processes use too much CPU, the results are marked as
     unreliable and no ratios are printed.
@@ -128,8 +137,9 @@ def bench(
     for path in (json_path, html_path):
         writable(path)
     options = Options(
-        keys=wanted, rounds=rounds, seconds=seconds, small=small, show_unbelieved=show_unbelieved, data=data
-    )
+        keys=wanted, rounds=rounds, seconds=seconds, small=small, show_unbelieved=show_unbelieved, data=data,
+        site=site,
+    )  # fmt: skip
     try:
         command = list(click.get_current_context().obj or [])
         result = measure(options, command, lambda line: click.echo(line, err=True))

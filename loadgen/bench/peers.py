@@ -48,6 +48,7 @@ http {{
     gzip on;
     client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
     uwsgi_temp_path uwsgi; scgi_temp_path scgi;
+    {http_config}
     server {{ listen 127.0.0.1:{port}; root {root}; {passes_on} {https} }}
 }}
 """
@@ -81,15 +82,6 @@ end
 function request()
   at = at % count + 1
   return requests[at]
-end
-"""
-
-# No two requests have the same fields.
-_WRK_STRANGERS_SCRIPT: Final = """\
-local usual, visitor = request, 0
-function request()
-  visitor = visitor + 1
-  return usual():sub(1, -3) .. "Cookie: visitor=" .. visitor .. "\\r\\n\\r\\n"
 end
 """
 
@@ -158,15 +150,13 @@ class Asked(Struct):
 
 
 class Wrk:
-    """wrk with one thread, asking for the paths of a list in turn. as_strangers: with a new cookie each
-    time."""
+    """wrk with one thread, asking for the paths of a list in turn."""
 
-    def __init__(self, directory: Path, *, as_strangers: bool = False) -> None:
+    def __init__(self, directory: Path) -> None:
         self._program = find("wrk", "Debian package wrk")
         self._directory = directory
-        name, more = ("strangers", _WRK_STRANGERS_SCRIPT) if as_strangers else ("ask", "")
-        self._script, self._put_script = directory / f"{name}.lua", directory / "put.lua"
-        self._script.write_text(_WRK_SCRIPT + more + _WRK_RESULT, "utf-8")
+        self._script, self._put_script = directory / "ask.lua", directory / "put.lua"
+        self._script.write_text(_WRK_SCRIPT + _WRK_RESULT, "utf-8")
         self._put_script.write_text(_WRK_PUT_SCRIPT + _WRK_RESULT, "utf-8")
 
     def paths(self, name: str, paths: Sequence[str]) -> Path:
@@ -187,10 +177,14 @@ class Wrk:
         self, url: str, heads: Sequence[Sequence[str]], size_bytes: int, seconds: float, connections: int
     ) -> Asked:
         """These requests in turn, each given by its lines, with a body of no or more than 16 bytes."""
-        script = self._directory / "send.lua"
-        script.write_text(_WRK_SEND_SCRIPT + _WRK_RESULT, "utf-8")
         file = self.paths("heads", ["\t".join(lines) for lines in heads])
-        return self._run(url, seconds, connections, script, str(file), str(size_bytes))
+        return self.run_script(url, _WRK_SEND_SCRIPT, seconds, connections, str(file), str(size_bytes))
+
+    def run_script(self, url: str, source: str, seconds: float, connections: int, *arguments: str) -> Asked:
+        """Run wrk with a Lua script that builds the requests."""
+        script = self._directory / "send.lua"
+        script.write_text(source + _WRK_RESULT, "utf-8")
+        return self._run(url, seconds, connections, script, *arguments)
 
     def _run(self, url: str, seconds: float, connections: int, script: Path, *arguments: str) -> Asked:
         command = [
@@ -263,15 +257,20 @@ class Child:
 
 class Nginx(Child):
     """nginx on the files below `root`, one worker, no access log, else the distribution's defaults.
-    pem: a certificate with its key, for `https_url`."""
+    pem: a certificate with its key, for `https_url`.
+    http_config, server_config: more directives for the `http` and the `server` block."""
 
-    def __init__(self, directory: Path, root: Path, pem: Path | None = None) -> None:
+    def __init__(
+        self, directory: Path, root: Path, pem: Path | None = None, *, http_config: str = "",
+        server_config: str = "",
+    ) -> None:  # fmt: skip
         super().__init__()
         self._program = find("nginx", "Debian package nginx-light", Path("/usr/sbin"))
         self.version = _version([self._program, "-v"]).rpartition("/")[2]
         self._directory = directory
         self._root = root
-        self._passes_on = ""
+        self._http_config = http_config
+        self._passes_on = server_config
         self._pem = pem
         self.url = self.https_url = ""
 
@@ -288,8 +287,9 @@ class Nginx(Child):
             self.https_url = f"https://127.0.0.1:{https_port}"
             https = _HTTPS.format(port=https_port, pem=self._pem)
         text = _NGINX_CONF.format(
-            user=user, port=port, root=self._root, passes_on=self._passes_on, https=https
-        )
+            user=user, port=port, root=self._root, passes_on=self._passes_on, https=https,
+            http_config=self._http_config,
+        )  # fmt: skip
         conf.write_text(text, "utf-8")
         log = directory / "nginx.log"
         places = ["-p", str(directory), "-e", str(directory / "error.log"), "-c", str(conf)]

@@ -62,7 +62,11 @@ SMALL: Final = Sizes(
 
 
 class Run:
-    def __init__(self, result: Result, keys: Sequence[str], directory: Path, sizes: Sizes, say: Say) -> None:
+    def __init__(
+        self, result: Result, keys: Sequence[str], directory: Path, sizes: Sizes, say: Say,
+        site: Path | None = None,
+    ) -> None:  # fmt: skip
+        self.site = site
         self.result = result
         self.keys = set(keys)
         self.directory = directory

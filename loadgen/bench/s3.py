@@ -12,7 +12,8 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
@@ -33,8 +34,7 @@ from patterns.zeromq import interrupts
 Nodes = Sequence[tuple[str, int]]
 
 _CONNECTIONS: Final = 16
-_READ_OBJECTS: Final = 1000
-_WARM_UP_S: Final = 2.0
+_WARM_UP_OBJECTS: Final = 1000
 _FOLDERS: Final = 1000
 #: The system tells CPU time in steps of 10 ms.
 _LISTINGS: Final = 20
@@ -45,13 +45,27 @@ _LISTED: Final = {
 }
 
 
-def measure_door(run: Run, place: Path) -> None:
-    run.say("dws over S3, with keys: 1 S3 gateway, 2 web servers")
+@contextmanager
+def dws_bucket(run: Run, place: Path) -> Iterator[tuple[Bucket, Supervisor]]:
+    """Run a cluster with keys and an S3 gateway. The bucket is not created yet."""
     run.result.versions["dws"] = dws.__version__
     keys = place / KEYS_FILE
     options = ClusterOptions(data=place / "dws", webservers=2, port=0, s3_port=0, keys=keys, restart=False)
     with Supervisor(options) as running:
-        bucket = Bucket(running.node("s3").endpoint, *_access_key(keys))
+        yield Bucket(running.node("s3").endpoint, *_access_key(keys)), running
+
+
+@contextmanager
+def weed_bucket(run: Run, place: Path) -> Iterator[tuple[Bucket, SeaweedS3]]:
+    """Run SeaweedFS with `weed s3`. The bucket is not created yet."""
+    with SeaweedS3(place / "weed") as weed:
+        run.result.versions["SeaweedFS"] = weed.version
+        yield Bucket(weed.url, weed.access_key, weed.secret_key), weed
+
+
+def measure_door(run: Run, place: Path) -> None:
+    run.say("dws over S3, with keys: 1 S3 gateway, 2 web servers")
+    with dws_bucket(run, place) as (bucket, running):
         _measure_objects(run, "s3", bucket, nodes_of(running), place)
         if run.wants(*_LISTED):
             _fill(running, bucket, run.sizes.listed_objects)
@@ -61,11 +75,8 @@ def measure_door(run: Run, place: Path) -> None:
 
 def measure_weed(run: Run, place: Path) -> None:
     run.say("SeaweedFS over S3: weed s3, a filer, 2 volume servers")
-    with SeaweedS3(place / "weed") as weed:
-        run.result.versions["SeaweedFS"] = weed.version
-        _measure_objects(
-            run, "weed-s3", Bucket(weed.url, weed.access_key, weed.secret_key), weed.nodes, place
-        )
+    with weed_bucket(run, place) as (bucket, weed):
+        _measure_objects(run, "weed-s3", bucket, weed.nodes, place)
 
 
 def _access_key(keys: Path) -> tuple[str, str]:
@@ -94,15 +105,9 @@ def _measure_objects(run: Run, who: str, bucket: Bucket, nodes: Nodes, place: Pa
             run.note(key, run.sizes.large_bytes / elapsed_s)
 
     bucket.ask("PUT", "")
-    # They are also the warm-up of the puts.
-    stored = [f"get/{number}" for number in range(_READ_OBJECTS)]
-    for each in stored:
+    for number in range(_WARM_UP_OBJECTS):
         interrupts.check()
-        bucket.ask("PUT", each, os.urandom(size_bytes))
-    if run.wants(key := f"{who}-get"):
-        heads = [bucket.head_of("GET", each) for each in stored]
-        Wrk(place).send(bucket.url, heads, 0, _WARM_UP_S, _CONNECTIONS)
-        small(key, heads, 0)
+        bucket.ask("PUT", f"warm-up/{number}", os.urandom(size_bytes))
     if run.wants(key := f"{who}-put"):
         heads = [bucket.head_of("PUT", f"put/{number}", size_bytes) for number in range(run.sizes.pages)]
         small(key, heads, size_bytes)

@@ -25,7 +25,7 @@ import dws
 from dws.config import PROXY, Config
 from dws.errors import DwsError, TimedOut
 from dws.names import format_version
-from dws.runtime.processes import Backoff, NodeProcess, tls_flags
+from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import GATEWAY, WEBSERVER, Supervisor
 from loadgen import runner
@@ -40,7 +40,6 @@ from loadgen.bench.peers import (
     SeaweedFS,
     Wrk,
     answers,
-    self_signed,
 )
 from loadgen.bench.quiet import cpu_of, cpu_of_ended
 from loadgen.bench.run import Run, write_noise
@@ -71,11 +70,6 @@ _ECHO_BYTES: Final = 96
 _OPEN_CLIENTS: Final = 2
 _OPEN_THREADS: Final = 8
 _SMALL_CONNECTIONS: Final = 32
-#: What a key ends with → connections.
-_CROWDS: Final = {"": _SMALL_CONNECTIONS, "-256": 256, "-idle": 1}
-_WARM_UP_REQUESTS: Final = 8 * _HTTP_PAGES
-#: Ever longer, since wrk begins at the first path each time.
-_WARM_UP_RUNS_S: Final = (1, 3, 8, 16)
 _VISIT_EVERY_S: Final = 0.05
 _LARGE_CONNECTIONS: Final = 4
 _LARGE: Final = "/large.bin"
@@ -242,7 +236,18 @@ class Cluster:
                 prefix = f"/{key}" if call == "put" else ""
                 job = Callers(self._endpoint, way, callers, str(self._names_file), prefix,
                               run.sizes.page_bytes, run.seconds, run.warm_s, run.round)  # fmt: skip
-                run.drive(f"{key}-{call}", [job], self._nodes)
+                measured = run.drive(f"{key}-{call}", [job], self._nodes)
+                if (cpu_key := f"{key}-{call}-cpu") in run.keys:
+                    self._note_client_cpu(cpu_key, job, measured)
+
+    def _note_client_cpu(self, key: str, job: Callers, measured: Measured) -> None:
+        """Record the client's CPU time per call. Run the job if its rate was not measured."""
+        if not measured.cpu:
+            with self._run.watched():
+                measured = drive([job], self._nodes)
+        if not measured.cpu:
+            raise DriverFailed(f"{key}: no call succeeded: {measured.problem}")
+        self._run.note(key, measured.cpu["client"], Measured(0.0, 0, bad=measured.bad))
 
     def _lookups(self, pages: int, window: int) -> Lookups:
         run = self._run
@@ -355,37 +360,15 @@ def cpu_since(
     return {name: used_s * 1e6 / units for name, used_s in used.items()} if units else {}
 
 
-def _asked(
-    run: Run, key: str, wrk: Wrk, url: str, paths: Path, nodes: Sequence[tuple[str, int]],
-    connections: int = _SMALL_CONNECTIONS,
-) -> None:  # fmt: skip
+def _asked(run: Run, key: str, wrk: Wrk, url: str, paths: Path, nodes: Sequence[tuple[str, int]]) -> None:
     before, client_s = cpu_of(nodes), cpu_of_ended()
     with run.watched():
-        asked = wrk.ask(url, paths, run.seconds, connections)
+        asked = wrk.ask(url, paths, run.seconds, _SMALL_CONNECTIONS)
     note_asked(run, key, asked, cpu_since(nodes, before, "wrk", client_s, asked.requests))
 
 
-def _warm_up(wrk: Wrk, url: str, paths: Path, least: int = _WARM_UP_REQUESTS) -> None:
-    """Until each worker has the pages in memory: by count, since a busy machine takes longer."""
-    for seconds in _WARM_UP_RUNS_S:
-        if wrk.ask(url, paths, seconds, _WINDOW).requests >= least:
-            return
-
-
-def _asked_warm(
-    run: Run, key: str, wrk: Wrk, url: str, paths: Path, nodes: Sequence[tuple[str, int]]
-) -> None:
-    """By each crowd that is wanted, once the pages are in memory."""
-    wanted = {key + end: connections for end, connections in _CROWDS.items() if run.wants(key + end)}
-    if wanted:
-        _warm_up(wrk, url, paths)
-    for each, connections in wanted.items():
-        _asked(run, each, wrk, url, paths, nodes, connections)
-
-
 def note_asked(run: Run, key: str, asked: Asked, cpu: dict[str, float]) -> None:
-    figure = asked.p50_us if key.endswith("-idle") else asked.requests_per_s
-    run.note(key, figure, Measured(0.0, 0, cpu, asked.status + asked.failed))
+    run.note(key, asked.requests_per_s, Measured(0.0, 0, cpu, asked.status + asked.failed))
 
 
 def _asked_large(run: Run, key: str, wrk: Wrk, url: str, paths: Path) -> None:
@@ -421,7 +404,6 @@ class _HttpCluster:
         self._gateway = running.node("gateway").endpoint
         self._nodes = [(node.name, node.pid) for node in running.nodes]
         self._names = store(running.endpoint, _HTTP_PAGES, run.sizes.page_bytes, place / "names")
-        self._paths = wrk.paths("pages", self._names)
         with connect(running.endpoint, timeout_s=30) as client:
             if run.wants("http-endpoint-large", "http-proxy-large"):
                 write_noise(place / "large.bin", run.sizes.http_large_bytes)
@@ -442,16 +424,8 @@ class _HttpCluster:
         if run.wants("put-leased"):
             with _visited(self._gateway, self._names[0]):
                 self._puts("put-leased")
-        _asked_warm(run, "http-gateway", self._wrk, self._gateway, self._paths, self._nodes)
         self._of_endpoint()
         self._of_proxy()
-        for workers in ("1", "2"):
-            self._of_other_proxy(f"http-workers-{workers}", 2 * _SMALL_CONNECTIONS, "--workers", workers)
-        if run.wants("https-proxy"):
-            pem = self_signed(self._place)
-            self._of_other_proxy("https-proxy", _SMALL_CONNECTIONS, *tls_flags(pem, pem))
-        if run.wants("http-disk", "http-disk-first"):
-            self._of_disk()
 
     def _puts(self, key: str) -> None:
         run = self._run
@@ -460,9 +434,6 @@ class _HttpCluster:
 
     def _of_endpoint(self) -> None:
         run, wrk, url = self._run, self._wrk, self._endpoint
-        versions = wrk.paths("versions", [self._by_version[name] for name in self._names])
-        _asked_warm(run, "http-endpoint", wrk, url, versions, self._nodes)
-        _asked_warm(run, "http-site", wrk, url, self._paths, self._nodes)
         if run.wants("http-endpoint-large"):
             _asked_large(run, "http-endpoint-large", wrk, url, wrk.paths("large", [self._by_version[_LARGE]]))
 
@@ -470,9 +441,6 @@ class _HttpCluster:
         run, wrk = self._run, self._wrk
         with proxy_gateway(self._balancer, self._place) as proxy:
             nodes = [*self._nodes, (proxy.name, proxy.pid or 0)]
-            _asked_warm(run, "http-proxy", wrk, proxy.endpoint, self._paths, nodes)
-            strangers = Wrk(self._place, as_strangers=True)
-            _asked_warm(run, "http-proxy-new", strangers, proxy.endpoint, self._paths, nodes)
             if run.wants("http-proxy-large"):
                 _asked_large(run, "http-proxy-large", wrk, proxy.endpoint, wrk.paths("large", [_LARGE]))
             if run.wants("http-put"):
@@ -480,24 +448,6 @@ class _HttpCluster:
                 with run.watched():
                     put = wrk.put(proxy.endpoint, "/put/", run.sizes.page_bytes, run.seconds, _WINDOW)
                 note_asked(run, "http-put", put, cpu_since(nodes, before, "wrk", client_s, put.requests))
-
-    def _of_other_proxy(self, key: str, connections: int, *flags: str) -> None:
-        if self._run.wants(key):
-            with proxy_gateway(self._balancer, self._place, *flags) as proxy:
-                _warm_up(self._wrk, proxy.endpoint, self._paths)
-                nodes = [*self._nodes, (proxy.name, proxy.pid or 0)]
-                _asked(self._run, key, self._wrk, proxy.endpoint, self._paths, nodes, connections)
-
-    def _of_disk(self) -> None:
-        """In turn, so that each page has left memory when it is asked for again."""
-        sizes = self._run.sizes
-        names = store(self._balancer, sizes.disk_pages, sizes.page_bytes, self._place / "names", "/disk")
-        paths = self._wrk.paths("disk", names)
-        if self._run.wants("http-disk-first"):
-            _asked(self._run, "http-disk-first", self._wrk, self._endpoint, paths, self._nodes)
-        if self._run.wants("http-disk"):
-            _warm_up(self._wrk, self._endpoint, paths, 3 * len(names))
-            _asked(self._run, "http-disk", self._wrk, self._endpoint, paths, self._nodes)
 
 
 @contextmanager
@@ -538,36 +488,15 @@ def proxy_gateway(balancer: str, place: Path, *more: str) -> Iterator[NodeProces
         node.wait(time.monotonic() + _UP_WITHIN_S)
 
 
-def measure_http_weed(run: Run, place: Path) -> None:
-    run.say("SeaweedFS over HTTP: a volume server")
-    wrk = Wrk(place)
-    with SeaweedFS(place / "weed") as weed:
-        run.result.versions["SeaweedFS"] = weed.version
-        paths = wrk.paths("weed", weed.put(http_pages(run)))
-        _asked(run, "http-weed", wrk, weed.volume, paths, weed.nodes)
-
-
 def measure_nginx(run: Run, place: Path) -> None:
     run.say("nginx")
     wrk, root = Wrk(place), place / "files"
     root.mkdir()
-    count = run.sizes.disk_pages if run.wants("http-nginx-disk") else _HTTP_PAGES
-    for number, content in enumerate(http_pages(run, count)):
-        (root / f"{number}.bin").write_bytes(content)
+    write_noise(root / "large.bin", run.sizes.http_large_bytes)
     os.sync()
-    with Nginx(place / "nginx", root, self_signed(place) if run.wants("https-nginx") else None) as nginx:
+    with Nginx(place / "nginx", root) as nginx:
         run.result.versions["nginx"] = nginx.version
-        nodes = [("nginx", nginx.pid)]
-        files = [f"/{number}.bin" for number in range(count)]
-        paths = wrk.paths("nginx", files[:_HTTP_PAGES])
-        _asked_warm(run, "http-nginx", wrk, nginx.url, paths, nodes)
-        _asked_warm(run, "http-nginx-new", Wrk(place, as_strangers=True), nginx.url, paths, nodes)
-        _asked_warm(run, "https-nginx", wrk, nginx.https_url, paths, nodes)
-        if run.wants("http-nginx-disk"):
-            _asked(run, "http-nginx-disk", wrk, nginx.url, wrk.paths("disk", files), nodes)
-        if run.wants("http-nginx-large"):
-            write_noise(root / "large.bin", run.sizes.http_large_bytes)
-            _asked_large(run, "http-nginx-large", wrk, nginx.url, wrk.paths("large", ["/large.bin"]))
+        _asked_large(run, "http-nginx-large", wrk, nginx.url, wrk.paths("large", ["/large.bin"]))
 
 
 # -- apps ------------------------------------------------------------------------------------
@@ -626,11 +555,6 @@ def _ask_app(run: Run, key: str, wrk: Wrk, url: str, nodes: Sequence[tuple[str, 
         run.note(f"{key}-p99", calm.p99_us, Measured(0.0, 0, bad=calm.status + calm.failed))
 
 
-def http_pages(run: Run, count: int = _HTTP_PAGES) -> list[bytes]:
-    base = filling(Plan(size_bytes=run.sizes.page_bytes))
-    return [made_up(number, run.sizes.page_bytes, base) for number in range(count)]
-
-
 STAGES: Final[Stages] = (
     ((*table.BARE, "keys-chunks"), measure_limits),
     (tuple(table.CLUSTER), measure_cluster),
@@ -638,7 +562,6 @@ STAGES: Final[Stages] = (
     (tuple(table.CALLERS), measure_callers),
     (tuple(table.WEED), measure_weed),
     (tuple(table.HTTP_DWS), measure_http),
-    (tuple(table.HTTP_WEED), measure_http_weed),
     (tuple(table.HTTP_NGINX), measure_nginx),
     (tuple(table.APPS_DWS), measure_app),
     (tuple(table.APPS_PEER), measure_app_peer),

@@ -51,7 +51,7 @@ CALLERS: Final = {
     f"{key}-{call}": (f"4 KiB {what} by {who}", "pages/s")
     for call, what in (("read", "reads"), ("put", "writes"))
     for key, who in _WHO.items()
-}
+} | {"tasks-read-cpu": ("client CPU per 4 KiB read, 16 asyncio tasks", "µs")}
 #: What is measured again with keys: by itself, so that a round without takes no longer.
 _PAIRED: Final = ("chunks", "lookup-idle", "lookup-1", "lookup-10", "read-1", "read-10", "read-40", "put-100",
                   "up", "down")  # fmt: skip
@@ -70,33 +70,49 @@ WEED: Final = {
 HTTP_DWS: Final = {
     "put-unleased": ("4 KiB single writes, 16 clients, no caching gateway", "pages/s"),
     "put-leased": ("4 KiB single writes, 16 clients, with a caching gateway", "pages/s"),
-    "http-gateway": ("dws gateway: redirect with lookup, wrk -t1 -c32", "requests/s"),
-    "http-endpoint": ("dws web server: 4 KiB page, by version", "requests/s"),
-    "http-site": ("dws web server: 4 KiB page, by name", "requests/s"),
-    "http-site-256": ("dws web server: 4 KiB page, -c256", "requests/s"),
-    "http-site-idle": ("dws web server: 4 KiB page, -c1: p50", "µs"),
     "http-endpoint-large": ("dws web server: 256 MiB page, by version, -c4", "bytes/s"),
-    "http-proxy": ("dws proxy gateway: 4 KiB page, by name", "requests/s"),
-    "http-proxy-new": ("dws proxy gateway: 4 KiB page, new cookie per request", "requests/s"),
-    "http-proxy-256": ("dws proxy gateway: 4 KiB page, -c256", "requests/s"),
-    "http-proxy-idle": ("dws proxy gateway: 4 KiB page, -c1: p50", "µs"),
     "http-proxy-large": ("dws proxy gateway: 256 MiB page, -c4", "bytes/s"),
     "http-put": ("dws proxy gateway: 4 KiB uploads, -c16, two fsynced copies", "requests/s"),
-    "http-workers-1": ("dws proxy gateway, one worker: 4 KiB page, -c64", "requests/s"),
-    "http-workers-2": ("dws proxy gateway, two workers: 4 KiB page, -c64", "requests/s"),
-    "https-proxy": ("dws proxy gateway: 4 KiB page over HTTPS", "requests/s"),
-    "http-disk-first": ("dws web server: first reads of 20,000 pages of 4 KiB", "requests/s"),
-    "http-disk": ("dws web server: 20,000 pages of 4 KiB in rotation, uncached", "requests/s"),
 }
-HTTP_WEED: Final = {"http-weed": ("SeaweedFS volume server: 4 KiB file", "requests/s")}
-HTTP_NGINX: Final = {
-    "http-nginx": ("nginx, one worker: 4 KiB file", "requests/s"),
-    "http-nginx-new": ("nginx, one worker: 4 KiB file, new cookie per request", "requests/s"),
-    "http-nginx-256": ("nginx, one worker: 4 KiB file, -c256", "requests/s"),
-    "http-nginx-idle": ("nginx, one worker: 4 KiB file, -c1: p50", "µs"),
-    "https-nginx": ("nginx, one worker: 4 KiB file over HTTPS", "requests/s"),
-    "http-nginx-disk": ("nginx, one worker: 20,000 files of 4 KiB in rotation", "requests/s"),
-    "http-nginx-large": ("nginx, one worker: 256 MiB file, -c4", "bytes/s"),
+HTTP_NGINX: Final = {"http-nginx-large": ("nginx, one worker: 256 MiB file, -c4", "bytes/s")}
+_VISIT_KINDS: Final = {"first": "first visits", "mixed": "40% revalidate", "return": "all revalidate"}
+_SITE_SERVERS: Final = {
+    "browser": "dws proxy gateway",
+    "released": "dws proxy gateway, released site",
+    "nginx": "nginx, one worker",
+}
+BROWSERS: Final = {
+    f"{server}-{kind}": (f"{server_title}: {kind_title}", "requests/s")
+    for kind, kind_title in _VISIT_KINDS.items()
+    for server, server_title in _SITE_SERVERS.items()
+} | {
+    "http-site": ("dws web server: 40% revalidate", "requests/s"),
+    "http-proxy-256": ("dws proxy gateway: 40% revalidate, -c256", "requests/s"),
+    "http-site-256": ("dws web server: 40% revalidate, -c256", "requests/s"),
+    "http-nginx-256": ("nginx, one worker: 40% revalidate, -c256", "requests/s"),
+    "http-proxy-idle": ("dws proxy gateway: 40% revalidate, -c1: p50", "µs"),
+    "http-site-idle": ("dws web server: 40% revalidate, -c1: p50", "µs"),
+    "http-nginx-idle": ("nginx, one worker: 40% revalidate, -c1: p50", "µs"),
+    "http-workers-1": ("dws proxy gateway, one worker: 40% revalidate, -c64", "requests/s"),
+    "http-workers-2": ("dws proxy gateway, two workers: 40% revalidate, -c64", "requests/s"),
+    "ordinary-redirect": ("dws gateway: redirects for browsers", "requests/s"),
+    "released-redirect": ("dws gateway, released site: redirects for browsers", "requests/s"),
+}
+BROWSERS_HTTPS: Final = {
+    "https-proxy": ("dws proxy gateway with keys: 40% revalidate, HTTPS", "requests/s"),
+    "https-nginx": ("nginx, one worker: 40% revalidate, HTTPS", "requests/s"),
+}
+LONG_TAIL: Final = {
+    "tail": ("dws proxy gateway: 20,000 images of 32 KiB", "requests/s"),
+    "nginx-tail": ("nginx proxying to nginx: 20,000 images of 32 KiB", "requests/s"),
+}
+FIRST_READS: Final = {
+    "first-read": ("dws web server: 20,000 images of 4 KiB, each once", "requests/s"),
+    "nginx-first-read": ("nginx, one worker: 20,000 images of 4 KiB, each once", "requests/s"),
+}
+S3_LONG_TAIL: Final = {
+    "s3-tail": ("dws S3: GET 20,000 objects of 32 KiB", "requests/s"),
+    "weed-s3-tail": ("weed s3: GET 20,000 objects of 32 KiB", "requests/s"),
 }
 APPS_DWS: Final = {
     "app": ("dws: hello-world WSGI app through a proxy gateway, wrk -t1 -c32", "requests/s"),
@@ -107,7 +123,6 @@ APPS_PEER: Final = {
     "app-peer-p99": ("Granian behind nginx at half its maximum rate: p99", "µs"),
 }
 _OBJECTS: Final = {
-    "get": ("GET 1,000 objects of 4 KiB in rotation, -c16", "requests/s"),
     "put": ("PUT 4 KiB objects, -c16", "requests/s"),
     "up": ("1 GiB upload, 10 parts of 8 MiB at a time", "bytes/s"),
     "down": ("1 GiB download, 10 ranges of 8 MiB at a time", "bytes/s"),
@@ -117,16 +132,6 @@ S3_DWS: Final = {f"s3-{key}": (f"dws S3: {title}", unit) for key, (title, unit) 
     "s3-list-folders": ("dws S3: CPU to list 1,000 folders", "ms"),
 }
 S3_WEED: Final = {f"weed-s3-{key}": (f"weed s3: {title}", unit) for key, (title, unit) in _OBJECTS.items()}
-_OF_A_SITE: Final = {
-    "page": "4 KiB page from a proxy gateway",
-    "part": "4 KiB script from a proxy gateway, with a cookie",
-    "redirect": "redirect from a gateway",
-}
-RELEASES: Final = {
-    f"{side}-{key}": (f"{side} site: {title}", "requests/s")
-    for key, title in _OF_A_SITE.items()
-    for side in ("ordinary", "released")
-}
 GROWTH: Final = {
     "grow-lookup-few": ("lookup at 1,000 pages: balancer CPU per name", "µs"),
     "grow-lookup-many": ("lookup at 1,000,000 pages: balancer CPU per name", "µs"),
@@ -141,12 +146,49 @@ GROWTH: Final = {
     "grow-cpu-2": ("CPU per page read, 10 per request, 16 outstanding, 2 servers", "µs"),
     "grow-cpu-8": ("CPU per page read, 10 per request, 16 outstanding, 8 servers", "µs"),
 }
-ROUNDS: Final = BARE | CLUSTER | CALLERS | WEED | HTTP_DWS | HTTP_WEED | HTTP_NGINX | APPS_DWS | APPS_PEER
-ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **RELEASES, **GROWTH}
+ROUNDS: Final = {
+    **BARE, **CLUSTER, **CALLERS, **WEED, **HTTP_DWS, **HTTP_NGINX, **APPS_DWS, **APPS_PEER, **BROWSERS,
+    **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL,
+}  # fmt: skip
+ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **GROWTH}
+#: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
+ALIASES: Final = {
+    "http-proxy": "browser-first",
+    "http-proxy-new": "browser-first",
+    "http-nginx": "nginx-first",
+    "http-nginx-new": "nginx-first",
+    "http-endpoint": "http-site",
+    "http-gateway": "ordinary-redirect",
+    "http-disk": "first-read",
+    "http-disk-first": "first-read",
+    "http-nginx-disk": "nginx-first-read",
+    "ordinary-page": "browser-first",
+    "ordinary-part": "browser-first",
+    "released-page": "released-first",
+    "released-part": "released-first",
+    "s3-get": "s3-tail",
+    "weed-s3-get": "weed-s3-tail",
+}
 
+_SITE_GOALS: Final = tuple(
+    Goal(f"{server}-{kind}", f"nginx-{kind}", 0.7, f"browsers, {title}: {site} vs nginx")
+    for server, site in (("browser", "ordinary pages"), ("released", "a released site"))
+    for kind, title in _VISIT_KINDS.items()
+)
+_HTTPS_GOAL: Final = Goal("https-proxy", "https-nginx", 0.7, "browsers, 40% revalidate: HTTPS vs nginx")
+_TAIL_GOALS: Final = (
+    Goal("tail", "nginx-tail", 0.35, "the long tail: a proxy gateway vs nginx proxying to nginx"),
+    Goal("first-read", "nginx-first-read", 0.35, "first reads: a web server vs nginx"),
+    Goal("s3-tail", "weed-s3-tail", 1.2, "the long tail over S3 vs weed s3"),
+)
+_RELEASE_GOALS: Final = (
+    Goal("released-first", "browser-first", 0.95, "browsers, first visits: released vs ordinary site"),
+    Goal("released-redirect", "ordinary-redirect", 0.95, "redirects: released vs ordinary site"),
+)
 _VISITS: Final = (
-    Goal("http-proxy", "http-nginx", 0.8, "4 KiB from a proxy gateway vs nginx"),
-    Goal("http-proxy-256", "http-nginx-256", 0.8, "4 KiB from a proxy gateway vs nginx, 256 connections"),
+    *_SITE_GOALS,
+    _HTTPS_GOAL,
+    Goal("http-proxy-256", "http-nginx-256", 0.8, "browsers: a proxy gateway vs nginx, 256 connections"),
     Goal(
         "http-proxy-idle",
         "http-nginx-idle",
@@ -154,24 +196,15 @@ _VISITS: Final = (
         "p50 of a proxy gateway vs nginx, one connection",
         at_most=True,
     ),
-    Goal(
-        "http-proxy-new",
-        "http-nginx-new",
-        None,
-        "4 KiB from a proxy gateway vs nginx, new cookie per request",
-    ),
-    Goal("http-site", "http-nginx", 0.8, "4 KiB from a web server vs nginx"),
-    Goal("http-site-256", "http-nginx-256", 0.8, "4 KiB from a web server vs nginx, 256 connections"),
+    Goal("http-site", "nginx-mixed", 0.8, "browsers: a web server vs nginx"),
+    Goal("http-site-256", "http-nginx-256", 0.8, "browsers: a web server vs nginx, 256 connections"),
     Goal(
         "http-site-idle", "http-nginx-idle", 1.5, "p50 of a web server vs nginx, one connection", at_most=True
     ),
-    Goal("http-disk", "http-nginx-disk", 0.7, "uncached 4 KiB pages vs nginx"),
-    Goal("http-disk-first", "http-nginx-disk", None, "first reads of uncached 4 KiB pages vs nginx"),
     Goal("http-endpoint-large", "http-nginx-large", 0.8, "256 MiB over HTTP vs nginx, bytes per second"),
-    Goal("http-gateway", "weed-lookup", 1.5, "HTTP redirects vs SeaweedFS lookups"),
+    Goal("ordinary-redirect", "weed-lookup", 1.5, "HTTP redirects vs SeaweedFS lookups"),
     Goal("http-workers-2", "http-workers-1", 1.5, "two gateway workers vs one"),
     Goal("put-leased", "put-unleased", 0.9, "puts with vs without a caching gateway"),
-    Goal("https-proxy", "https-nginx", 0.7, "4 KiB over HTTPS vs nginx"),
 )
 _CALLS: Final = (
     Goal("tasks-read", "weed-read", 1.3, "4 KiB reads by 16 asyncio tasks vs weed benchmark"),
@@ -207,9 +240,7 @@ GOALS: Final = (
     Goal("read-1", "echo", None, "4 KiB reads, one page per request, vs a ZeroMQ echo"),
     Goal("put-100", "lmdb", None, "4 KiB writes in batches of 100 vs LMDB commits of one copy"),
     *_VISITS,
-    Goal("http-endpoint", "http-weed", 1.8, "4 KiB over HTTP vs SeaweedFS"),
-    Goal("http-endpoint", "http-nginx", 0.8, "4 KiB over HTTP vs nginx"),
-    Goal("http-proxy", "http-weed", 1.0, "4 KiB from a proxy gateway vs a SeaweedFS volume server"),
+    *_TAIL_GOALS,
     Goal("http-proxy-large", "http-nginx-large", 0.5, "256 MiB from a proxy gateway vs nginx"),
     Goal("app", "app-peer", 0.5, "a hello-world app vs Granian behind nginx"),
     Goal("app-p99", "app-peer-p99", 2, "app p99 vs Granian, each at half capacity", at_most=True),
@@ -218,11 +249,7 @@ GOALS: Final = (
     Goal("keys-down", "down", 0.4, "1 GiB download with vs without encryption", aim=True),
     Goal("keys-chunks", "chunks", None, "plain ZeroMQ stream, encrypted vs unencrypted"),
     Goal("keys-down", "keys-chunks", None, "1 GiB download with keys vs an encrypted ZeroMQ stream"),
-    *(
-        Goal(f"released-{key}", f"ordinary-{key}", 0.95, f"{title}: released vs ordinary site")
-        for key, title in _OF_A_SITE.items()
-    ),
-    Goal("s3-get", "weed-s3-get", 1.2, "S3 GET of 4 KiB objects vs weed s3"),
+    *_RELEASE_GOALS,
     Goal("s3-put", "weed-s3-put", 1.2, "S3 PUT of 4 KiB objects (fsynced) vs weed s3 (not fsynced)"),
     Goal("s3-up", "weed-s3-up", 1, "1 GiB multipart upload (fsynced) vs weed s3 (not fsynced)"),
     Goal("s3-down", "weed-s3-down", 1, "1 GiB ranged download vs weed s3"),
@@ -237,14 +264,22 @@ GOALS: Final = (
     Goal("grow-cpu-8", "grow-cpu-2", 1.2, "CPU per page at equal load, 8 vs 2 servers", at_most=True),
 )  # fmt: skip
 
+
+def _sides(*goals: Goal) -> tuple[str, ...]:
+    return tuple(key for goal in goals for key in (goal.subject, goal.peer))
+
+
 #: For --only: what to say for several keys at once.
 GROUPS: Final = {
     "bare": tuple(BARE),
     "cluster": tuple(CLUSTER),
     "weed": tuple(WEED),
-    "http": (*HTTP_DWS, *HTTP_WEED, *HTTP_NGINX),
-    "visits": tuple(key for goal in _VISITS for key in (goal.subject, goal.peer)),
-    "callers": tuple(key for goal in _CALLS for key in (goal.subject, goal.peer)),
+    "http": (*HTTP_DWS, *HTTP_NGINX, *BROWSERS, *BROWSERS_HTTPS, *LONG_TAIL, *FIRST_READS),
+    "browsers": (*_sides(*_SITE_GOALS, _HTTPS_GOAL, *_TAIL_GOALS), "tasks-read-cpu"),
+    "site": _sides(*_SITE_GOALS),
+    "tails": _sides(*_TAIL_GOALS),
+    "visits": (*_sides(*_VISITS), *FIRST_READS),
+    "callers": (*_sides(*_CALLS), "tasks-read-cpu"),
     "apps": (*APPS_DWS, *APPS_PEER),
     "lookups": ("echo", "echo-idle", "lookup-idle", "lookup-1", "lookup-10", "weed-lookup"),
     "reads": (
@@ -263,8 +298,8 @@ GROUPS: Final = {
     "large": ("chunks", "append-large", "up", "down"),
     "open": ("open-p50", "open-p99"),
     "keys": (*_PAIRED, *KEYED),
-    "releases": tuple(RELEASES),
-    "s3": (*S3_DWS, *S3_WEED),
+    "releases": _sides(*_RELEASE_GOALS),
+    "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL),
     "growth": tuple(GROWTH),
 }
 
@@ -273,6 +308,7 @@ def chosen(only: tuple[str, ...], *, growth: bool) -> list[str]:
     """The keys that these words stand for; KeyError with those that stand for none."""
     if not only:
         return [*ROUNDS, *(GROWTH if growth else ())]
+    only = tuple(ALIASES.get(word, word) for word in only)
     unknown = [word for word in only if word not in ALL and word not in GROUPS]
     if unknown:
         raise KeyError(", ".join(unknown))

@@ -80,7 +80,7 @@ def test_an_interrupted_run_says_so_and_leaves_nothing_behind(tmp_path: Path) ->
 @pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed here")
 def test_a_missing_program_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with running(*small(tmp_path, "--only", "http-nginx")) as process:
+    with running(*small(tmp_path, "--only", "http-nginx-large")) as process:
         out, _ = process.communicate(timeout=60)
     assert process.returncode == 4
     assert "note: missing: wrk (Debian package wrk)" in out

@@ -1,0 +1,133 @@
+"""Measurement of several servers with wrk in alternating turns, so that other load affects all alike."""
+
+from array import array
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from loadgen.bench.driving import DriverFailed, Measured
+from loadgen.bench.peers import Asked, Wrk
+from loadgen.bench.quiet import cpu_of, cpu_of_ended
+from loadgen.bench.run import Run
+from loadgen.bench.traffic import Traffic
+
+#: The name and process id of each process whose CPU time is reported.
+Processes = Sequence[tuple[str, int]]
+
+CONNECTIONS: Final = 32
+_TURN_S: Final = 1
+#: The time limit for a turn that sends a fixed number of requests.
+_BATCH_MAX_S: Final = 30
+
+# Arguments: the number of the first request, the number of requests (0: unlimited), and a file name prefix
+# for each column. `.texts` has a column's distinct texts, and `.order` has their indexes.
+_SCRIPT: Final = """\
+local ffi = require("ffi")
+ffi.cdef("int getpid(void); int kill(int pid, int signal);")
+local SIGINT = 2
+local columns, number, limit = {}, 0, math.huge
+
+local function read(name)
+  local file = assert(io.open(name, "rb"))
+  local content = file:read("*a")
+  file:close()
+  return content
+end
+
+function init(args)
+  number = tonumber(args[1])
+  if args[2] ~= "0" then limit = number + tonumber(args[2]) end
+  for i = 3, #args do
+    local texts, order = {}, read(args[i] .. ".order")
+    for text in read(args[i] .. ".texts"):gmatch("([^%z]*)%z") do texts[#texts + 1] = text end
+    local indexes = ffi.new("uint32_t[?]", #order / 4)
+    ffi.copy(indexes, order, #order)
+    columns[#columns + 1] = {texts = texts, indexes = indexes, length = #order / 4}
+  end
+end
+
+function request()
+  if number >= limit then
+    -- The signal wakes wrk's main thread, which would otherwise count the idle rest of the duration.
+    wrk.thread:stop()
+    ffi.C.kill(ffi.C.getpid(), SIGINT)
+    return ""
+  end
+  local text = ""
+  for _, column in ipairs(columns) do
+    text = text .. column.texts[column.indexes[number % column.length] + 1]
+  end
+  number = number + 1
+  return text
+end
+"""
+
+
+class Sender:
+    """A sender of one traffic to one server. Each call continues where the previous one ended.
+
+    Args:
+        key: The row that is measured. It also names the files that are written to `directory`.
+    """
+
+    def __init__(self, key: str, url: str, traffic: Traffic, processes: Processes, directory: Path) -> None:
+        self.key = key
+        self.processes = processes
+        self._url = url
+        self._wrk = Wrk(directory)
+        self._next_request = 0
+        self._prefixes = [str(directory / f"{key}-{number}") for number in range(len(traffic.columns))]
+        for prefix, column in zip(self._prefixes, traffic.columns, strict=True):
+            indexes = {text: index for index, text in enumerate(dict.fromkeys(column))}
+            Path(f"{prefix}.texts").write_bytes("".join(f"{text}\0" for text in indexes).encode())
+            Path(f"{prefix}.order").write_bytes(array("I", map(indexes.__getitem__, column)).tobytes())
+
+    def send(self, connections: int, count: int = 0) -> Asked:
+        """Send requests for one turn, or if `count` is given, until at most that many are sent."""
+        seconds = _BATCH_MAX_S if count else _TURN_S
+        arguments = (str(self._next_request), str(count), *self._prefixes)
+        result = self._wrk.run_script(self._url, _SCRIPT, seconds, connections, *arguments)
+        if not result.requests:
+            raise DriverFailed(f"{self._url} answered no request within {seconds} s")
+        # Each connection had one more request in flight when the turn ended.
+        self._next_request += count or result.requests + connections
+        return result
+
+
+def compare(
+    run: Run, senders: Sequence[Sender], connections: int = CONNECTIONS, *, requests_max: int = 0
+) -> None:
+    """Measure each sender's row, and record its rate and CPU time. A row in µs gets the median latency.
+
+    Args:
+        requests_max: If given, each sender sends its first requests, at most this many, and none of them
+            twice. The turns then last as long as that takes.
+    """
+    turns = max(1, round(run.seconds / _TURN_S))
+    results: dict[str, list[Asked]] = defaultdict(list)
+    cpu_s: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+    with run.watched():
+        for turn in range(turns):
+            for sender in senders[:: -1 if (run.round + turn) % 2 else 1]:
+                before_s = _cpu_s(sender.processes)
+                results[sender.key].append(sender.send(connections, requests_max // turns))
+                for name, after_s in _cpu_s(sender.processes).items():
+                    cpu_s[sender.key][name] += after_s - before_s[name]
+    for sender in senders:
+        _record(run, sender.key, results[sender.key], cpu_s[sender.key])
+
+
+def _cpu_s(processes: Processes) -> dict[str, float]:
+    return {**cpu_of(processes), "wrk": cpu_of_ended()}
+
+
+def _record(run: Run, key: str, turns: Sequence[Asked], cpu_s: dict[str, float]) -> None:
+    requests = sum(turn.requests for turn in turns)
+    rate = requests * 1e6 / sum(turn.duration_us for turn in turns)
+    is_latency = any(series.key == key and series.unit == "µs" for series in run.result.series)
+    cpu_us = {name: used_s * 1e6 / requests for name, used_s in cpu_s.items()}
+    failures = sum(turn.status + turn.failed for turn in turns)
+    figure = median(turn.p50_us for turn in turns) if is_latency else rate
+    run.note(key, figure, Measured(rate, requests, cpu_us, failures))

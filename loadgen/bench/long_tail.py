@@ -1,0 +1,163 @@
+"""The rows in which a cache hardly helps: many images that are requested evenly, or only once."""
+
+import os
+import random
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+from uuid import uuid4
+
+from dws.limits import KIB
+from loadgen.bench import table
+from loadgen.bench.bucket import Bucket
+from loadgen.bench.comparison import CONNECTIONS, Processes, Sender, compare
+from loadgen.bench.driving import DriverFailed
+from loadgen.bench.response_checks import check_files, check_statuses
+from loadgen.bench.run import Run
+from loadgen.bench.s3 import dws_bucket, weed_bucket
+from loadgen.bench.site_files import write_files
+from loadgen.bench.stages import Stages, nodes_of
+from loadgen.bench.traffic import Browsers, Traffic, draw_each_once, draw_evenly
+from loadgen.bench.web_servers import Server, WebCluster, nginx_files, nginx_proxy, web_cluster
+from patterns.zeromq import interrupts
+
+_IMAGE_BYTES: Final = 32 * KIB
+_BATCH_FILES: Final = 500
+_CHECKED_FILES: Final = 100
+_WARM_UP_FILES: Final = 1_000
+_UPLOAD_THREADS: Final = 16
+#: A prime, so that an object's requests carry different ids.
+_INVOCATION_IDS: Final = 10_007
+_GALLERIES: Final = [f"/gallery/{number}.html" for number in range(1_000)]
+
+
+def _image_paths(folder: str, count: int) -> list[str]:
+    return [f"/{folder}/{number}.jpg" for number in range(count)]
+
+
+def _images(paths: Sequence[str], size_bytes: int) -> dict[str, bytes]:
+    """Return distinct, incompressible content for each path. The same path always gets the same content."""
+    return {path: random.Random(path).randbytes(size_bytes) for path in paths}
+
+
+def _store(
+    paths: Sequence[str], size_bytes: int, cluster: WebCluster | None, nginx_root: Path | None
+) -> None:
+    with ExitStack() as stack:
+        client = stack.enter_context(cluster.supervisor.client(timeout_s=60)) if cluster else None
+        for start in range(0, len(paths), _BATCH_FILES):
+            interrupts.check()
+            images = _images(paths[start : start + _BATCH_FILES], size_bytes)
+            if client:
+                client.put(images)
+            if nginx_root:
+                write_files(nginx_root, images)
+    os.sync()
+
+
+def measure_long_tail(run: Run, directory: Path) -> None:
+    run.say("the long tail: a dws proxy gateway with 2 web servers, and nginx in front of nginx")
+    paths = _image_paths("images", run.sizes.disk_pages)
+    with ExitStack() as stack:
+        servers: dict[str, Server] = {}
+        cluster = root = None
+        if run.wants("nginx-tail"):
+            root = directory / "files"
+            origin = stack.enter_context(nginx_files(run, directory / "origin", root))
+            servers["nginx-tail"] = stack.enter_context(nginx_proxy(directory / "nginx", origin))
+        if run.wants("tail"):
+            cluster = stack.enter_context(web_cluster(run, directory))
+            servers["tail"] = stack.enter_context(cluster.proxy_gateway("proxy"))
+        _store(paths, _IMAGE_BYTES, cluster, root)
+        senders = []
+        for key, server in servers.items():
+            browsers = Browsers(server.url, _GALLERIES)
+            check_files(browsers, _images(paths[:_CHECKED_FILES], _IMAGE_BYTES))
+            traffic = browsers.traffic(draw_evenly(paths))
+            senders.append(Sender(key, server.url, traffic, server.processes, directory))
+        _warm_up_and_compare(run, senders, len(paths))
+
+
+def _warm_up_and_compare(run: Run, senders: Sequence[Sender], file_count: int) -> None:
+    for sender in senders:
+        # A count and not a duration, so that a slow server's cache is as full as a fast server's.
+        sender.send(CONNECTIONS, file_count // 4)
+    compare(run, senders)
+
+
+def measure_first_reads(run: Run, directory: Path) -> None:
+    run.say("first reads: a dws web server, and nginx")
+    paths, size_bytes = _image_paths("thumbnails", run.sizes.disk_pages), run.sizes.page_bytes
+    # The checks and the warm-up use other files, so that the measured files stay unread.
+    warm_up_paths = _image_paths("warm-up", _WARM_UP_FILES)
+    with ExitStack() as stack:
+        servers: dict[str, Server] = {}
+        cluster = root = None
+        if run.wants("nginx-first-read"):
+            root = directory / "files"
+            servers["nginx-first-read"] = stack.enter_context(nginx_files(run, directory / "nginx", root))
+        if run.wants("first-read"):
+            cluster = stack.enter_context(web_cluster(run, directory))
+            servers["first-read"] = cluster.web_server()
+        _store([*warm_up_paths, *paths], size_bytes, cluster, root)
+        senders = []
+        for key, server in servers.items():
+            browsers = Browsers(server.url, _GALLERIES)
+            check_files(browsers, _images(warm_up_paths, size_bytes))
+            traffic = browsers.traffic(draw_each_once(paths))
+            senders.append(Sender(key, server.url, traffic, server.processes, directory))
+        compare(run, senders, requests_max=len(paths))
+
+
+def measure_s3_long_tail(run: Run, directory: Path) -> None:
+    run.say("the long tail over S3: dws with keys and 2 web servers, and weed s3")
+    paths = _image_paths("images", run.sizes.disk_pages)
+    with ExitStack() as stack:
+        buckets: dict[str, tuple[Bucket, Processes]] = {}
+        if run.wants("weed-s3-tail"):
+            bucket, weed = stack.enter_context(weed_bucket(run, directory))
+            buckets["weed-s3-tail"] = bucket, weed.nodes
+        if run.wants("s3-tail"):
+            bucket, supervisor = stack.enter_context(dws_bucket(run, directory))
+            buckets["s3-tail"] = bucket, nodes_of(supervisor)
+        for bucket, _ in buckets.values():
+            _upload(bucket, paths)
+        os.sync()
+        senders = []
+        for key, (bucket, processes) in buckets.items():
+            _check_objects(bucket, _images(paths[:_CHECKED_FILES], _IMAGE_BYTES))
+            traffic = _signed_traffic(bucket, paths)
+            check_statuses(bucket.url, traffic)
+            senders.append(Sender(key, bucket.url, traffic, processes, directory))
+        _warm_up_and_compare(run, senders, len(paths))
+
+
+def _upload(bucket: Bucket, paths: Sequence[str]) -> None:
+    bucket.ask("PUT", "")
+    with ThreadPoolExecutor(_UPLOAD_THREADS) as pool:
+        for start in range(0, len(paths), _BATCH_FILES):
+            interrupts.check()
+            images = _images(paths[start : start + _BATCH_FILES], _IMAGE_BYTES)
+            list(pool.map(lambda path, body: bucket.ask("PUT", path[1:], body), images, images.values()))
+
+
+def _check_objects(bucket: Bucket, images: Mapping[str, bytes]) -> None:
+    for path, content in images.items():
+        if bucket.ask("GET", path[1:]) != content:
+            raise DriverFailed(f"the object {path[1:]} at {bucket.url} differs from the uploaded data")
+
+
+def _signed_traffic(bucket: Bucket, paths: Sequence[str]) -> Traffic:
+    """Return signed GET requests for evenly drawn objects, with changing request ids as AWS SDKs send."""
+    signed = {path: "\r\n".join(bucket.head_of("GET", path[1:])) + "\r\n" for path in paths}
+    ids = [f"amz-sdk-invocation-id: {uuid4()}\r\n\r\n" for _ in range(_INVOCATION_IDS)]
+    return Traffic(([signed[path] for path in draw_evenly(paths)], ids))
+
+
+LONG_TAIL_STAGES: Final[Stages] = (
+    (tuple(table.LONG_TAIL), measure_long_tail),
+    (tuple(table.FIRST_READS), measure_first_reads),
+    (tuple(table.S3_LONG_TAIL), measure_s3_long_tail),
+)

@@ -1,0 +1,52 @@
+"""The files of the real site that the browser rows request."""
+
+import gzip
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from loadgen.bench.peers import Missing
+from loadgen.bench.traffic import destination_of
+
+DEFAULT_SITE: Final = Path("/usr/share/doc/python3.11/html")
+FILE_MIN_BYTES: Final = 256
+FILE_MAX_BYTES: Final = 300_000
+_TEXT_SUFFIXES: Final = (".html", ".htm", ".txt", ".css", ".js", ".json", ".svg", ".xml")
+
+
+def read_site(directory: Path | None) -> dict[str, bytes]:
+    """Return the content of a site's files by URL path. With None, read the Python documentation.
+
+    Hidden files, symbolic links and files outside the size limits are left out. Raises Missing if no HTML
+    page remains.
+    """
+    root = directory or DEFAULT_SITE
+    files = {}
+    for file in sorted(root.rglob("*")):
+        path = f"/{file.relative_to(root).as_posix()}"
+        if "/." in path or file.is_symlink() or not file.is_file():
+            continue
+        if FILE_MIN_BYTES <= file.stat().st_size <= FILE_MAX_BYTES:
+            files[path] = file.read_bytes()
+    if not html_pages(files):
+        raise Missing(
+            f"a site with HTML pages in {root} (install the Debian package python3.11-doc, or use --site DIR)"
+        )
+    return files
+
+
+def html_pages(files: Mapping[str, bytes]) -> list[str]:
+    return [path for path in files if destination_of(path) == "document" and not path.endswith(".txt")]
+
+
+def precompress(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the gzip encoding of each text file that it makes smaller, by the file's own path."""
+    encoded = {path: gzip.compress(body, 6) for path, body in files.items() if path.endswith(_TEXT_SUFFIXES)}
+    return {path: body for path, body in encoded.items() if len(body) < len(files[path])}
+
+
+def write_files(root: Path, files: Mapping[str, bytes], suffix: str = "") -> None:
+    for path, body in files.items():
+        file = root / f"{path.lstrip('/')}{suffix}"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(body)

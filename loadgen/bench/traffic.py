@@ -1,0 +1,136 @@
+"""Generation of HTTP requests that resemble those of browsers. This module does no I/O.
+
+All random choices have fixed seeds, so every server gets the same pages in the same order.
+"""
+
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+from typing import Final
+from urllib.parse import quote, urlsplit
+
+VISITORS: Final = 5_000
+
+# These lengths have no common factor, so the combinations of page, referrer and visitor do not repeat.
+PAGE_DRAWS: Final = 200_000
+_REFERRER_DRAWS: Final = 10_007
+_VISITOR_DRAWS: Final = 50_021
+
+#: Sec-Fetch-Dest by file name suffix. Any other file is requested as if by `fetch()`.
+_DESTINATIONS: Final = {
+    **dict.fromkeys((".html", ".htm", ".txt"), "document"),
+    **dict.fromkeys((".png", ".jpg", ".jpeg", ".gif", ".svg", ".webp", ".avif", ".ico"), "image"),
+    ".css": "style",
+    ".js": "script",
+}
+_ACCEPT: Final = {
+    "document": "text/html,application/xhtml+xml,application/xml;q=0.9,image/avif,image/webp,*/*;q=0.8",
+    "image": "image/avif,image/webp,image/apng,image/svg+xml,image/*,*/*;q=0.8",
+    "style": "text/css,*/*;q=0.1",
+}
+_FETCH_MODES: Final = {"document": "navigate", "empty": "cors"}
+_PLATFORMS: Final = {
+    "Windows": "Windows NT 10.0; Win64; x64",
+    "macOS": "Macintosh; Intel Mac OS X 10_15_7",
+    "Linux": "X11; Linux x86_64",
+}
+_LANGUAGES: Final = ("en-US,en;q=0.9", "en-GB,en;q=0.9", "de-DE,de;q=0.9,en;q=0.8", "ja,en-US;q=0.9,en;q=0.8")
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """An endless sequence of requests. Each request joins the next text of each column.
+
+    Every column starts again when it ends. This lets wrk build distinct requests at little cost.
+    """
+
+    columns: tuple[Sequence[str], ...]
+
+    def request(self, number: int) -> str:
+        return "".join(column[number % len(column)] for column in self.columns)
+
+
+def destination_of(path: str) -> str:
+    """Return the Sec-Fetch-Dest value with which a browser requests this path."""
+    return _DESTINATIONS.get(PurePosixPath(path).suffix, "empty")
+
+
+def draw_by_zipf(paths: Sequence[str], count: int = PAGE_DRAWS) -> list[str]:
+    """Draw paths so that the path of rank n has weight 1/n. Ranks are independent of names and sizes."""
+    rng = random.Random("zipf")
+    ranked = rng.sample(sorted(paths), len(paths))
+    return rng.choices(ranked, [1 / rank for rank in range(1, len(ranked) + 1)], k=count)
+
+
+def draw_evenly(paths: Sequence[str], count: int = PAGE_DRAWS) -> list[str]:
+    return random.Random("even").choices(paths, k=count)
+
+
+def draw_each_once(paths: Sequence[str]) -> list[str]:
+    return random.Random("once").sample(paths, len(paths))
+
+
+class Browsers:
+    """The visitors of one site on one server.
+
+    Args:
+        url: The site's URL, without a trailing slash.
+        referring_paths: The pages that link to the requested files.
+        site_cookie: A `name=value` pair that the site has set, which each visitor sends among other cookies.
+    """
+
+    def __init__(self, url: str, referring_paths: Sequence[str], site_cookie: str = "") -> None:
+        self.url = url
+        self._parts = urlsplit(url)
+        rng = random.Random("visitors")
+        visitors = [_visitor_fields(rng, site_cookie) for _ in range(VISITORS)]
+        self._visitors = rng.choices(visitors, k=_VISITOR_DRAWS)
+        referrers = draw_by_zipf(referring_paths, _REFERRER_DRAWS)
+        self._referrers = [f"Referer: {url}{quote(path)}\r\n" for path in referrers]
+
+    def traffic(
+        self,
+        paths: Sequence[str],
+        revalidating_share: float = 0.0,
+        validators: Mapping[str, str] | None = None,
+    ) -> Traffic:
+        """Return GET requests for `paths`, in order.
+
+        Args:
+            revalidating_share: The share of requests that are conditional, from 0 to 1.
+            validators: The conditional header lines for each path. Required if any request is conditional.
+        """
+        rng = random.Random("revalidation")
+        plain = {path: self._page_fields(path) for path in set(paths)}
+        conditional = {path: plain[path] + validators[path] for path in plain} if validators else {}
+        pages = [(conditional if rng.random() < revalidating_share else plain)[path] for path in paths]
+        return Traffic((pages, self._referrers, self._visitors))
+
+    def _page_fields(self, path: str) -> str:
+        destination = destination_of(path)
+        return (
+            f"GET {self._parts.path}{quote(path)} HTTP/1.1\r\n"
+            f"Host: {self._parts.netloc}\r\n"
+            "Connection: keep-alive\r\n"
+            f"Accept: {_ACCEPT.get(destination, '*/*')}\r\n"
+            "Sec-Fetch-Site: same-origin\r\n"
+            f"Sec-Fetch-Mode: {_FETCH_MODES.get(destination, 'no-cors')}\r\n"
+            f"Sec-Fetch-Dest: {destination}\r\n"
+        )
+
+
+def _visitor_fields(rng: random.Random, site_cookie: str) -> str:
+    """Return the header lines that are the same in all requests of one visitor, and the final empty line."""
+    platform, version = rng.choice(list(_PLATFORMS)), rng.randrange(124, 132)
+    cookies = [f"_ga=GA1.1.{rng.getrandbits(30)}.{rng.getrandbits(31)}", f"session={rng.randbytes(16).hex()}"]
+    if site_cookie:
+        cookies.insert(rng.randrange(len(cookies) + 1), site_cookie)
+    return (
+        f"User-Agent: Mozilla/5.0 ({_PLATFORMS[platform]}) AppleWebKit/537.36 (KHTML, like Gecko) "
+        f"Chrome/{version}.0.0.0 Safari/537.36\r\n"
+        f'sec-ch-ua-platform: "{platform}"\r\n'
+        "Accept-Encoding: gzip, deflate, br, zstd\r\n"
+        f"Accept-Language: {rng.choice(_LANGUAGES)}\r\n"
+        f"Cookie: {'; '.join(cookies)}\r\n\r\n"
+    )
