@@ -47,7 +47,8 @@ class _Comparison:
     connections: int = CONNECTIONS
 
 
-_PROXY, _RELEASED = _Target("proxy"), _Target("proxy", "released")
+# Each copy of the site has its own gateway. In a shared one, the copies would compete for its cache.
+_PROXY, _RELEASED = _Target("proxy"), _Target("released proxy", "released")
 _NGINX, _DIRECT = _Target("nginx"), _Target("web server")
 _HTTP_COMPARISONS: Final = (
     _Comparison({"browser-first": _PROXY, "nginx-first": _NGINX, "released-first": _RELEASED}, 0.0),
@@ -133,7 +134,7 @@ class _SiteBenchmark:
         url = f"{server.url}/{target.folder}"
         cookie = ""
         if target.folder == "released":
-            cookie = cookie_set_by(f"{self._server('proxy').url}/{target.folder}", self._pages[0])
+            cookie = cookie_set_by(f"{self._server(_RELEASED.server).url}/{target.folder}", self._pages[0])
         browsers = Browsers(url, self._pages, cookie)
         if target.server == "redirect":
             return browsers, {}
