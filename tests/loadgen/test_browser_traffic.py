@@ -1,0 +1,206 @@
+"""The benchmark's browser traffic: what is requested, how responses are checked, and what wrk sends."""
+
+import gzip
+import shutil
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from loadgen.bench import browsers, table
+from loadgen.bench.comparison import Sender
+from loadgen.bench.driving import DriverFailed
+from loadgen.bench.figures import Machine, Result
+from loadgen.bench.response_checks import check_files, check_statuses
+from loadgen.bench.run import SMALL, Run
+from loadgen.bench.site_files import FILE_MAX_BYTES, FILE_MIN_BYTES, precompress, read_site, write_files
+from loadgen.bench.stages import measure_round
+from loadgen.bench.traffic import VISITORS, Browsers, draw_by_zipf, draw_each_once, draw_evenly
+
+URL = "http://127.0.0.1:8080/docs"
+PAGES = [f"/{number}.html" for number in range(100)]
+VALIDATORS = {path: f'If-None-Match: "{path}"\r\n' for path in PAGES}
+BODY = b"text " * 100
+
+
+def fields_of(request: str) -> dict[str, str]:
+    head, end, rest = request.partition("\r\n\r\n")
+    assert end and not rest
+    return dict(line.split(": ", 1) for line in head.split("\r\n")[1:])
+
+
+def test_zipf_weights_fall_with_the_rank() -> None:
+    counts = [count for _, count in Counter(draw_by_zipf(PAGES, 50_000)).most_common()]
+    assert len(counts) == len(PAGES)
+    assert counts[0] / counts[1] == pytest.approx(2, rel=0.1)
+    assert counts[0] / counts[9] == pytest.approx(10, rel=0.1)
+
+
+def test_every_server_gets_the_same_draws() -> None:
+    assert draw_by_zipf(PAGES, 100) == draw_by_zipf(PAGES[::-1], 100)
+    assert draw_evenly(PAGES, 100) == draw_evenly(PAGES, 100)
+
+
+def test_even_draws_favour_no_page() -> None:
+    counts = Counter(draw_evenly(PAGES, 50_000))
+    assert all(400 < counts[path] < 600 for path in PAGES)
+
+
+def test_first_reads_are_a_shuffle() -> None:
+    drawn = draw_each_once(PAGES)
+    assert drawn != PAGES and sorted(drawn) == sorted(PAGES)
+
+
+@pytest.mark.parametrize(
+    ("path", "destination", "accept"),
+    [
+        ("/a.html", "document", "text/html,"),
+        ("/a.css", "style", "text/css,"),
+        ("/a.js", "script", "*/*"),
+        ("/a.png", "image", "image/avif,"),
+        ("/a.json", "empty", "*/*"),
+    ],
+)
+def test_a_request_has_the_fields_for_its_file_type(path: str, destination: str, accept: str) -> None:
+    request = Browsers(URL, PAGES).traffic([path]).request(0)
+    fields = fields_of(request)
+    assert request.startswith(f"GET /docs{path} HTTP/1.1\r\n")
+    assert len(fields) == 12 and fields["Host"] == "127.0.0.1:8080"
+    assert fields["Sec-Fetch-Dest"] == destination and fields["Accept"].startswith(accept)
+
+
+def test_paths_are_percent_encoded() -> None:
+    assert Browsers(URL, PAGES).traffic(["/a é.js"]).request(0).startswith("GET /docs/a%20%C3%A9.js ")
+
+
+def test_cookies_and_referrers_vary_and_include_the_site_cookie() -> None:
+    traffic = Browsers(URL, PAGES, "release=1").traffic(draw_by_zipf(PAGES, 1_000))
+    requests = [traffic.request(number) for number in range(20_000)]
+    fields = [fields_of(request) for request in requests]
+    cookies = {each["Cookie"] for each in fields}
+    assert 0.95 * VISITORS < len(cookies) <= VISITORS
+    assert {cookie.split("; ").index("release=1") for cookie in cookies} == {0, 1, 2}
+    assert {each["Referer"] for each in fields} == {URL + path for path in PAGES}
+    assert len(set(requests)) > 0.99 * len(requests)
+
+
+@pytest.mark.parametrize(("share", "least", "most"), [(0.0, 0, 0), (0.4, 1_900, 2_100), (1.0, 5_000, 5_000)])
+def test_a_share_of_requests_carries_the_etag_of_its_own_page(share: float, least: int, most: int) -> None:
+    paths = draw_by_zipf(PAGES, 5_000)
+    traffic = Browsers(URL, PAGES).traffic(paths, share, VALIDATORS)
+    etags = [(path, fields_of(traffic.request(n)).get("If-None-Match")) for n, path in enumerate(paths)]
+    assert all(etag in (None, f'"{path}"') for path, etag in etags)
+    assert least <= sum(etag is not None for _, etag in etags) <= most
+
+
+def test_a_site_is_its_visible_files_within_the_size_limits(tmp_path: Path) -> None:
+    kept = {"/a/index.html": b"x" * FILE_MIN_BYTES, "/large.png": b"x" * FILE_MAX_BYTES}
+    left_out = {"/tiny.js": b"x", "/huge.js": b"x" * (FILE_MAX_BYTES + 1), "/.git/config": BODY}
+    write_files(tmp_path, kept | left_out)
+    (tmp_path / "link.html").symlink_to(tmp_path / "a/index.html")
+    assert read_site(tmp_path) == kept
+    assert list(precompress(kept)) == ["/a/index.html"]
+
+
+def test_without_a_site_the_rows_are_skipped_with_a_remedy(tmp_path: Path) -> None:
+    keys = ["browser-first", "nginx-first"]
+    result = Result(Machine(2, "", "", 0.0), 1, 0, {}, [table.series_of(key) for key in keys])
+    measure_round(Run(result, keys, tmp_path, SMALL, print, tmp_path / "none"), browsers.BROWSER_STAGES)
+    [message] = result.missing
+    assert "python3.11-doc" in message and "--site" in message
+    assert not any(series.rates for series in result.series)
+
+
+def test_the_browsers_group_has_both_sides_of_its_goals_and_is_in_a_default_run() -> None:
+    keys = table.chosen(("browsers",), growth=False)
+    wanted = Counter(goal.wanted for goal in table.goals_of(keys))
+    assert (wanted[0.7], wanted[0.35], wanted[1.2]) == (7, 2, 1)
+    assert set(keys) <= set(table.chosen((), growth=False))
+
+
+def test_an_earlier_key_selects_its_successor() -> None:
+    assert table.chosen(("http-disk-first", "http-proxy"), growth=False) == ["browser-first", "first-read"]
+    assert set(table.ALIASES.values()) <= set(table.ALL)
+    assert not table.ALIASES.keys() & {*table.ALL, *table.GROUPS}
+
+
+class Site(ThreadingHTTPServer):
+    """A server that returns BODY for every path, and records the paths."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.paths: list[str] = []
+        self.status = 200
+        self.compresses = self.revalidates = True
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """Ignore the connections that wrk resets when it ends."""
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    server: Site
+
+    def do_GET(self) -> None:
+        site, etag = self.server, f'"{self.path}"'
+        site.paths.append(self.path)
+        is_current = site.revalidates and self.headers["If-None-Match"] == etag
+        body = b"" if is_current else gzip.compress(BODY) if site.compresses else BODY
+        self.send_response_only(304 if is_current else site.status)
+        self.send_header("ETag", etag)
+        self.send_header("Content-Length", str(len(body)))
+        if site.compresses:
+            self.send_header("Content-Encoding", "gzip")
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    with Site() as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+def check_site(site: Site) -> dict[str, str]:
+    visitors = Browsers(site.url, PAGES)
+    validators = check_files(visitors, dict.fromkeys(PAGES, BODY), PAGES)
+    check_statuses(site.url, visitors.traffic(PAGES, 0.4, validators))
+    return validators
+
+
+def test_validators_are_the_etags_that_the_server_sent(site: Site) -> None:
+    assert check_site(site) == VALIDATORS
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "message"),
+    [
+        ("status", 307, "status 307, expected 200"),
+        ("compresses", False, "uncompressed body"),
+        ("revalidates", False, "status 200, expected 304"),
+    ],
+)
+def test_a_server_that_answers_differently_fails_the_checks(
+    site: Site, setting: str, value: object, message: str
+) -> None:
+    setattr(site, setting, value)
+    with pytest.raises(DriverFailed, match=message):
+        check_site(site)
+
+
+@pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed here")
+def test_counted_turns_request_no_page_twice(site: Site, tmp_path: Path) -> None:
+    paths = [f"/{number}.jpg" for number in range(600)]
+    sender = Sender("row", site.url, Browsers(site.url, PAGES).traffic(paths), (), tmp_path)
+    turns = [sender.send(4, 200) for _ in range(3)]
+    assert all(190 <= turn.requests <= 200 and not turn.failed for turn in turns)
+    assert len(site.paths) == len(set(site.paths)) >= 570
