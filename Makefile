@@ -69,9 +69,9 @@ test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest ver
 slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
 	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) 4 $(or $(TESTS),-m 'not slow')
 
-check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/ and dws/
+check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/, dws/ and the new modules of loadgen/
 	@$(BIN)/ruff check .
-	@$(BIN)/mypy --strict patterns dws tests/patterns/easy_types.py
+	@$(BIN)/mypy --strict patterns dws loadgen tests/patterns/easy_types.py
 
 clean: ## remove .venv, caches and build products; keeps dws-data
 	rm -rf $(VENV) build patterns/build dist bench.json bench.html *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
