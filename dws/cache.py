@@ -66,12 +66,26 @@ class Cache:
         self.used_bytes += entry.size_bytes
         if entry.pins:
             self._pinned_bytes += entry.size_bytes
-        elif entry.is_main or self._ghosts.pop(hash(entry.key), False):
+        elif entry.is_main or (self._ghosts and self._ghosts.pop(hash(entry.key), False)):
             entry.is_main = True
             self._main[entry] = None
         else:
             self._probation[entry] = None
             self._probation_bytes += entry.size_bytes
+        if self.used_bytes > self.limit_bytes:
+            self._evict()
+
+    def _grow(self, entry: _Entry, size_bytes: int) -> None:
+        entry.size_bytes += size_bytes
+        self.used_bytes += size_bytes
+        if entry.pins:
+            self._pinned_bytes += size_bytes
+        elif not entry.is_main:
+            self._probation_bytes += size_bytes
+        if self.used_bytes > self.limit_bytes:
+            self._evict()
+
+    def _evict(self) -> None:
         while self.used_bytes > self.limit_bytes and (self._probation or self._main):
             if self._probation_bytes > self.limit_bytes * _PROBATION_SHARE or not self._main:
                 self._advance_probation()
@@ -120,6 +134,9 @@ class Section(Generic[Key, Value]):
         self._entries: dict[Key, _ValueEntry[Value]] = {}
         self._remove = self._entries.pop
 
+    def __len__(self) -> int:
+        return len(self._entries)
+
     def __contains__(self, key: Key) -> bool:
         """Return True if a value is cached. Unlike `get`, this does not count as a read."""
         return key in self._entries and self._entries[key].value is not None
@@ -139,10 +156,8 @@ class Section(Generic[Key, Value]):
 
     def grow(self, key: Key, size_bytes: int) -> None:
         """Count memory that a cached value has gained. Does nothing if the value was evicted."""
-        if key in self._entries:
-            entry = self._take(key)
-            entry.size_bytes += size_bytes
-            self._cache._add(entry)
+        if (entry := self._entries.get(key)) is not None:
+            self._cache._grow(entry, size_bytes)
 
     def drop(self, key: Key) -> None:
         """Remove a value that is not pinned."""

@@ -28,12 +28,14 @@ class LocatedPage(Page, gc=False):
         later: The reason why `holders` is empty, if it is.
         located_at: The monotonic time at which the balancer reported `holders`.
         reads: The number of times that a replica was chosen since then.
+        was_read: True once the page's content has been read from the local disk.
     """
 
     record: Record | None = None
     later: Later | None = None
     located_at: float = 0.0
     reads: int = 0
+    was_read: bool = False
 
     def check_available(self) -> None:
         """Raise Unavailable if no live server stores the page, or NotInSync if one may do so soon."""
@@ -51,8 +53,8 @@ class Lookup(Struct, gc=False):
     Attributes:
         names: The names that were looked up, including those that have no page.
         pages: The pages that exist, by name.
-        shown: The state of the balancer's catalog in which the snapshot is known to hold. None if no client
-            had a lease, in which case the balancer does not report it.
+        shown: The number of the last catalog change that the snapshot includes. A cache compares it with the
+            changes that the balancer reports later. The balancer omits it while no client caches lookups.
     """
 
     names: tuple[str, ...]

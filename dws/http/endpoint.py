@@ -94,11 +94,11 @@ class Endpoint(Application):
         tally, name = self._reporter.tally, target.counted_name
         tally.took(time.monotonic() - began)
         if name == target.page.name:
-            tally.visit(name, 1, size_bytes, demand=is_first)
+            tally.visit(name, 1, size_bytes, demand=int(is_first))
         else:
             # Visitors know a file of a release by its URL, but extra copies are made of the stored page.
             tally.visit(name, 1, size_bytes)
-            tally.visit(target.page.name, 0, 0, demand=is_first)
+            tally.visit(target.page.name, 0, 0, demand=int(is_first))
 
     def fetched(self, began: float) -> None:
         """Do nothing for a page fetched from another server, because that server has counted the request."""

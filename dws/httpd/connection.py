@@ -15,7 +15,7 @@ from typing import Final, Protocol, cast
 
 from dws.httpd.exchange import Exchange, ServerContext
 from dws.httpd.headers import HttpProtocolError
-from dws.httpd.parser import RequestParser
+from dws.httpd.parser import SLICE_BYTES, RequestParser
 from dws.httpd.tls import Tls
 from dws.httpd.writer import PIECE_BYTES, ResponseWriter
 from dws.limits import KIB
@@ -28,8 +28,6 @@ IDLE_S: Final = 10.0
 #: How long input is discarded after the last response, which a TCP reset could destroy (RFC 9112, 9.6).
 LINGER_S: Final = 5.0
 _SHUTDOWN_LINGER_S: Final = 0.5
-#: Input is parsed in slices of this size, which limits the number of queued pipelined requests.
-_SLICE_BYTES: Final = 16 * KIB
 #: Parsing pauses while this much of a request body is buffered.
 _UNREAD_MAX_BYTES: Final = 256 * KIB
 #: The slices and requests that one connection may process before it yields to the others.
@@ -97,8 +95,8 @@ class Connection(asyncio.Protocol):
             return
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
-        if len(data) > _SLICE_BYTES:
-            self._unparsed.extend(data[at : at + _SLICE_BYTES] for at in range(0, len(data), _SLICE_BYTES))
+        if len(data) > SLICE_BYTES:
+            self._unparsed.extend(data[at : at + SLICE_BYTES] for at in range(0, len(data), SLICE_BYTES))
             self._pause(True)
         elif data:
             self._unparsed.append(data)
@@ -140,7 +138,8 @@ class Connection(asyncio.Protocol):
 
     def write(self, data: bytes | memoryview) -> None:
         self.writer.add(data)
-        self.wake()
+        if not self._is_due:
+            self.wake()
 
     def has_client_closed(self) -> bool:
         """Return True if the client has closed or reset its side of the connection.
@@ -164,6 +163,11 @@ class Connection(asyncio.Protocol):
             self.service.schedule(self)
 
     # -- called by the service -----------------------------------------------------------------------
+
+    def parse(self) -> None:
+        """Parse the first slice of input if the connection is between requests. `advance` does the rest."""
+        if self._unparsed and self._current is None and not self._parser.requests:
+            self._parser.feed(self._unparsed.popleft())
 
     def advance(self) -> None:
         """Parse buffered input and start each request once the previous one has its response."""

@@ -8,7 +8,7 @@ complete.
 import asyncio
 import logging
 from typing import Final, Protocol, Self
-from urllib.parse import unquote_to_bytes
+from urllib.parse import unquote
 
 from dws.httpd.access_log import AccessLog
 from dws.httpd.headers import (
@@ -33,7 +33,6 @@ class ServerContext(Protocol):
 
     access_log: AccessLog | None
 
-    @property
     def end_of_head(self) -> bytes: ...
 
 
@@ -76,11 +75,10 @@ class Exchange:
         self.method = method
         self.http_version = version
         self.headers = headers
-        path, _, query = target.partition(b"#")[0].partition(b"?")
-        self.path = self.raw_path = path.decode("utf-8", "replace")
-        if "%" in self.path:
-            self.path = unquote_to_bytes(path).decode("utf-8", "replace")
-        self.query_string = query.decode("latin-1")
+        path, _, self.query_string = target.decode("latin-1").partition("#")[0].partition("?")
+        # The parser has percent-encoded any bytes that are not ASCII.
+        self.raw_path = path
+        self.path = unquote(path) if "%" in path else path
         self.keep_alive = False
         """True if the connection can be reused for another request."""
         self.is_received = False
@@ -189,7 +187,7 @@ class Exchange:
         if self.is_answered or not connection.switch(self):
             raise ClientGone
         self.keep_alive = self.is_received = False
-        connection.write(head.lines + service.end_of_head)
+        connection.write(head.lines + service.end_of_head())
         if service.access_log is not None:
             service.access_log.record(self, connection.host, 101, None)
         self.stream = Stream(self, None, is_chunked=False)
@@ -211,7 +209,7 @@ class Exchange:
         if self.is_answered:
             return None
         try:
-            head = response_head(status, tuple(headers), length)
+            head = response_head(status, headers, length)
         except ValueError as error:
             _log.error("%s %s: %s", self.method, ascii(self.path[:200]), error)
             self.fail()
@@ -220,10 +218,9 @@ class Exchange:
         return head
 
     def _write(self, status: int, head: ResponseHead, body: bytes | memoryview) -> None:
-        connection = self.connection
+        connection, lines = self.connection, head.lines
         service = connection.service
-        lines, length = head
-        size_bytes = length if self._has_body(status) else 0
+        size_bytes = head.length if self._has_body(status) else 0
         if size_bytes is None:
             if self.http_version == "1.1":
                 lines += b"transfer-encoding: chunked\r\n"
@@ -234,12 +231,13 @@ class Exchange:
             lines += b"connection: close\r\n"
         elif self.http_version == "1.0":
             lines += b"connection: keep-alive\r\n"
-        if size_bytes and len(body) < PIECE_BYTES:
-            connection.write(lines + service.end_of_head + body)
+        if not size_bytes:
+            connection.write(lines + service.end_of_head())
+        elif len(body) < PIECE_BYTES:
+            connection.write(b"".join((lines, service.end_of_head(), body)))
         else:
-            connection.write(lines + service.end_of_head)
-            if size_bytes:
-                connection.write(body)
+            connection.write(lines + service.end_of_head())
+            connection.write(body)
         if service.access_log is not None:
             service.access_log.record(self, connection.host, status, size_bytes)
 

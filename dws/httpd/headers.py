@@ -7,14 +7,27 @@ import re
 from collections.abc import Sequence
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import quote
+
+from msgspec import Struct
 
 _HOST: Final = re.compile(r"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?", re.ASCII)
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)
-_FIELD: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+: [\t -~\x80-\xff]*", re.ASCII)
+_TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
+#: Header names that most responses have, and that are known to be valid.
+_USUAL_NAMES: Final = frozenset(
+    {
+        "accept-ranges", "access-control-allow-origin", "access-control-expose-headers", "cache-control",
+        "content-encoding", "content-type", "etag", "last-modified", "link", "location", "vary",
+        "x-content-type-options",
+    }
+)  # fmt: skip
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 _CACHE_SIZE: Final = 256
+#: Repeated lines of these fields are joined into one list (RFC 9110, 5.3), so that no handler can miss one.
+_ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
 #: The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
 _SAFE_IN_PATH: Final = "/-._~!$&'()*+,;=:@"
 WITHOUT_BODY: Final = frozenset({204, 304})
@@ -47,6 +60,16 @@ class HeaderFields(dict[str, str]):
     """Request headers by lower-case name. `items` and `get_all` also return repeated headers."""
 
     repeated: Sequence[tuple[str, str]] = ()
+
+    def add_repeated(self, name: str, value: str) -> None:
+        """Add a further line of a header that is already present."""
+        if name in _ETAG_LISTS:
+            # Without a space, which is also how an S3 signature joins them.
+            self[name] += f",{value}"
+        elif isinstance(self.repeated, list):
+            self.repeated.append((name, value))
+        else:
+            self.repeated = [(name, value)]
 
     def items(self) -> Any:
         return [*super().items(), *self.repeated]
@@ -95,25 +118,26 @@ def origin_form(method: str, target: bytes, fields: HeaderFields) -> bytes:
     return b"/" + url[2]
 
 
-class ResponseHead(NamedTuple):
+class ResponseHead(Struct, frozen=True, gc=False):
     """A serialized status line and headers, without Date and connection headers, and the body length."""
 
     lines: bytes
     length: int | None
 
 
-@lru_cache(_CACHE_SIZE)
-def response_head(status: int, headers: tuple[tuple[str, str], ...], length: int | None) -> ResponseHead:
+def response_head(status: int, headers: Sequence[tuple[str, str]], length: int | None) -> ResponseHead:
     """Serialize a response head. `length` overrides Content-Length. Raises ValueError for a bad header."""
-    lines = [f"HTTP/1.1 {status} {_PHRASES.get(status, '')}"]
+    lines = [f"HTTP/1.1 {status} {_PHRASES.get(status, '')}\r\n"]
     for name, value in headers:
-        if not _FIELD.fullmatch(line := f"{name}: {value}"):
+        if name not in _USUAL_NAMES:
+            if not _TOKEN.fullmatch(name):
+                raise ValueError(f"the header name {name!a} has a character that HTTP does not allow")
+            if (lower := name.lower()) in ("content-length", "date"):
+                length = int(value) if length is None and lower != "date" else length
+                continue
+        if not (value.isascii() and value.isprintable()) and not _VALUE.fullmatch(value):
             raise ValueError(f"the header field {name!a} has a character that HTTP does not allow")
-        lower = name.lower()
-        if lower == "content-length":
-            length = int(value) if length is None else length
-        elif lower != "date":
-            lines.append(line)
+        lines.append(f"{name}: {value}\r\n")
     if length is not None and status != 204:
-        lines.append(f"content-length: {length}")
-    return ResponseHead("\r\n".join([*lines, ""]).encode("latin-1"), length)
+        lines.append(f"content-length: {length}\r\n")
+    return ResponseHead("".join(lines).encode("latin-1"), length)

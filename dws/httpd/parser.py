@@ -5,6 +5,7 @@ ignores Upgrade offers until `switch` is called, and percent-encodes non-ASCII r
 """
 
 import re
+import sys
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -17,6 +18,8 @@ from dws.limits import KIB
 
 #: The size limit for the request line and headers together. A larger request gets 431.
 HEAD_MAX_BYTES: Final = 64 * KIB
+#: The most bytes to feed at once, which limits the number of queued pipelined requests.
+SLICE_BYTES: Final = 16 * KIB
 #: The overhead counted for each header, as in HTTP/2, because many short headers also use memory.
 _FIELD_BYTES: Final = 32
 _TOO_LARGE: Final = f"request line and headers too large (limit: {HEAD_MAX_BYTES:,} bytes)"
@@ -24,8 +27,18 @@ _UNKNOWN_METHOD: Final = "unsupported HTTP method"
 _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
 _METHOD_MAX_BYTES: Final = 20
 _NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
-#: Repeated lines of these fields are joined into one list (RFC 9110, 5.3), so that no handler can miss one.
-_ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
+#: The lower-case names of frequent headers, by their usual spellings. A lookup is cheaper than a conversion.
+_COMMON_NAMES: Final = {
+    spelling.encode(): sys.intern(name.lower())
+    for name in (
+        "Accept", "Accept-Encoding", "Accept-Language", "Authorization", "Cache-Control", "Connection",
+        "Content-Length", "Content-Type", "Cookie", "Host", "If-Modified-Since", "If-None-Match", "Origin",
+        "Priority", "Range", "Referer", "Sec-CH-UA", "Sec-CH-UA-Mobile", "Sec-CH-UA-Platform",
+        "Sec-Fetch-Dest", "Sec-Fetch-Mode", "Sec-Fetch-Site", "Sec-Fetch-User", "Upgrade-Insecure-Requests",
+        "User-Agent",
+    )
+    for spelling in (name, name.lower())
+}  # fmt: skip
 
 
 class RequestParser:
@@ -40,7 +53,6 @@ class RequestParser:
         self._incoming: Exchange | None = None
         self._target = self._line_start = b""
         self._fields = HeaderFields()
-        self._head_bytes = 0
         #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
         self._buffered_bytes = 0
         self._is_upgrade = False
@@ -53,7 +65,7 @@ class RequestParser:
                 self._incoming.add_body(data)
             return
         # curl sends a non-ASCII query unencoded, which httptools would reject.
-        while self._incoming is None and not self._has_ended and not data.isascii():
+        while not data.isascii() and self._incoming is None and not self._has_ended:
             line, end, data = data.partition(b"\n")
             if _REQUEST_LINE.match(self._line_start + line):
                 line = _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
@@ -89,8 +101,9 @@ class RequestParser:
             else:
                 if self._buffered_bytes:
                     self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
-                if self._buffered_bytes > HEAD_MAX_BYTES:
-                    self.refuse(HttpProtocolError(431, _TOO_LARGE))
+                    count = len(self._fields) + len(self._fields.repeated)
+                    if self._buffered_bytes + _FIELD_BYTES * count > HEAD_MAX_BYTES:
+                        self.refuse(HttpProtocolError(431, _TOO_LARGE))
                 return
 
     def refuse(self, refusal: HttpProtocolError) -> None:
@@ -130,27 +143,24 @@ class RequestParser:
 
     def on_url(self, part: bytes) -> None:
         self._target += part
-        self._head_bytes += len(part)
-        if self._head_bytes > HEAD_MAX_BYTES:
-            raise HttpProtocolError(431, _TOO_LARGE)
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self._head_bytes += len(name) + len(value) + _FIELD_BYTES
-        if self._head_bytes > HEAD_MAX_BYTES:
-            raise HttpProtocolError(431, _TOO_LARGE)
-        fields, lower, text = self._fields, name.lower().decode(), value.rstrip().decode("latin-1")
+        # This runs a dozen times for each request of a browser, so the size limit is checked elsewhere.
+        fields, lower = self._fields, _COMMON_NAMES.get(name) or name.lower().decode()
         if lower not in fields:
-            fields[lower] = text
-        elif lower in _ETAG_LISTS:
-            # Without a space, which is also how an S3 signature joins them.
-            fields[lower] += f",{text}"
+            fields[lower] = value.rstrip().decode("latin-1")
         else:
-            fields.repeated = [*fields.repeated, (lower, text)]
+            fields.add_repeated(lower, value.rstrip().decode("latin-1"))
 
     def on_headers_complete(self) -> None:
         if self._incoming is not None:
             return  # this is the synthetic head from _without_upgrade
         parser, target, fields = self._parser, self._target, self._fields
+        # Measure the head only if it could be too large. It may have begun in a slice that was not counted.
+        if self._buffered_bytes + SLICE_BYTES + _FIELD_BYTES * len(fields) > HEAD_MAX_BYTES or fields.repeated:
+            field_bytes = (len(name) + len(value) + _FIELD_BYTES for name, value in fields.items())
+            if len(target) + sum(field_bytes) > HEAD_MAX_BYTES:
+                raise HttpProtocolError(431, _TOO_LARGE)
         method, version = parser.get_method().decode(), parser.get_http_version()
         check_request(version, fields)
         if method == "CONNECT":
@@ -162,7 +172,7 @@ class RequestParser:
         self.requests.append(exchange)
         self._is_upgrade = parser.should_upgrade()
         self._fields = HeaderFields()
-        self._head_bytes = self._buffered_bytes = 0
+        self._buffered_bytes = 0
 
     def on_body(self, part: bytes) -> None:
         assert self._incoming is not None
@@ -176,6 +186,6 @@ class RequestParser:
         self._incoming.end_body()
         self._incoming = None
         self._target = self._line_start = b""
-        self._head_bytes = self._buffered_bytes = 0
+        self._buffered_bytes = 0
         if self._fields:
             self._fields = HeaderFields()

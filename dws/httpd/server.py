@@ -6,6 +6,7 @@ the open file limit caps them. The application must limit concurrent work, since
 
 import asyncio
 import errno
+import gc
 import logging
 import random
 import resource
@@ -39,6 +40,8 @@ _OLD_CERTIFICATE_S: Final = 600.0
 #: The grace period for responses after a signal, and its polling interval. Later responses are aborted.
 _GRACE_S: Final = 30.0
 _GRACE_TICK_S: Final = 0.02
+#: The garbage collection threshold, in net allocations. Requests form no cycles, so few runs are needed.
+_COLLECT_EVERY: Final = 20_000
 
 
 def run_http(
@@ -136,6 +139,7 @@ async def _serve(
         loop.add_signal_handler(number, ended.set)
     on_listening(listener.getsockname()[1])
     getattr(app, "__rsgi_init__", lambda _: None)(loop)
+    tune_gc()
     try:
         acceptor = _Acceptor(loop, listener, service)
         while not ended.is_set():
@@ -150,6 +154,12 @@ async def _serve(
         await _finish(loop, service)
     finally:
         getattr(app, "__rsgi_del__", lambda _: None)(loop)
+
+
+def tune_gc() -> None:
+    """Keep the garbage collector from walking the whole heap while the cache fills."""
+    gc.freeze()
+    gc.set_threshold(_COLLECT_EVERY)
 
 
 async def _finish(loop: asyncio.AbstractEventLoop, service: HttpService) -> None:

@@ -39,12 +39,11 @@ class HttpService:
         self._end_of_head = b""
         self.tick(loop.time())
 
-    @property
     def end_of_head(self) -> bytes:
-        """The bytes that end a response's headers: a current Date header and the blank line."""
+        """Return the bytes that end a response's headers: a current Date header and the blank line."""
         # Read the clock here, because the time of the last tick could precede a Last-Modified.
-        if (second := time() // 1) != self._date_s:
-            self._date_s = second
+        if not 0.0 <= time() - self._date_s < 1.0:
+            second = self._date_s = time() // 1
             self._end_of_head = f"date: {formatdate(second, usegmt=True)}\r\n\r\n".encode()
         return self._end_of_head
 
@@ -60,12 +59,13 @@ class HttpService:
         self._due.append(connection)
 
     def _round(self) -> None:
-        """Process the input of all connections with pending work, then send all their output.
+        """Parse the input of all connections with pending work, handle it, and then send all their output.
 
-        Python runs slower for a while after each system call, so reads, processing and writes are batched.
+        Python runs faster while it repeats the same code, and slower for a while after each system call. So
+        each stage is done for all connections before the next one begins.
         """
         due, self._due = self._due, []
-        for step in (Connection.advance, Connection.flush):
+        for step in (Connection.parse, Connection.advance, Connection.flush):
             for connection in due:
                 try:
                     step(connection)

@@ -103,7 +103,8 @@ class ResponseWriter:
             self.waiting_bytes -= sent
         if self._writable is not None and not waiting:
             self._writable.set()
-        self._notify_if_drained()
+        if self._drained is not None:
+            self._notify_if_drained()
 
     def unblock(self) -> None:
         """Allow writing again and wake waiting senders, now that the transport's write buffer is empty."""

@@ -5,6 +5,7 @@ format.
 """
 
 import mimetypes
+from functools import lru_cache
 from posixpath import splitext
 from typing import Final
 
@@ -134,6 +135,7 @@ def bare_type(content_type: str) -> str:
     return content_type.partition(";")[0].strip().lower()
 
 
+@lru_cache(256)
 def is_text(content_type: str) -> bool:
     """Return True for text, JavaScript, JSON and XML types, for which a `charset` parameter is safe."""
     kind = bare_type(content_type)

@@ -374,10 +374,15 @@ def plain_headers(*more: tuple[str, str]) -> Headers:
     ]
 
 
-@lru_cache(4_096)
 def http_date(seconds: float) -> str:
     """Format a Unix time as an HTTP date, such as `Sun, 06 Nov 1994 08:49:37 GMT`."""
-    at = time.gmtime(int(seconds // 1))
+    return _format_date(int(seconds // 1))
+
+
+# The files of a site tend to have the same few dates.
+@lru_cache(4_096)
+def _format_date(seconds: int) -> str:
+    at = time.gmtime(seconds)
     return (
         f"{_DAYS[at.tm_wday]}, {at.tm_mday:02} {_MONTHS[at.tm_mon - 1]} {at.tm_year:04}"
         f" {at.tm_hour:02}:{at.tm_min:02}:{at.tm_sec:02} GMT"

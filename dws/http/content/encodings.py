@@ -62,7 +62,12 @@ def _parse_accepted(field: str) -> tuple[str, ...]:
 
 
 def is_compressible(content_type: str, size: int = _SIZE_MIN) -> bool:
-    return size >= _SIZE_MIN and (is_text(content_type) or bare_type(content_type) in _COMPRESSIBLE)
+    return size >= _SIZE_MIN and _is_compressible_type(content_type)
+
+
+@lru_cache(256)
+def _is_compressible_type(content_type: str) -> bool:
+    return is_text(content_type) or bare_type(content_type) in _COMPRESSIBLE
 
 
 def compress(body: bytes, encoding: str) -> bytes:

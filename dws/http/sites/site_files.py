@@ -5,7 +5,7 @@ Parsed files are cached by the digest of their content, so an entry is never sta
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final, TypeVar
 
 from dws.cache import Cache, Section
@@ -90,9 +90,11 @@ class SiteFiles:
             self._last_seen.put(page.name, passwords, _parsed_bytes(min(page.size, FILE_MAX_BYTES)))
         return passwords
 
-    def forget_passwords(self, file: str) -> None:
-        """Record that a `_headers` file does not exist."""
-        self._last_seen.drop(file)
+    def forget_missing(self, files: Iterable[str], existing: Container[str]) -> None:
+        """Forget the last seen passwords of those files that a lookup did not find."""
+        for file in files if self._last_seen else ():
+            if file not in existing:
+                self._last_seen.drop(file)
 
     def last_seen_passwords(self, name: str) -> AuthFiles:
         """Return the passwords above a page as this process last saw them, without asking the balancer.

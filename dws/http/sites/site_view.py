@@ -100,11 +100,10 @@ class SiteView:
             above = (file for name in names for file in names_above(name))
             site_files = tuple(dict.fromkeys([*above, *site_files]))
         stored = await self._look_up((*names, *site_files))
+        self._files.forget_missing(site_files, stored)
         auth = {}
-        for name in site_files:
-            if name not in stored:
-                self._files.forget_passwords(name)
-            elif name.endswith(HEADERS):
+        for name in filter(stored.__contains__, site_files):
+            if name.endswith(HEADERS):
                 auth[name] = await self._files.passwords(stored[name])
             elif name.endswith(STATE) and name not in self._choices:
                 self._choices[name] = await self._choose(stored, name)

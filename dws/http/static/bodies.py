@@ -57,6 +57,11 @@ class Bodies:
 
     async def load(self, page: LocatedPage, compression: str) -> tuple[bytes, bool]:
         """Return a whole page, and True if this call fetched it from a web server, which counts the visit."""
+        if self.local is not None and not (compression or page.was_read) and page.size <= PAGE_MAX:
+            # The operating system caches the local disk, so a page gets a copy here only on its second read.
+            page.was_read = True
+            if (body := await self.local.body(await self._lookups.record(page))) is not None:
+                return body, False
         is_fetched = False
 
         async def produce() -> tuple[bytes, int]:

@@ -317,9 +317,9 @@ class Pipeline:
         headers = response_headers(target, variant, result, is_utf8)
         if status == 206:
             headers = [each for each in headers if each[0] not in ("content-range", "content-length")]
-            head = response_head(206, tuple(headers), None)
+            head = response_head(206, headers, None)
         else:
-            head = response_head(target.status_for(result), tuple(headers), size_bytes)
+            head = response_head(target.status_for(result), headers, size_bytes)
         if not is_in_future(variant):
             variant.heads[status] = head
             self._routes.grow(key, 2 * len(head.lines))

@@ -26,6 +26,7 @@ from dws.http.content.conditional import (
 )
 from dws.http.content.encodings import is_compressible
 from dws.http.content.urls import SUFFIXES, page_name_error, uncompressed
+from dws.http.sites.rules import NO_RULES
 from dws.http.sites.site_files import SiteFiles
 from dws.http.sites.site_view import Pages
 from dws.http.static.bodies import PAGE_MAX, TEXT_MAX, Bodies
@@ -122,6 +123,8 @@ class VariantSelector:
 
 def _site_headers(key: RouteKey, target: PageTarget, kind: str) -> tuple[dict[str, str], frozenset[str]]:
     """Return the headers that the site's `_headers` file sets and removes for a page of type `kind`."""
+    if target.rules is NO_RULES:
+        return {}, frozenset()
     own, removed = target.rules.headers(key.path), target.rules.removed(key.path)
     if target.is_substitute:
         of_page = target.rules.headers(target.name.removeprefix(key.root))
