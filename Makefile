@@ -51,8 +51,8 @@ wheels: wheel ## also build dist/dws_patterns-….whl, which contains only patte
 
 # Exit status 1 means a missed target, 3 a missing program to compare with, and 4 a machine too busy for reliable
 # results.
-bench: $(STAMPS)/bench ## benchmark against SeaweedFS and nginx (15 minutes, or 30 with BENCH='--growth')
-	@$(BIN)/python -m loadgen bench --json bench.json --html bench.html $(BENCH)
+bench: $(STAMPS)/bench ## benchmark against SeaweedFS and nginx (about 17 minutes; BENCH='--growth' adds 6)
+	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
 test: $(STAMPS)/collected ## run the fast tests in four processes
 	@$(PYTEST) $(SPREAD) 4 -m 'not slow'
