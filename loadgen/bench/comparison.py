@@ -19,7 +19,7 @@ Processes = Sequence[tuple[str, int]]
 CONNECTIONS: Final = 32
 _TURN_S: Final = 1
 #: The time limit for a turn that sends a fixed number of requests.
-_BATCH_MAX_S: Final = 30
+_BATCH_MAX_S: Final = 60
 
 # Arguments: the number of the first request, the number of requests (0: unlimited), and a file name prefix
 # for each column. `.texts` has a column's distinct texts, and `.order` has their indexes.
@@ -81,7 +81,7 @@ class Sender:
         self._prefixes = [str(directory / f"{key}-{number}") for number in range(len(traffic.columns))]
         for prefix, column in zip(self._prefixes, traffic.columns, strict=True):
             indexes = {text: index for index, text in enumerate(dict.fromkeys(column))}
-            Path(f"{prefix}.texts").write_bytes("".join(f"{text}\0" for text in indexes).encode())
+            Path(f"{prefix}.texts").write_bytes("".join(f"{text}\0" for text in indexes).encode("latin-1"))
             Path(f"{prefix}.order").write_bytes(array("I", map(indexes.__getitem__, column)).tobytes())
 
     def send(self, connections: int, count: int = 0) -> Asked:

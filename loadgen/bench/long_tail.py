@@ -2,12 +2,13 @@
 
 import os
 import random
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 from uuid import uuid4
+from xml.etree import ElementTree
 
 from dws.limits import KIB
 from loadgen.bench import table
@@ -27,7 +28,10 @@ _IMAGE_BYTES: Final = 32 * KIB
 _BATCH_FILES: Final = 500
 _CHECKED_FILES: Final = 100
 _WARM_UP_FILES: Final = 1_000
-_UPLOAD_THREADS: Final = 16
+_UPLOAD_CONNECTIONS: Final = 64
+_LISTED_KEYS: Final = 1_000
+#: The start of every S3 object. It has no zero byte, which a Sender cannot send.
+_NOISE: Final = bytes(random.Random(1).choices(range(1, 256), k=_IMAGE_BYTES - 32)).decode("latin-1")
 #: A prime, so that an object's requests carry different ids.
 _INVOCATION_IDS: Final = 10_007
 _GALLERIES: Final = [f"/gallery/{number}.html" for number in range(1_000)]
@@ -123,29 +127,51 @@ def measure_s3_long_tail(run: Run, directory: Path) -> None:
             bucket, supervisor = stack.enter_context(dws_bucket(run, directory))
             buckets["s3-tail"] = bucket, nodes_of(supervisor)
         for bucket, _ in buckets.values():
-            _upload(bucket, paths)
+            _upload(bucket, paths, directory)
         os.sync()
         senders = []
         for key, (bucket, processes) in buckets.items():
-            _check_objects(bucket, _images(paths[:_CHECKED_FILES], _IMAGE_BYTES))
+            _check_objects(bucket, paths[:_CHECKED_FILES])
             traffic = _signed_traffic(bucket, paths)
             check_statuses(bucket.url, traffic)
             senders.append(Sender(key, bucket.url, traffic, processes, directory))
         _warm_up_and_compare(run, senders, len(paths))
 
 
-def _upload(bucket: Bucket, paths: Sequence[str]) -> None:
+def _object_end(path: str) -> str:
+    return path.rjust(_IMAGE_BYTES - len(_NOISE))
+
+
+def _object(path: str) -> bytes:
+    return (_NOISE + _object_end(path)).encode("latin-1")
+
+
+def _upload(bucket: Bucket, paths: Sequence[str], directory: Path) -> None:
+    """Create the bucket and its objects. wrk sends them, because a Python client is much slower."""
     bucket.ask("PUT", "")
-    with ThreadPoolExecutor(_UPLOAD_THREADS) as pool:
-        for start in range(0, len(paths), _BATCH_FILES):
-            interrupts.check()
-            images = _images(paths[start : start + _BATCH_FILES], _IMAGE_BYTES)
-            list(pool.map(lambda path, body: bucket.ask("PUT", path[1:], body), images, images.values()))
+    # SeaweedFS creates a bucket's volumes for its first object, and fails uploads that arrive meanwhile.
+    bucket.ask("PUT", paths[0][1:], _object(paths[0]))
+    heads = ["\r\n".join(bucket.head_of("PUT", path[1:], _IMAGE_BYTES)) + "\r\n\r\n" for path in paths]
+    traffic = Traffic((heads, [_NOISE], [_object_end(path) for path in paths]))
+    Sender("upload", bucket.url, traffic, (), directory).send(_UPLOAD_CONNECTIONS, len(paths))
+    # wrk abandons the requests that are in flight when it ends.
+    for path in sorted(set(paths) - _stored_paths(bucket, len(paths))):
+        interrupts.check()
+        bucket.ask("PUT", path[1:], _object(path))
 
 
-def _check_objects(bucket: Bucket, images: Mapping[str, bytes]) -> None:
-    for path, content in images.items():
-        if bucket.ask("GET", path[1:]) != content:
+def _stored_paths(bucket: Bucket, count_max: int) -> set[str]:
+    keys: list[str] = []
+    for _ in range(count_max // _LISTED_KEYS + 1):
+        after = f"&start-after={quote(keys[-1], safe='')}" if keys else ""
+        listing = ElementTree.fromstring(bucket.ask("GET", f"?list-type=2&max-keys={_LISTED_KEYS}{after}"))
+        keys += [key.text or "" for key in listing.findall("{*}Contents/{*}Key")]
+    return {f"/{key}" for key in keys}
+
+
+def _check_objects(bucket: Bucket, paths: Sequence[str]) -> None:
+    for path in paths:
+        if bucket.ask("GET", path[1:]) != _object(path):
             raise DriverFailed(f"the object {path[1:]} at {bucket.url} differs from the uploaded data")
 
 
