@@ -15,7 +15,7 @@ from typing import Final, Protocol, cast
 
 from dws.httpd.exchange import Exchange, ServerContext
 from dws.httpd.headers import HttpProtocolError
-from dws.httpd.parser import SLICE_BYTES, RequestParser
+from dws.httpd.parser import RequestParser
 from dws.httpd.tls import Tls
 from dws.httpd.writer import PIECE_BYTES, ResponseWriter
 from dws.limits import KIB
@@ -28,6 +28,8 @@ IDLE_S: Final = 10.0
 #: How long input is discarded after the last response, which a TCP reset could destroy (RFC 9112, 9.6).
 LINGER_S: Final = 5.0
 _SHUTDOWN_LINGER_S: Final = 0.5
+#: Input is parsed in slices of this size, which limits the number of queued pipelined requests.
+_SLICE_BYTES: Final = 16 * KIB
 #: Parsing pauses while this much of a request body is buffered.
 _UNREAD_MAX_BYTES: Final = 256 * KIB
 #: The slices and requests that one connection may process before it yields to the others.
@@ -95,8 +97,8 @@ class Connection(asyncio.Protocol):
             return
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
-        if len(data) > SLICE_BYTES:
-            self._unparsed.extend(data[at : at + SLICE_BYTES] for at in range(0, len(data), SLICE_BYTES))
+        if len(data) > _SLICE_BYTES:
+            self._unparsed.extend(data[at : at + _SLICE_BYTES] for at in range(0, len(data), _SLICE_BYTES))
             self._pause(True)
         elif data:
             self._unparsed.append(data)

@@ -4,6 +4,7 @@ Header values are Latin-1 text in both directions. No value can inject a line in
 """
 
 import re
+import sys
 from collections.abc import Sequence
 from functools import lru_cache
 from http import HTTPStatus
@@ -61,16 +62,6 @@ class HeaderFields(dict[str, str]):
 
     repeated: Sequence[tuple[str, str]] = ()
 
-    def add_repeated(self, name: str, value: str) -> None:
-        """Add a further line of a header that is already present."""
-        if name in _ETAG_LISTS:
-            # Without a space, which is also how an S3 signature joins them.
-            self[name] += f",{value}"
-        elif isinstance(self.repeated, list):
-            self.repeated.append((name, value))
-        else:
-            self.repeated = [(name, value)]
-
     def items(self) -> Any:
         return [*super().items(), *self.repeated]
 
@@ -80,6 +71,31 @@ class HeaderFields(dict[str, str]):
         if not self.repeated:
             return [self[name]]
         return [value for other, value in self.items() if other == name]
+
+
+def header_fields(name_lines: bytes, value_lines: bytes) -> HeaderFields:
+    """Decode a request's headers, given as one line for each name and one line for each value."""
+    names, values = _lower_names(name_lines), value_lines.decode("latin-1").split("\n")
+    fields = HeaderFields(zip(names, values))  # noqa: B905
+    if len(fields) == len(names):
+        return fields
+    fields, repeated = HeaderFields(), []
+    for name, value in zip(names, values, strict=True):
+        if name not in fields:
+            fields[name] = value
+        elif name in _ETAG_LISTS:
+            # Without a space, which is also how an S3 signature joins them.
+            fields[name] += f",{value}"
+        else:
+            repeated.append((name, value))
+    fields.repeated = repeated
+    return fields
+
+
+# Each kind of client sends the same names in the same order. The cache is small, because keys can be large.
+@lru_cache(64)
+def _lower_names(name_lines: bytes) -> tuple[str, ...]:
+    return tuple(map(sys.intern, name_lines.decode().lower().split()))
 
 
 @lru_cache(_CACHE_SIZE)

@@ -5,7 +5,6 @@ ignores Upgrade offers until `switch` is called, and percent-encodes non-ASCII r
 """
 
 import re
-import sys
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -13,13 +12,11 @@ from typing import Final
 import httptools
 
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import HeaderFields, HttpProtocolError, check_request, origin_form
+from dws.httpd.headers import HeaderFields, HttpProtocolError, check_request, header_fields, origin_form
 from dws.limits import KIB
 
 #: The size limit for the request line and headers together. A larger request gets 431.
 HEAD_MAX_BYTES: Final = 64 * KIB
-#: The most bytes to feed at once, which limits the number of queued pipelined requests.
-SLICE_BYTES: Final = 16 * KIB
 #: The overhead counted for each header, as in HTTP/2, because many short headers also use memory.
 _FIELD_BYTES: Final = 32
 _TOO_LARGE: Final = f"request line and headers too large (limit: {HEAD_MAX_BYTES:,} bytes)"
@@ -27,18 +24,6 @@ _UNKNOWN_METHOD: Final = "unsupported HTTP method"
 _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
 _METHOD_MAX_BYTES: Final = 20
 _NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
-#: The lower-case names of frequent headers, by their usual spellings. A lookup is cheaper than a conversion.
-_COMMON_NAMES: Final = {
-    spelling.encode(): sys.intern(name.lower())
-    for name in (
-        "Accept", "Accept-Encoding", "Accept-Language", "Authorization", "Cache-Control", "Connection",
-        "Content-Length", "Content-Type", "Cookie", "Host", "If-Modified-Since", "If-None-Match", "Origin",
-        "Priority", "Range", "Referer", "Sec-CH-UA", "Sec-CH-UA-Mobile", "Sec-CH-UA-Platform",
-        "Sec-Fetch-Dest", "Sec-Fetch-Mode", "Sec-Fetch-Site", "Sec-Fetch-User", "Upgrade-Insecure-Requests",
-        "User-Agent",
-    )
-    for spelling in (name, name.lower())
-}  # fmt: skip
 
 
 class RequestParser:
@@ -52,7 +37,10 @@ class RequestParser:
         self._parser = httptools.HttpRequestParser(self)
         self._incoming: Exchange | None = None
         self._target = self._line_start = b""
-        self._fields = HeaderFields()
+        self._names: list[bytes] = []
+        self._values: list[bytes] = []
+        self._fields: HeaderFields | None = None
+        """The headers of a request that is being validated, for the access log in case it is refused."""
         #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
         self._buffered_bytes = 0
         self._is_upgrade = False
@@ -101,8 +89,7 @@ class RequestParser:
             else:
                 if self._buffered_bytes:
                     self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
-                    count = len(self._fields) + len(self._fields.repeated)
-                    if self._buffered_bytes + _FIELD_BYTES * count > HEAD_MAX_BYTES:
+                    if self._buffered_bytes + _FIELD_BYTES * len(self._names) > HEAD_MAX_BYTES:
                         self.refuse(HttpProtocolError(431, _TOO_LARGE))
                 return
 
@@ -110,7 +97,7 @@ class RequestParser:
         """Stop parsing and queue an error response. In mid-body, mark the body as truncated instead."""
         if self._incoming is None and not self._has_ended:
             method = self._parser.get_method().decode() if self._target else "-"
-            refused = self._make(method, self._target, "1.1", self._fields)
+            refused = self._make(method, self._target, "1.1", self._fields or HeaderFields())
             refused.refusal = refusal
             self.requests.append(refused)
         self.end()
@@ -145,22 +132,20 @@ class RequestParser:
         self._target += part
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        # This runs a dozen times for each request of a browser, so the size limit is checked elsewhere.
-        fields, lower = self._fields, _COMMON_NAMES.get(name) or name.lower().decode()
-        if lower not in fields:
-            fields[lower] = value.rstrip().decode("latin-1")
-        else:
-            fields.add_repeated(lower, value.rstrip().decode("latin-1"))
+        # This runs a dozen times for each request of a browser, so the lines are decoded together, later.
+        self._names.append(name)
+        self._values.append(value)
 
     def on_headers_complete(self) -> None:
+        names, values = self._names, self._values
+        self._names, self._values = [], []
         if self._incoming is not None:
             return  # this is the synthetic head from _without_upgrade
-        parser, target, fields = self._parser, self._target, self._fields
-        # Measure the head only if it could be too large. It may have begun in a slice that was not counted.
-        if self._buffered_bytes + SLICE_BYTES + _FIELD_BYTES * len(fields) > HEAD_MAX_BYTES or fields.repeated:
-            field_bytes = (len(name) + len(value) + _FIELD_BYTES for name, value in fields.items())
-            if len(target) + sum(field_bytes) > HEAD_MAX_BYTES:
-                raise HttpProtocolError(431, _TOO_LARGE)
+        parser, target = self._parser, self._target
+        name_lines, value_lines = b"\n".join(names), b"\n".join(map(bytes.rstrip, values))
+        if len(target) + len(name_lines) + len(value_lines) + _FIELD_BYTES * len(names) > HEAD_MAX_BYTES:
+            raise HttpProtocolError(431, _TOO_LARGE)
+        self._fields = fields = header_fields(name_lines, value_lines)
         method, version = parser.get_method().decode(), parser.get_http_version()
         check_request(version, fields)
         if method == "CONNECT":
@@ -171,8 +156,7 @@ class RequestParser:
         exchange.keep_alive = parser.should_keep_alive()
         self.requests.append(exchange)
         self._is_upgrade = parser.should_upgrade()
-        self._fields = HeaderFields()
-        self._buffered_bytes = 0
+        self._fields, self._buffered_bytes = None, 0
 
     def on_body(self, part: bytes) -> None:
         assert self._incoming is not None
@@ -187,5 +171,5 @@ class RequestParser:
         self._incoming = None
         self._target = self._line_start = b""
         self._buffered_bytes = 0
-        if self._fields:
-            self._fields = HeaderFields()
+        if self._names:
+            self._names, self._values = [], []  # trailer fields
