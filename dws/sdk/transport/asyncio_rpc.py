@@ -89,9 +89,8 @@ class LoopCalls:
             raise Unreachable(f"cannot connect to {endpoint!r}: {error}") from None
         except LocalError:
             raise Unreachable(f"cannot send to {endpoint}: too many requests are pending") from None
-        # The socket's descriptor is edge-triggered, and a send can consume the event of a reply. So schedule
-        # one check for replies after a series of sends.
-        if socket is not self._receiving:
+        # The socket's descriptor is edge-triggered, and a send can consume the event of a reply.
+        if socket is not self._receiving and socket not in self._scheduled and is_readable(socket):
             self._schedule(socket)
         if self._timer is None:
             self._timer = self.loop.call_later(_EXPIRE_EVERY_S, self._expire)
@@ -139,26 +138,28 @@ class LoopCalls:
     def _check_socket(self, socket: "zmq.Socket[bytes]") -> None:
         if socket in self._scheduled:
             self._scheduled.discard(socket)
-            if is_readable(socket):
-                self._readable(socket)
+            self._readable(socket)
 
     def _readable(self, socket: "zmq.Socket[bytes]") -> None:
-        calls = self._calls
         self._receiving = socket
+        is_drained = False
         try:
-            for _ in range(_REPLIES_PER_ROUND):
-                if socket.closed:
-                    return
-                received = calls.receive(socket)
-                if received is None:
-                    break
-                replied, body, frame = received
-                replied(body, frame)
+            is_drained = self._receive(socket)
         finally:
             self._receiving = None
             # Even if a callback raised: the descriptor will not signal the remaining replies again.
-            if not socket.closed and is_readable(socket):
+            if not (is_drained or socket.closed):
                 self._schedule(socket)
+
+    def _receive(self, socket: "zmq.Socket[bytes]") -> bool:
+        """Deliver a limited number of replies, and return True if the socket has no more."""
+        for _ in range(_REPLIES_PER_ROUND):
+            if (received := self._calls.receive(socket)) is not None:
+                replied, body, frame = received
+                replied(body, frame)
+            if socket.closed or not is_readable(socket):
+                return True
+        return False
 
     def _expire(self) -> None:
         requester = self._calls.requester
