@@ -7,11 +7,13 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 from math import inf
 from typing import Any, Final
 
 import zmq
 
+from dws.client.batching.caller import Caller
 from dws.client.operation import Operation
 from dws.errors import NotAllowed, Unreachable, WrongThread
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
@@ -38,6 +40,11 @@ class _Reply:
 
     def hoped_until(self) -> float:
         return self._runner.hoped_until(self._pending)
+
+
+def _wake(woken: asyncio.Future[None], _: Caller | None = None) -> None:
+    if not woken.done():
+        woken.set_result(None)
 
 
 class LoopRunner(Dispatcher):
@@ -76,11 +83,25 @@ class LoopRunner(Dispatcher):
         # Other tasks may be about to make calls in this loop iteration, and there is no way to check.
         return True
 
+    async def run_coalesced(self, enqueue: Callable[..., Caller], *arguments: Any) -> Any:
+        # Await only a plain future here, because gateways run this coroutine without a task.
+        self.check_usable()
+        woken = self.loop.create_future()
+        caller = enqueue(*arguments, time.monotonic(), partial(_wake, woken))
+        self._reschedule()
+        try:
+            await woken
+        except BaseException:
+            self._withdraw(caller)
+            raise
+        self.raise_if_failed(caller)
+        return caller.result
+
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
         if is_over():
             return
         woken = self.loop.create_future()
-        self._waiters.add(works, is_over, lambda: None if woken.done() else woken.set_result(None))
+        self._waiters.add(works, is_over, partial(_wake, woken))
         try:
             await woken
         finally:

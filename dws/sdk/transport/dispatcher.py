@@ -25,7 +25,7 @@ from dws.client.batching.coalescer import Coalescer
 from dws.client.operation import Directory, Operation, Send
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch
-from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable, WrongThread
+from dws.errors import ConfigError, DwsError, NotAllowed, Unreachable, WrongThread
 from dws.messages import Error
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
 
@@ -34,8 +34,6 @@ _SILENCE_S: Final = 2.0
 _REFUSED_FIRST_S: Final = 0.3
 _REFUSED_LATER_S: Final = 2.0
 _REFUSED_WITHIN_S: Final = 0.5
-#: A call that has no running operation this long after its deadline is failed.
-_LOST_S: Final = 5.0
 _CLOSED: Final = "the client is closed"
 
 Result = TypeVar("Result")
@@ -93,8 +91,6 @@ class Dispatcher(ABC):
         self.new_id = partial(rng.randbytes, 16)
         self._count = partial(_count, self.served, directory)
         self.coalescer = Coalescer(directory, self.new_id, self._count)
-        self._has_coalesced = False
-        """True once any call was queued to be batched with others. Until then, that queue is not checked."""
         self._on_silence = on_silence
         self._key = key
         self._pid = os.getpid()
@@ -126,6 +122,10 @@ class Dispatcher(ABC):
         The condition is checked under the lock, immediately and whenever one of the operations may have
         advanced.
         """
+
+    @abstractmethod
+    async def run_coalesced(self, enqueue: Callable[..., Caller], *arguments: Any) -> Any:
+        """Queue a call, using `enqueue`, for batching with others. Return its result or raise its error."""
 
     @abstractmethod
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
@@ -184,26 +184,6 @@ class Dispatcher(ABC):
             raise
         self.raise_if_failed(operation)
         return operation.result
-
-    async def run_coalesced(self, enqueue: Callable[..., Caller], *arguments: Any) -> Any:
-        """Queue a call, using `enqueue`, for batching with others. Return its result or raise its error."""
-        self.check_usable()
-        with self.lock:
-            if self.closed:
-                raise DwsError(_CLOSED)
-            self._has_coalesced = True
-            caller = enqueue(*arguments, time.monotonic(), self._waiters.moved)
-            self._reschedule()
-        try:
-            await self.until((caller,), lambda: caller.finished or self._fail_if_lost(caller))
-        except BaseException:
-            with self.lock:
-                if not caller.finished and (unused := self.coalescer.leave(caller)) is not None:
-                    self.forget(unused)
-                self._reschedule()
-            raise
-        self.raise_if_failed(caller)
-        return caller.result
 
     def begin(self, operation: Operation) -> None:
         self.check_usable()
@@ -340,16 +320,11 @@ class Dispatcher(ABC):
             operation.fail(error)
             self._advance(operation, ())
 
-    def _fail_if_lost(self, caller: Caller) -> bool:
-        """Time out a call that is past its deadline but was never started. Return True if it was failed.
-
-        A call is lost like this when Ctrl-C interrupts another thread that was starting it as part of a
-        batch.
-        """
-        is_lost = caller.operation not in self._running and time.monotonic() > caller.deadline + _LOST_S
-        if is_lost:
-            caller.fail(TimedOut("the call timed out before it could start"))
-        return is_lost
+    def _withdraw(self, caller: Caller) -> None:
+        """Cancel a coalesced call, and stop its operation if no other call needs it."""
+        if not caller.finished and (unused := self.coalescer.leave(caller)) is not None:
+            self.forget(unused)
+        self._reschedule()
 
     def _end_calls(self) -> None:
         self.closed = True

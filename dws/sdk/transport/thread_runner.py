@@ -23,8 +23,9 @@ from typing import Any, Final
 import zmq
 
 from dws.auth.keys import RotatingKey
+from dws.client.batching.caller import Caller
 from dws.client.operation import Directory, Operation
-from dws.errors import NotAllowed
+from dws.errors import NotAllowed, TimedOut
 from dws.messages import encode
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
@@ -39,6 +40,8 @@ __all__ = ["Key", "Runner", "complete"]
 _LONGEST_WAIT_S: Final = 0.5
 #: The number of replies read from one socket before callers get a chance to consume them.
 _REPLIES_PER_ROUND: Final = 8
+#: A call that has no running operation this long after its deadline is failed.
+_LOST_S: Final = 5.0
 
 #: Keeps the contexts and sockets of open runners from being garbage-collected. The collector finalizes a
 #: dropped client's parts in any order, and terminating a context before its sockets are closed hangs forever.
@@ -99,6 +102,8 @@ class Runner(Dispatcher):
         """When the polling thread's poll times out, or -inf if that thread is awake or being woken."""
         self._followers: dict[SimpleQueue[None], None] = {}
         """One wake-up queue per thread that waits while another thread polls, in arrival order."""
+        self._has_coalesced = False
+        """True once any call was queued to be batched with others. Until then, that queue is not checked."""
         _held.add((self._context, readiness))
         self._closing = threading.Event()
         super().__init__(balancers, directory, rng, on_silence, key)
@@ -145,6 +150,33 @@ class Runner(Dispatcher):
 
     def has_concurrent_calls(self) -> bool:
         return self._poller is not None or bool(self._followers)
+
+    async def run_coalesced(self, enqueue: Callable[..., Caller], *arguments: Any) -> Any:
+        # Check before taking the lock, which a thread of the parent process may have held at a fork.
+        self.check_usable()
+        with self.lock:
+            self.check_usable()
+            self._has_coalesced = True
+            caller = enqueue(*arguments, time.monotonic(), self._waiters.moved)
+            self._reschedule()
+        try:
+            await self.until((caller,), lambda: caller.finished or self._fail_if_lost(caller))
+        except BaseException:
+            with self.lock:
+                self._withdraw(caller)
+            raise
+        self.raise_if_failed(caller)
+        return caller.result
+
+    def _fail_if_lost(self, caller: Caller) -> bool:
+        """Fail an overdue call that has no running operation, and return True if it did.
+
+        This happens if a KeyboardInterrupt hits the thread that was about to start the operation.
+        """
+        is_lost = caller.operation not in self._running and time.monotonic() > caller.deadline + _LOST_S
+        if is_lost:
+            caller.fail(TimedOut("the call timed out before it could start"))
+        return is_lost
 
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
         return function(*arguments)
