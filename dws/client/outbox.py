@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.client.spans import SpanOutbox, SpanSource
 from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES
-from dws.messages import ANY, StagePart
+from dws.messages import ANY, CommitPage, StagePart
 from patterns.line import Share
 
 
@@ -89,12 +89,20 @@ class Outbox:
         """The number of data messages created for this upload so far, not counting resends."""
         return self._serial
 
-    def described(self) -> list[tuple[int, PutItem, int, bytes]]:
-        """Return (index in the batch, PutItem, final size, digest) for every page that was not skipped."""
-        return [
-            (index, self._items[index], self._sizes.get(index, self._items[index].size), self._digest(index))
-            for index in self._to_send
-        ]
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the pages to upload. It is valid once they have all been read."""
+        return sum([self._sizes.get(index, self._items[index].size) for index in self._to_send])
+
+    def commit_pages(self) -> list[CommitPage]:
+        """Return the description of every page to commit."""
+        pages = []
+        for index in self._to_send:
+            item = self._items[index]
+            size, digest = self._sizes.get(index, item.size), self._digest(index)
+            metadata = item.content_type, item.modified, item.packed_extra
+            pages.append(CommitPage(index, item.name, size, digest, *metadata))
+        return pages
 
     def _digest(self, index: int) -> bytes:
         if index in self._hashes:

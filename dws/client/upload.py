@@ -407,7 +407,7 @@ class PutBatch(BatchOperation):
         assert outbox is not None and primary is not None
         if not self.is_wanted():
             return self.cancelled_by_caller(now)
-        sends = [self._commit_to(primary, "committed", outbox)]
+        sends = [self._commit_to(primary, "committed", outbox.version, outbox.commit_pages())]
         return sends + (self.await_() + self._request_progress() if with_await else [])
 
     def _commit_direct(
@@ -427,8 +427,9 @@ class PutBatch(BatchOperation):
         self.directory.servers.update((backup.number, backup) for backup in backups)
         self._committed = self._with_bytes = True
         self._unacknowledged = {server.number: now for server in (primary, *backups)}
-        sends = [self._commit_to(primary, "committed", outbox, data)]
-        sends += [self._commit_to(backup, "backed", outbox, data) for backup in backups]
+        pages = outbox.commit_pages()
+        sends = [self._commit_to(primary, "committed", outbox.version, pages, data)]
+        sends += [self._commit_to(backup, "backed", outbox.version, pages, data) for backup in backups]
         return sends + self.await_() + self._request_progress()
 
     def _request_progress(self) -> list[Send]:
@@ -448,14 +449,12 @@ class PutBatch(BatchOperation):
             self._on_stored(message.stored, message.copies)
         return self._request_progress()
 
-    def _commit_to(self, server: ServerRef, kind: str, outbox: Outbox, data: bytes | None = None) -> Send:
+    def _commit_to(
+        self, server: ServerRef, kind: str, version: int, pages: list[CommitPage], data: bytes | None = None
+    ) -> Send:
         self._may_be_decided = True
-        pages = [
-            CommitPage(index, item.name, size, digest, item.content_type, item.modified, item.packed_extra)
-            for index, item, size, digest in outbox.described()
-        ]
         with_bytes = data is not None
-        request = Commit(self._batch, outbox.version, server.incarnation, pages, with_bytes, self._copies)
+        request = Commit(self._batch, version, server.incarnation, pages, with_bytes, self._copies)
         tag = (kind, self._attempt, self._placement, server.number)
         return Send(server.number, request, tag, _COMMIT_TIMEOUT_S, data)
 
@@ -463,7 +462,7 @@ class PutBatch(BatchOperation):
         with_bytes, self._with_bytes = self._with_bytes, False
         if isinstance(message, Committed):
             if with_bytes:
-                self._on_staged(sum(size for _, _, size, _ in outbox.described()))
+                self._on_staged(outbox.size_bytes)
             return []
         if isinstance(message, Error) and with_bytes and message.code in (NotHeld.code, TryAgain.code):
             # Fall back to staging the data first. The server ignores bytes that it already has.

@@ -47,9 +47,9 @@ def test_a_page_of_any_size_known_or_not_is_sent_whole_and_described(size: int, 
     data = Random(size).randbytes(size)
     outbox = Outbox([item("/a", data, known=known, rereadable=False)], set(), VERSION, 1)
     assert drain(outbox) == data
-    ((_, _, told, digest),) = outbox.described()
-    assert (told, digest) == (size, blake3(data).digest())
-    assert outbox.bytes_done == size
+    (page,) = outbox.commit_pages()
+    assert (page.size, page.digest) == (size, blake3(data).digest())
+    assert outbox.bytes_done == outbox.size_bytes == size
 
 
 @pytest.mark.parametrize("seed", range(10))
