@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from dws.client.batching import caller as bounds
 from dws.client.batching.caller import Caller
 from dws.client.batching.coalescer import LOOKUP_WAIT_S, ROUND_S, Coalescer, can_share
+from dws.client.download import Page
 from dws.client.operation import Directory, Operation, Send
 from dws.client.outbox import PutItem
 from dws.errors import (
@@ -106,6 +107,14 @@ class Program:
 
     def get(self, *names: str, timeout_s: float = 10.0) -> Caller:
         return self.gathering.get(list(names), timeout_s, self.now, self.told)
+
+    def locate(self, name: str) -> Page:
+        """Look up a page as a gateway does, outside the coalescer."""
+        located, _ = self.store.answer(Send(0, Locate([name], 0), None, 1.0))
+        return Page(name, *located.pages[0])
+
+    def get_located(self, page: Page) -> Caller:
+        return self.gathering.get_located(page, 10.0, self.now, self.told)
 
     def put(self, *names: str, timeout_s: float = 10.0, copies: int = 2) -> Caller:
         items = [item(name) for name in names]
@@ -298,6 +307,85 @@ def test_whatever_holders_do_each_reader_gets_what_its_own_pages_allow(seed: int
             assert program.told_at[caller] >= caller.began + 15.0
     assert not program.running
     assert [program.directory.line(server).in_flight_bytes for server in (1, 2, 3)] == [0, 0, 0]
+
+
+# -- reads of located pages --------------------------------------------------------------------
+
+
+def test_located_pages_share_one_fetch_per_server_and_need_no_lookup(program: Program) -> None:
+    callers = [program.get_located(program.locate(name)) for name in ("/a", "/b", "/c", "/a")]
+    program.run()
+    assert [each.result for each in callers] == [
+        ({"/a": b"A"}, []), ({"/b": b"B"}, []), ({"/c": b"C"}, []), ({"/a": b"A"}, []),
+    ]  # fmt: skip
+    assert not program.asked(Locate)
+    assert [each.pages for each in program.asked(Fetch)] == [[("/a", 1), ("/b", 1)], [("/c", 1)]]
+
+
+@pytest.mark.parametrize("fault", ["silent", "lying"])
+def test_a_located_read_fails_over_without_a_lookup(program: Program, fault: str) -> None:
+    page = program.locate("/d")
+    getattr(program.store, fault).add(2)
+    caller = program.get_located(page)
+    program.run()
+    assert caller.result == ({"/d": b"D"}, [])
+    assert program.served == {3: 1}
+    assert not program.asked(Locate)
+    assert page.holders == [2, 3]  # the caller may keep its Page in a cache
+
+
+def test_a_located_page_is_looked_up_again_if_its_copy_is_gone(program: Program) -> None:
+    page = program.locate("/a")
+    program.store.pages["/a"] = 1, b"A", [3]
+    program.store.empty.add(1)
+    caller = program.get_located(page)
+    program.run()
+    assert caller.result == ({"/a": b"A"}, [])
+    assert [each.names for each in program.asked(Locate)] == [["/a"]]
+    assert program.served == {3: 1}
+    assert not program.directory.avoid(program.now)
+
+
+def test_a_located_page_without_replicas_is_looked_up(program: Program) -> None:
+    page = program.locate("/a")
+    page.holders = []
+    caller = program.get_located(page)
+    program.run()
+    assert caller.result == ({"/a": b"A"}, [])
+
+
+def test_a_replaced_page_fails_only_its_own_located_read(program: Program) -> None:
+    callers = [program.get_located(program.locate(name)) for name in ("/a", "/b", "/c")]
+    program.store.pages["/a"] = 2, b"new", [1]
+    program.run()
+    assert isinstance(callers[0].error, Unavailable) and "/a was replaced" in str(callers[0].error)
+    assert [each.result for each in callers[1:]] == [({"/b": b"B"}, []), ({"/c": b"C"}, [])]
+
+
+def test_a_located_read_accepts_a_new_version_with_the_same_content(program: Program) -> None:
+    caller = program.get_located(program.locate("/a"))
+    program.store.pages["/a"] = 2, b"A", [1]
+    program.run()
+    assert caller.result == ({"/a": b"A"}, [])
+
+
+@pytest.mark.parametrize("order", [("old", "new"), ("new", "old")])
+def test_located_reads_of_two_versions_never_get_the_other_content(
+    program: Program, order: tuple[str, str]
+) -> None:
+    pages = {"old": program.locate("/a")}
+    program.store.pages["/a"] = 2, b"new", [1]
+    pages["new"] = program.locate("/a")
+    callers = {which: program.get_located(pages[which]) for which in order}
+    program.run()
+    assert callers["new"].result == ({"/a": b"new"}, [])
+    assert isinstance(callers["old"].error, Unavailable)
+
+
+def test_a_cancelled_located_read_fetches_nothing(program: Program) -> None:
+    program.leave(program.get_located(program.locate("/a")))
+    program.run()
+    assert not program.sent
 
 
 # -- puts --------------------------------------------------------------------------------------
