@@ -135,7 +135,7 @@ class LocatePages(Operation):
             pages = enumerate(message.pages)
             unheld = {index for index, page in pages if page is not None and not page[HOLDERS]}
             return max(later) < len(self._names) and unheld <= later
-        return all(page is None or page[HOLDERS] for page in message.pages)
+        return not [page for page in message.pages if page is not None and not page[HOLDERS]]
 
     def unanswered(self, tag: Any, now: float) -> list[Send]:
         if tag[1] != self._round:
@@ -226,10 +226,9 @@ class ReadPages(LocatePages):
 
     def _enqueue(self, page: Page) -> None:
         server = page.holders[0]
-        source = self._sources.get(server)
-        if source is None:
-            source = self._sources[server] = _ServerQueue(Share(self.directory.line(server)), deque())
-        source.pages.append(page)
+        if server not in self._sources:
+            self._sources[server] = _ServerQueue(Share(self.directory.line(server)), deque())
+        self._sources[server].pages.append(page)
 
     def _advance(self, now: float) -> list[Send]:
         sends: list[Send] = []
@@ -251,10 +250,12 @@ class ReadPages(LocatePages):
         piece_bytes = share.line.piece_bytes
         group = [pages.popleft()]
         size_bytes = group[0].size
-        while pages and size_bytes + pages[0].size <= piece_bytes and len(group) < _FETCH_PAGES:
-            if pages[0].name in self._readings:
-                break  # a page that was started in pieces must be finished in pieces
-            size_bytes += pages[0].size
+        for _ in range(min(len(pages), _FETCH_PAGES - 1)):
+            page = pages[0]
+            # A page that was started in pieces must be finished in pieces.
+            if size_bytes + page.size > piece_bytes or page.name in self._readings:
+                break
+            size_bytes += page.size
             group.append(pages.popleft())
         self._serial += 1
         self._fetching[self._serial] = server, group

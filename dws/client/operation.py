@@ -157,6 +157,12 @@ def timed_out(names: list[str], directory: Directory, servers: Iterable[int]) ->
 class Operation:
     """The base class of client operations, which retry their requests until one overall deadline."""
 
+    # Slots keep subclasses below 30 dictionary attributes, beyond which CPython's attribute access is slower.
+    __slots__ = (
+        "_asked_balancer", "_heard_balancer", "_pause_until", "_why_leaderless", "began", "deadline",
+        "directory", "error", "finished", "result",
+    )  # fmt: skip
+
     def __init__(self, directory: Directory, deadline: float) -> None:
         self.directory = directory
         self.deadline = deadline

@@ -4,7 +4,7 @@ import io
 from collections.abc import AsyncIterable, Callable, Container, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from dws.auth.keys import ClientKey
 from dws.errors import BadRequest, ConfigError, OverBound
@@ -21,6 +21,8 @@ from dws.messages import Span
 from dws.names import check_name
 from dws.places import parse_place
 from dws.sdk.sources import SizedStream
+
+_PLAIN_SOURCES: Final = (bytes, bytearray, memoryview, Path)
 
 
 def checked_key(key: str | ClientKey | None) -> Callable[[], ClientKey] | None:
@@ -56,7 +58,7 @@ def check_pages(pages: Any, *, can_await: bool) -> None:
         raise TypeError(f"pages: expected a mapping of page names to sources, not {_kind(pages)}")
     for name, source in pages.items():
         check_is_name(name)
-        if isinstance(source, bytes | bytearray | memoryview | Path):
+        if isinstance(source, _PLAIN_SOURCES):
             continue
         if isinstance(source, Span | list | tuple):
             _check_spans(f"pages[{name!r}]", [source] if isinstance(source, Span) else source)

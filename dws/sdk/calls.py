@@ -7,7 +7,7 @@ them. The blocking client's driver blocks the thread instead, and needs no event
 import secrets
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from math import ceil
@@ -83,6 +83,8 @@ _UPLOAD_BATCH_BYTES: Final = 8 * MIB
 _HEADERS_EXTRA_KEEP_S: Final = 1.0
 
 IsWanted = Callable[[], bool] | None
+#: The content of small pages by name, and the locations of the pages that are too large to read at once.
+_SmallAndLarge = tuple[dict[str, bytes], list[Page]]
 
 
 class ClientState:
@@ -116,7 +118,8 @@ class ClientCalls(ClientState):
         """
         check_is_name(name)
         try:
-            return (await self._get_some([name], None))[name]
+            small, large = await self._read_small([name], None)
+            return await self._read_large(large[0]) if large else small[name]
         except NotFound:
             check_name(name)
             raise
@@ -132,7 +135,10 @@ class ClientCalls(ClientState):
         try:
             for start in range(0, len(names), LOCATE_MAX_NAMES):
                 some = list(dict.fromkeys(names[start : start + LOCATE_MAX_NAMES]))
-                pages |= await self._get_some(some, on_progress)
+                small, large = await self._read_small(some, on_progress)
+                pages |= small
+                for page in large:
+                    pages[page.name] = await self._read_large(page)
         except NotFound:
             # Validate names only after a failure, so that successful reads do not pay for it.
             for name in names:
@@ -140,31 +146,34 @@ class ClientCalls(ClientState):
             raise
         return pages
 
-    async def _get_some(self, names: list[str], on_progress: OnProgress) -> dict[str, bytes]:
+    def _read_small(self, names: list[str], on_progress: OnProgress) -> Awaitable[_SmallAndLarge]:
+        """Read the pages of up to one chunk, and look up the others."""
         runner = self._runner
         if on_progress is None and runner.has_concurrent_calls():
-            small, large = await runner.run_coalesced(runner.coalescer.get, names, self.timeout_s)
+            return runner.run_coalesced(runner.coalescer.get, names, self.timeout_s)
+        return self._read_alone(names, on_progress)
+
+    async def _read_alone(self, names: list[str], on_progress: OnProgress) -> _SmallAndLarge:
+        check_sendable(names)
+        reading = ReadPages(self._directory, self._deadline(), names)
+        if on_progress is None:
+            small, large = await self._runner.result(reading)
         else:
-            check_sendable(names)
-            reading = ReadPages(self._directory, self._deadline(), names)
-            if on_progress is None:
-                small, large = await runner.result(reading)
-            else:
-                small, large = await self._read_with_progress(reading, names, on_progress)
-            runner.count(reading.sources)
-        pages: dict[str, bytes] = small
-        for page in large:
-            if page.size > GET_MAX_BYTES:
-                raise OverBound(
-                    f"{page.name} is too large for get: {page.size:,} bytes (limit: {GET_MAX_BYTES:,}); "
-                    f"use download or open"
-                )
-            chunks = []
-            with closing(ChunkReader(runner, self.timeout_s, page.name, page)) as reader:
-                while chunk := await reader.next():
-                    chunks.append(chunk)
-            pages[page.name] = b"".join(chunks)
-        return pages
+            small, large = await self._read_with_progress(reading, names, on_progress)
+        self._runner.count(reading.sources)
+        return small, large
+
+    async def _read_large(self, page: Page) -> bytes:
+        if page.size > GET_MAX_BYTES:
+            raise OverBound(
+                f"{page.name} is too large for get: {page.size:,} bytes (limit: {GET_MAX_BYTES:,}); "
+                f"use download or open"
+            )
+        chunks = []
+        with closing(ChunkReader(self._runner, self.timeout_s, page.name, page)) as reader:
+            while chunk := await reader.next():
+                chunks.append(chunk)
+        return b"".join(chunks)
 
     async def _read_with_progress(
         self, reading: ReadPages, names: list[str], on_progress: Callable[[Progress], None]
@@ -287,7 +296,7 @@ class ClientCalls(ClientState):
                 deadline = put_deadline(items, timeout_s)
                 stored = await runner.run_coalesced(join, items, copies, keep_s, deadline, timeout_s)
                 skipped = set(stored.skipped)
-                size_bytes = sum(item.size for item in items if item.name not in skipped)
+                size_bytes = sum([item.size for item in items if item.name not in skipped])
             else:
                 writer = BatchWriter(runner, items, copies, keep_s, timeout_s, on_progress)
                 operation = writer.operation

@@ -214,7 +214,7 @@ class BatchWriter:
 
 
 def put_deadline(items: list[PutItem], timeout_s: float) -> float:
-    limit_s = timeout_s + sum(max(0, item.size) for item in items) / SLOW_BYTES_S
+    limit_s = timeout_s + sum([item.size for item in items if item.size > 0]) / SLOW_BYTES_S
     return time.monotonic() + limit_s + (0.0 if items[0].source.rereadable else _STREAM_S)
 
 
@@ -226,8 +226,8 @@ async def items_of(
     Small sources are read at once, so that unchanged pages can be skipped by digest. A large file with an
     expiry time is also hashed first, because it may be unchanged and need only the new expiry time.
     """
-    sources = pages.values()
-    if all(isinstance(source, _BYTES) for source in sources) and sum(map(len, sources)) <= CHUNK_BYTES:
+    sizes = [len(source) for source in pages.values() if isinstance(source, _BYTES)]
+    if len(sizes) == len(pages) and sum(sizes) <= CHUNK_BYTES:
         return _read_whole(pages)
     if len(pages) == 1:
         [(name, source)] = pages.items()
@@ -281,14 +281,14 @@ def _fetch_of(runner: Dispatcher, name: str, stream: Any) -> Fetch:
 def _read_whole(pages: Mapping[str, Any]) -> list[PutItem]:
     items = []
     for name, source in pages.items():
-        if isinstance(source, Span | list | tuple):
-            spans = SpanSource([source] if isinstance(source, Span) else source)
-            items.append(PutItem(name, spans, spans.size))
-            continue
         if isinstance(source, _BYTES):
             data = bytes(source)
         elif isinstance(source, Path):
             data = _read_file(name, source)
+        elif isinstance(source, Span | list | tuple):
+            spans = SpanSource([source] if isinstance(source, Span) else source)
+            items.append(PutItem(name, spans, spans.size))
+            continue
         else:
             raise OverBound(f"{name}: a stream must be the only page of its put")
         items.append(PutItem(name, BytesSource(data), len(data), blake3(data).digest()))

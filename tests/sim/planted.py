@@ -749,7 +749,8 @@ PLANTED = [
         old="        self._waiting.append(reader)",
         new="        for sent in self._sent:\n"
         "            if sent.is_looking and sent.callers and set(reader.names) <= set(sent._names):\n"
-        "                return reader.move_to(sent)\n"
+        "                reader.operation, sent.callers[reader] = sent, None\n"
+        "                return\n"
         "        self._waiting.append(reader)",
         found_by={"linearizable", "batch-whole", "history"},
         said=SHARING,

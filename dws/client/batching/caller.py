@@ -21,24 +21,17 @@ OnDone = Callable[["Caller"], None]
 
 
 class Callers:
-    """The pending calls of one client, in arrival order."""
+    """The pending calls of one client, in arrival order, and the number of bytes that they write."""
 
     def __init__(self) -> None:
-        self.open: dict[Caller, int] = {}
-        """Maps each pending call to the number of bytes that it writes."""
+        self.open: dict[Caller, None] = {}
         self.size_bytes = 0
 
-    def add(self, caller: "Caller", size_bytes: int) -> None:
-        if len(self.open) >= CALLERS_MAX:
-            raise TryAgain(f"too many pending calls (limit: {CALLERS_MAX:,} per client); retry later")
+    def check_capacity(self, size_bytes: int) -> None:
+        """Raise TryAgain if one more write of this size would exceed the client's limit."""
         if self.size_bytes + size_bytes > CALLERS_MAX_BYTES:
             limit = f"{CALLERS_MAX_BYTES:,} bytes per client"
             raise TryAgain(f"too many pending writes (limit: {limit}); retry later")
-        self.open[caller] = size_bytes
-        self.size_bytes += size_bytes
-
-    def remove(self, caller: "Caller") -> None:
-        self.size_bytes -= self.open.pop(caller)
 
 
 class Caller:
@@ -47,21 +40,26 @@ class Caller:
     `patience_s` is its idle timeout. Creating a Caller raises TryAgain if too many calls are pending.
     """
 
-    result: Any = None
-    error: DwsError | None = None
-    finished = False
-    operation: "SharedOperation[Any] | None" = None
-    """The network read or write that serves this call, or None while the call is queued."""
+    __slots__ = (
+        "_on_done", "_pending", "began", "deadline", "error", "finished", "names", "operation", "patience_s",
+        "result",
+    )  # fmt: skip
 
     def __init__(
-        self, pending: Callers, names: list[str], patience_s: float, now: float, on_done: OnDone,
-        size_bytes: int = 0,
-    ) -> None:  # fmt: skip
-        pending.add(self, size_bytes)
+        self, pending: Callers, names: list[str], patience_s: float, now: float, on_done: OnDone
+    ) -> None:
+        if len(pending.open) >= CALLERS_MAX:
+            raise TryAgain(f"too many pending calls (limit: {CALLERS_MAX:,} per client); retry later")
+        pending.open[self] = None
         self.names = names
         self.began = now
         self.deadline = now + patience_s
         self.patience_s = patience_s
+        self.result: Any = None
+        self.error: DwsError | None = None
+        self.finished = False
+        self.operation: SharedOperation[Any] | None = None
+        """The network read or write that serves this call, or None while the call is queued."""
         self._pending = pending
         self._on_done = on_done
 
@@ -77,15 +75,10 @@ class Caller:
 
     def leave(self) -> None:
         self.finished = True
-        self._pending.remove(self)
-        self.move_to(None)
-
-    def move_to(self, operation: "SharedOperation[Any] | None") -> None:
+        del self._pending.open[self]
         if self.operation is not None:
             del self.operation.callers[self]
-        self.operation = operation
-        if operation is not None:
-            operation.callers[self] = None
+            self.operation = None
 
 
 AnyCaller = TypeVar("AnyCaller", bound=Caller)
@@ -99,9 +92,12 @@ class SharedOperation(Operation, Generic[AnyCaller]):
     """
 
     def serve(self, callers: list[AnyCaller]) -> None:
-        self.callers: dict[AnyCaller, None] = {}
+        """Serve these calls, and take them away from any operation that served them before."""
+        self.callers: dict[AnyCaller, None] = dict.fromkeys(callers)
         for caller in callers:
-            caller.move_to(self)
+            if caller.operation is not None:
+                del caller.operation.callers[caller]
+            caller.operation = self
         self._next_timeout_at = -inf
         """The earliest time at which any of the calls that share this read or write can time out."""
 

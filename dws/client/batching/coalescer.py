@@ -8,7 +8,6 @@ The I/O driver calls `due()` at the time `wake_at()` to turn queued calls into o
 callers directly. It must check `wake_at()` again after every new call, reply or timeout.
 """
 
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -45,15 +44,17 @@ def can_share(items: list[PutItem]) -> bool:
 
     Conditional writes and values that might not be encodable are excluded: they could fail the whole batch.
     """
-    return sum(item.size for item in items) <= SMALL_MAX_BYTES and all(
-        item.condition == ANY
-        and item.digest
-        and item.source.rereadable
-        and type(item.modified) in (int, float)
-        and type(item.content_type) is str
-        and item.content_type.isascii()
-        for item in items
-    )
+    size_bytes = 0
+    for item in items:
+        size_bytes += item.size
+        is_encodable = (
+            type(item.modified) in (int, float)
+            and type(item.content_type) is str
+            and item.content_type.isascii()
+        )
+        if not (item.condition == ANY and item.digest and item.source.rereadable and is_encodable):
+            return False
+    return size_bytes <= SMALL_MAX_BYTES
 
 
 class _LookupQueue:
@@ -61,15 +62,15 @@ class _LookupQueue:
 
     def __init__(self, make: Callable[[list[ReadCaller]], SharedRead | SharedStat]) -> None:
         self._make = make
-        self._waiting: deque[ReadCaller] = deque()
+        self._waiting: list[ReadCaller] = []
         self._latest_at = inf
         self._sent: list[SharedRead | SharedStat] = []
         self._sent_at = -inf
 
     def offer(self, reader: ReadCaller) -> None:
         self._waiting.append(reader)
-        wait_s = min(LOOKUP_WAIT_S, _WAIT_SHARE * reader.patience_s)
-        self._latest_at = min(self._latest_at, reader.began + wait_s)
+        began = reader.began
+        self._latest_at = min(self._latest_at, began + LOOKUP_WAIT_S, began + _WAIT_SHARE * reader.patience_s)
 
     def wake_at(self) -> float:
         if not self._waiting:
@@ -77,7 +78,8 @@ class _LookupQueue:
         sent = self._sent
         if not sent or not sent[-1].callers:
             return self._waiting[0].began
-        if len(sent) == _LOOKUPS_IN_FLIGHT and all(each.is_looking and each.callers for each in sent):
+        may_be_full = sent[-1].is_looking and len(sent) == _LOOKUPS_IN_FLIGHT
+        if may_be_full and all(each.is_looking and each.callers for each in sent):
             return self._latest_at
         return min(self._latest_at, self._sent_at + ROUND_S)
 
@@ -86,14 +88,14 @@ class _LookupQueue:
             return []
         groups: list[list[ReadCaller]] = []
         free_names = -1
-        while self._waiting:
-            reader = self._waiting.popleft()
+        for reader in self._waiting:
             if not reader.finished:
-                if len(reader.names) > free_names:
-                    groups.append([])
-                    free_names = LOCATE_MAX_NAMES
-                groups[-1].append(reader)
                 free_names -= len(reader.names)
+                if free_names < 0:
+                    groups.append([])
+                    free_names = LOCATE_MAX_NAMES - len(reader.names)
+                groups[-1].append(reader)
+        self._waiting.clear()
         self._latest_at, self._sent_at = inf, now
         lookups = [self._make(group) for group in groups]
         self._sent = (self._sent + lookups)[-_LOOKUPS_IN_FLIGHT:]
@@ -123,7 +125,9 @@ class Coalescer:
 
     def get(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
         """Queue a read of up to LOCATE_MAX_NAMES distinct pages as one consistent snapshot."""
-        reader = self._reader(names, timeout_s, now, on_done)
+        # A name that cannot be encoded would fail every caller that shares the request.
+        check_sendable(names)
+        reader = ReadCaller(self._callers, names, timeout_s, now, on_done)
         if self._directory.locations is None:
             self._reads.offer(reader)
         else:
@@ -143,14 +147,10 @@ class Coalescer:
 
     def stat(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
         """Queue a metadata lookup of up to LOCATE_MAX_NAMES pages. Its result is None for a missing page."""
-        reader = self._reader(names, timeout_s, now, on_done)
+        check_sendable(names)
+        reader = ReadCaller(self._callers, names, timeout_s, now, on_done)
         self._stats.offer(reader)
         return reader
-
-    def _reader(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> ReadCaller:
-        # A name that cannot be encoded would fail every caller that shares the request.
-        check_sendable(names)
-        return ReadCaller(self._callers, names, timeout_s, now, on_done)
 
     def put(
         self,
@@ -164,21 +164,19 @@ class Coalescer:
         is_wanted: Callable[[], bool] | None = None,
     ) -> Caller:
         """Queue an atomic write of small pages, to be batched with others. They must pass `can_share`."""
-        size_bytes = sum(item.size for item in items)
-        writer = PutCaller(self._callers, [item.name for item in items], patience_s, now, on_done, size_bytes)
-        writer.items, writer.deadline, writer.is_wanted = items, deadline, is_wanted
+        writer = PutCaller(self._callers, items, deadline, patience_s, now, on_done, is_wanted)
         if min(patience_s, deadline - now) < _BATCHING_MIN_TIMEOUT_S:
             self._ready.append(self._put([writer], copies, keep_s))
         else:
             writer.on_end = self._write_queue.leave
-            self._write_queue.enter(writer, partial(self._enqueue, writer, size_bytes, copies, keep_s), now)
+            self._write_queue.enter(writer, partial(self._enqueue, writer, copies, keep_s), now)
         return writer
 
-    def _enqueue(self, writer: PutCaller, size_bytes: int, copies: int, keep_s: float, now: float) -> None:
+    def _enqueue(self, writer: PutCaller, copies: int, keep_s: float, now: float) -> None:
         if (copies, keep_s) not in self._puts:
             self._puts = {kind: batcher for kind, batcher in self._puts.items() if not batcher.is_idle}
             self._puts[copies, keep_s] = PutBatcher()
-        self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
+        self._puts[copies, keep_s].offer(writer.names, writer.size_bytes, writer, now)
 
     def leave(self, caller: Caller) -> Operation | None:
         """Cancel a call silently. Return the operation that served it if that is now unused and can stop."""

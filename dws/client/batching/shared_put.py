@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from dws.client.batching.caller import Caller, SharedOperation
+from dws.client.batching.caller import Caller, Callers, OnDone, SharedOperation
 from dws.client.operation import Directory, Send
 from dws.client.outbox import PutItem
 from dws.client.outcome import ABORT_WAIT_S, NOT_ASKED, NOT_DECIDED
@@ -37,14 +37,24 @@ _RETRY_MIN_S: Final = 0.1
 class PutCaller(Caller):
     """A pending `put` call whose pages may be written in one batch with those of other calls."""
 
-    items: list[PutItem]
-    is_wanted: Callable[[], bool] | None
-    on_end: Callable[[Caller], None] | None = None
-    is_overdue = False
-    """True once the call has timed out and only waits to learn whether its write was committed."""
+    def __init__(
+        self, pending: Callers, items: list[PutItem], deadline: float, patience_s: float, now: float,
+        on_done: OnDone, is_wanted: Callable[[], bool] | None,
+    ) -> None:  # fmt: skip
+        self.size_bytes = sum([item.size for item in items])
+        pending.check_capacity(self.size_bytes)
+        super().__init__(pending, [item.name for item in items], patience_s, now, on_done)
+        pending.size_bytes += self.size_bytes
+        self.items = items
+        self.deadline = deadline
+        self.is_wanted = is_wanted
+        self.on_end: Callable[[Caller], None] | None = None
+        self.is_overdue = False
+        """True once the call has timed out and only waits to learn whether its write was committed."""
 
     def leave(self) -> None:
         super().leave()
+        self._pending.size_bytes -= self.size_bytes
         if self.on_end is not None:
             self.on_end(self)
 

@@ -32,6 +32,8 @@ class ReadCaller(Caller):
     """If set, the caller reads one page and accepts only the content with this digest."""
     small: dict[str, bytes]
     large: list[Page]
+    small_count: int
+    """The number of pages that `small` will hold when the call is complete."""
 
 
 def names_of(callers: Iterable[Caller]) -> list[str]:
@@ -53,8 +55,10 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         served: OnServed,
         remembered: dict[str, PageLocation] | None = None,
     ) -> None:
-        super().__init__(directory, max([reader.deadline for reader in readers]), [])
+        deadlines = [reader.deadline for reader in readers]
+        super().__init__(directory, max(deadlines), [])
         self.serve(readers)
+        self._next_timeout_at = min(deadlines)
         self.is_looking = True
         """True while this read waits for the balancer to say which servers store its pages."""
         self._patience_s = max([reader.patience_s for reader in readers])
@@ -103,14 +107,15 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
             pages = self._without_replaced(pages)
         wanted_by = self._wanted_by = {name: [] for name in self._names}
         for reader in self.callers:
-            reader.small, reader.large = {}, []
+            reader.small, reader.large, reader.small_count = {}, [], len(reader.names)
             for name in reader.names:
                 wanted_by[name].append(reader)
         for page in pages:
             if page.size > CHUNK_BYTES:
                 for reader in wanted_by[page.name]:
                     reader.large.append(page)
-        for reader in [reader for reader in self.callers if len(reader.large) == len(reader.names)]:
+                    reader.small_count -= 1
+        for reader in [reader for reader in self.callers if not reader.small_count]:
             reader.finish((reader.small, reader.large))
         # Read small pages first, so that they do not wait behind another caller's megabytes.
         return super().located(sorted(pages, key=attrgetter("size")), now)
@@ -142,7 +147,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
             for reader in self._wanted_by[name]:
                 if reader.operation is self:
                     reader.small[name] = body
-                    if len(reader.small) + len(reader.large) == len(reader.names):
+                    if len(reader.small) == reader.small_count:
                         reader.finish((reader.small, reader.large))
         self._got.clear()
 
