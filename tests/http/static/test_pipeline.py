@@ -1,0 +1,360 @@
+"""The request pipeline in front of a real cluster: what a request costs, and that caching changes no answer.
+
+The gateways run in the test's own event loop, without sockets, so that the test can see their messages.
+"""
+
+import asyncio
+import gzip
+import json
+import random
+import re
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+import dws
+from dws import messages
+from dws.auth.keyring import Keyring
+from dws.auth.keys import ClusterKeys, admin_key
+from dws.auth.tokens import Grant, issue
+from dws.http.gateway import Gateway
+from dws.http.static import bodies
+from dws.httpd.connection import Connection
+from dws.httpd.service import HttpService
+from dws.limits import CACHE_BYTES
+from dws.messages import Fetch, Locate, Read, Stat
+from dws.sdk.transport import asyncio_rpc
+from tests.http.auth.test_basic_auth import basic
+from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
+from tests.http.test_proxy_gateway import ask
+
+pytestmark = pytest.mark.slow
+
+TEXT = b"Some text that is long enough to be compressed. " * 20
+
+
+class Response(NamedTuple):
+    status: int
+    headers: tuple[str, ...]
+    body: bytes
+
+    def header(self, name: str) -> str:
+        return next((line.partition(": ")[2] for line in self.headers if line.startswith(f"{name}:")), "")
+
+
+class Recorder(asyncio.Transport):
+    """The transport of a connection that ends after one response."""
+
+    def __init__(self) -> None:
+        self.received, self.ended = b"", asyncio.Event()
+
+    def write(self, data: Any) -> None:
+        self.received += data
+
+    def write_eof(self) -> None:
+        self.ended.set()
+
+    def is_closing(self) -> bool:
+        return False
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
+
+class Bench:
+    """A cluster with keys, a client, and any number of proxy gateways, all on the running event loop."""
+
+    def __init__(self, cluster: RealCluster, keys: Path) -> None:
+        self.endpoint, self.keys = cluster.endpoint, keys
+        self.client = dws.connect_async(self.endpoint, key=admin_key(keys))
+        self.gateways: list[tuple[Gateway, HttpService]] = []
+
+    def gateway(self, cache_bytes: int = CACHE_BYTES, **options: Any) -> Callable[..., Awaitable[Response]]:
+        """Start a gateway, and return a function that sends it a request."""
+        loop, keyring = asyncio.get_running_loop(), Keyring(self.keys)
+        gateway = Gateway("g", self.endpoint, "proxy", keyring=keyring, cache_bytes=cache_bytes, **options)
+        service = HttpService(gateway, loop)
+        gateway.__rsgi_init__(loop)
+        self.gateways.append((gateway, service))
+
+        async def request(target: str, *fields: str, method: str = "GET", host: str = "h") -> Response:
+            connection, transport = Connection(service, -1, "127.0.0.1", 9), Recorder()
+            connection.connection_made(transport)
+            lines = [f"{method} {target} HTTP/1.1", f"Host: {host}", "Connection: close", *fields, "", ""]
+            connection.data_received("\r\n".join(lines).encode())
+            await transport.ended.wait()
+            connection.connection_lost(None)
+            head, _, body = transport.received.partition(b"\r\n\r\n")
+            status, *headers = head.decode().split("\r\n")
+            return Response(int(status.split()[1]), tuple(it for it in headers if it[:5] != "date:"), body)
+
+        return request
+
+    async def command(self, *words: str) -> None:
+        """Run `dws` in a thread, because the gateways must go on confirming invalidations meanwhile."""
+        command = [sys.executable, "-m", "dws", *words, "-b", self.endpoint, "--keys", str(self.keys)]
+        await asyncio.to_thread(subprocess.check_output, command, cwd=ROOT, timeout=WITHIN_S)
+
+    async def close(self) -> None:
+        for gateway, _ in self.gateways:
+            gateway.ending()
+            gateway.__rsgi_del__(asyncio.get_running_loop())
+        await self.client.close()
+
+
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("keys") / "keys"
+    ClusterKeys.new(datetime.now(UTC)).save(path)
+    return path
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[RealCluster]:
+    private = ",".join(f"/site{seed}/private/" for seed in range(4))
+    flags = ("--keys", str(keys), "--set", f"private={private}", "--http-mode", "proxy")
+    data = tmp_path_factory.mktemp("pipeline") / "data"
+    with RealCluster(data, *flags, webservers=2, site=None) as running:
+        yield running
+
+
+@pytest.fixture
+def play(cluster: RealCluster, keys: Path) -> Callable[[Callable[[Bench], Awaitable[None]]], None]:
+    async def run(story: Callable[[Bench], Awaitable[None]]) -> None:
+        bench = Bench(cluster, keys)
+        try:
+            await asyncio.wait_for(story(bench), 5 * WITHIN_S)
+        finally:
+            await bench.close()
+
+    return lambda story: asyncio.run(run(story))
+
+
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Every message that this process sends to the cluster."""
+    found: list[object] = []
+    monkeypatch.setattr(asyncio_rpc, "encode", lambda it: found.append(it) or messages.encode(it))
+    return found
+
+
+def reads(sent: list[object]) -> Counter[type]:
+    """Count and forget the messages that serve reads. An empty lookup only refreshes the private prefixes."""
+    counted = Counter(type(it) for it in sent if type(it) in (Locate, Stat, Fetch, Read))
+    counted[Locate] -= sum(type(it) is Locate and not it.names for it in sent)
+    sent.clear()
+    return +counted
+
+
+def test_misses_share_one_lookup_and_need_no_stat_and_no_task(play: Any, sent: list[object]) -> None:
+    async def story(bench: Bench) -> None:
+        pages = {f"/misses/{number}.png": b"%d" % number for number in range(30)}
+        await bench.client.put(pages)
+        get = bench.gateway()
+        await get("/misses/none")
+        reads(sent)
+        created: list[object] = []
+        requests = [asyncio.create_task(get(name)) for name in pages]
+        asyncio.get_running_loop().set_task_factory(
+            lambda loop, work, **options: created.append(work) or asyncio.Task(work, loop=loop, **options)
+        )
+        assert [(await each).body for each in requests] == list(pages.values())
+        counted = reads(sent)
+        assert (counted[Locate], counted[Stat], counted[Read], created) == (1, 0, 0, [])
+        assert 1 <= counted[Fetch] <= 2, "at most one for each server"
+
+    play(story)
+
+
+def test_a_304_neither_fetches_nor_compresses(
+    play: Any, sent: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/unchanged.html": TEXT})
+        first = await bench.gateway()("/unchanged.html", "Accept-Encoding: br")
+        assert first.header("content-encoding") == "br" and reads(sent)[Fetch] == 1
+        monkeypatch.delattr(bodies, "compress")
+        for name, validator in ("If-None-Match", "etag"), ("If-Modified-Since", "last-modified"):
+            condition = f"{name}: {first.header(validator)}"
+            again = await bench.gateway()("/unchanged.html", "Accept-Encoding: br", condition)
+            assert (again.status, again.header("etag")) == (304, first.header("etag"))
+        assert reads(sent).keys() == {Locate}
+
+    play(story)
+
+
+def test_every_kind_of_hit_is_served_without_a_message(play: Any, sent: list[object]) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/hit.html": TEXT})
+        get = bench.gateway()
+        etag = (await get("/hit.html")).header("etag")
+        while True:
+            # Until the lease has been granted, and whenever a slow machine lets it lapse, there are lookups.
+            reads(sent)
+            statuses = [
+                (await get("/hit.html", f"Cookie: visitor={random.random()}", *fields, method=method)).status
+                for method, *fields in (
+                    ["GET"], ["HEAD"], ["GET", f"If-None-Match: {etag}"], ["GET", "Range: bytes=3-9"]
+                )
+            ]  # fmt: skip
+            assert statuses == [200, 200, 304, 206]
+            if not reads(sent):
+                return
+
+    play(story)
+
+
+def test_headers_that_change_while_a_page_is_loaded_apply_to_the_next_request(
+    play: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/rules/a.png": b"a", "/rules/_headers": b"/*\n  X-Rules: v1\n"})
+        get, load = bench.gateway(sites={"h": "/rules"}), bodies.Bodies.load
+
+        async def change_and_load(*arguments: Any) -> tuple[bytes, bool]:
+            await bench.client.put({"/rules/_headers": b"/*\n  X-Rules: v2\n"})
+            return await load(*arguments)
+
+        await get("/other")
+        with monkeypatch.context() as patch:
+            patch.setattr(bodies.Bodies, "load", change_and_load)
+            assert (await get("/a.png")).header("x-rules") == "v1"
+        assert (await get("/a.png")).header("x-rules") == "v2"
+
+    play(story)
+
+
+def test_long_request_fields_count_against_the_memory_budget(play: Any) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/budget.html": b"x"})
+        get = bench.gateway(200_000)
+        for number in range(100):
+            assert (await get(f"/budget.html?{number}{'q' * 10_000}")).status == 200
+        assert len(bench.gateways[0][0].pipeline._routes) < 20
+
+    play(story)
+
+
+def test_the_dashboard_shows_the_visits_of_a_released_site(
+    cluster: RealCluster, play: Any, tmp_path: Path
+) -> None:
+    files = {"open.html": "a", "closed.html": "b", "_headers": "/closed*\n Basic-Auth: a:b"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    play(lambda bench: bench.command("deploy", str(tmp_path), "--to", "/shown"))
+    for url in (cluster.gateway, *cluster.http_endpoints().values()):
+        for _ in range(20):
+            command = ["curl", "-fsS", "-u", "a:b", f"{url}/shown/open.html", f"{url}/shown/closed.html"]
+            assert subprocess.check_output(command) == b"ab"
+
+    def shown() -> dict[str, Any] | None:
+        assert ask(cluster, "/shown/open.html")[0] == 200
+        command = ["curl", "-sN", "--max-time", "2", f"{cluster.gateway}/_dws/events"]
+        stream = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        assert "closed" not in stream and "_dws-releases" not in stream
+        events = [json.loads(line) for line in re.findall(r"^data: (.*)\n\n", stream, re.M)]
+        states = [each for each in events if each.get("choices")]
+        visited = [page for each in states for page in each["hot"] if page["name"] == "/shown/open.html"]
+        return states[-1] if any(page["visits"] >= 60 for page in visited) else None
+
+    choices = eventually(shown, "the visits at the gateway and at both web servers are shown")["choices"]
+    assert ("/shown/open.html", "served from this gateway's cache") in {
+        (each["name"], each["reason"]) for each in choices
+    }
+
+
+NAMES = [
+    "index.html", "a.html", "a.html.gz", "a", "b.js", "b.js.gz", "c.png", "404.html", "docs/index.html",
+    "docs/d.txt", "docs/404.html", "private/e.html", "team/f.html",
+]  # fmt: skip
+PATHS = [*NAMES, "", "docs", "docs/", "team/", "team/f", "old", "app/x", "none", "_headers", "docs/../a.html"]
+RULES = {
+    "_redirects": [
+        "/old /a.html 302", "/app/* /index.html 200", "/a.html /c.png 200!", "/old id=:id /docs/:id 301",
+        "/none /team/f.html 200", "/c.png /private/e.html 200!", "/b.js /404.html 410!",
+    ],
+    "_headers": [
+        "/*\n  X-All: 1", "/docs/*\n  Cache-Control: max-age=60", "/b.js\n  Basic-Auth: ann:one",
+        "/a.html\n  ! Cache-Control", "/b.js.gz\n  Content-Encoding: gzip", "/*\n  Basic-Auth: bob:two",
+    ],
+    "team/_headers": ["/*\n  Basic-Auth: ann:one", "/f.html\n  Basic-Auth: bob:two", "/other\n  X-Team: 1"],
+}  # fmt: skip
+
+
+def random_files(rng: random.Random, share: float) -> dict[str, bytes]:
+    """Return new content for about this share of a site's pages and rules files."""
+    files = {}
+    for name in [name for name in (*NAMES, *RULES) if rng.random() < share]:
+        if name in RULES:
+            files[name] = "\n".join(rng.sample(RULES[name], rng.randint(1, 2))).encode()
+        else:
+            content = rng.choice([b"", b"short", TEXT, b"\xff" + TEXT]) + rng.choice([b"", b"1", b"2"])
+            files[name] = gzip.compress(content, mtime=0) if name.endswith(".gz") else content
+    return files
+
+
+def random_fields(rng: random.Random, token: str, seen: dict[str, list[str]]) -> list[str]:
+    """Return request headers. `seen` holds the validators and cookies of earlier responses."""
+    choices = {
+        "Accept-Encoding": (0.6, ["gzip", "br, gzip", "identity"]),
+        "Authorization": (0.5, [basic("ann:one"), basic("bob:two"), basic("ann:bad"), f"Bearer {token}"]),
+        "Sec-Fetch-Dest": (0.5, ["document", "script"]),
+        "Cookie": (0.5, seen["set-cookie"]),
+        "If-None-Match": (0.3, seen["etag"][-3:]),
+        "If-Match": (0.05, seen["etag"][-3:]),
+        "If-Modified-Since": (0.1, seen["last-modified"][-3:]),
+        "Range": (0.15, ["bytes=1-3", "bytes=-2", "bytes=9000-"]),
+    }
+    chosen = {name: values for name, (share, values) in choices.items() if values and rng.random() < share}
+    return [f"{name}: {rng.choice(values)}" for name, values in chosen.items()]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_gateways_with_and_without_a_cache_answer_identically(play: Any, tmp_path: Path, seed: int) -> None:
+    """Between the requests, the site is changed by uploads, removals and, with odd seeds, deploys."""
+    rng, site = random.Random(seed), f"/site{seed}"
+    seen: dict[str, list[str]] = {"etag": [], "last-modified": [], "set-cookie": []}
+    statuses: Counter[int] = Counter()
+
+    async def change(bench: Bench, step: int) -> None:
+        if seed % 2 and step % 6 == 3:
+            for name, content in (random_files(rng, 0.7) | {"index.html": b"%d" % step}).items():
+                (path := tmp_path / str(step) / name).parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(content)
+            await bench.command("deploy", str(tmp_path / str(step)), "--to", site)
+        else:
+            files = random_files(rng, 0.2 if step else 0.8) or {"a": b"a"}
+            await bench.client.put({f"{site}/{name}": content for name, content in files.items()})
+            await bench.client.remove([f"{site}/{name}" for name in rng.sample([*NAMES, *RULES], 2)])
+
+    async def story(bench: Bench) -> None:
+        options = {"sites": {"mapped": site}, "listings": seed >= 2}
+        uncached, *cached = (bench.gateway(size, **options) for size in (0, 100_000, CACHE_BYTES))
+        grant = Grant(write=(), read=(f"{site}/private/",), until=time.time() + 3600)
+        token = issue(grant, Keyring(bench.keys).secrets()[0])
+        for step in range(12):
+            await change(bench, step)
+            for path in rng.choices(rng.sample(PATHS, 12), k=25 if seed % 2 else 60):
+                host, method = rng.choice(["mapped", "mapped", "h"]), rng.choice(["GET", "GET", "HEAD"])
+                target = f"{site * (host == 'h')}/{path}{rng.choice(['', '', '', '?id=d.txt'])}"
+                fields = random_fields(rng, token, seen)
+                # The choice of a release also depends on the time, so a deadline can pass between requests.
+                order = (uncached, *cached, uncached)
+                responses = [await get(target, *fields, method=method, host=host) for get in order]
+                before, *answers, after = responses
+                assert all(answer in (before, after) for answer in answers), (step, host, target, fields)
+                statuses[before.status] += 1
+                for name, values in seen.items():
+                    values += filter(None, [before.header(name).partition("; ")[0]])
+        routes = [len(gateway.pipeline._routes) for gateway, _ in bench.gateways]
+        assert 0 == routes[0] < routes[1] < routes[2]
+
+    play(story)
+    assert statuses.keys() >= {200, 206, 302, 304, 401, 404} and not statuses.keys() & {500, 503}, statuses
