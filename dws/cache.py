@@ -58,6 +58,12 @@ class Cache:
         self._ghosts: OrderedDict[int, bool] = OrderedDict()
         """The hashes of the keys last evicted from probation. If such a key returns, it skips probation."""
 
+    def split_off(self, share: float) -> "Cache":
+        """Move a share of the budget to a new cache, whose entries this one's traffic cannot evict."""
+        part_bytes = int(self.limit_bytes * share)
+        self.limit_bytes -= part_bytes
+        return Cache(part_bytes)
+
     def can_pin(self, size_bytes: int) -> bool:
         return self._pinned_bytes + size_bytes + ENTRY_BYTES <= self.limit_bytes * _PINNED_SHARE
 

@@ -65,7 +65,7 @@ def timeline(clients: Iterable[ClientResult]) -> list[Slice]:
     positions = [max(0, floor((one.at_s + one.width_s / 2) / width_s)) for one in intervals]
     if max(positions) >= _SLICES_MAX:
         raise ValueError(
-            f"timeline position {max(positions):,} is out of range for intervals of {width_s:g} s"
+            f"the timeline needs {max(positions) + 1:,} intervals of {width_s:g} s (limit: {_SLICES_MAX:,})"
         )
     slices = [Slice(position * width_s, width_s) for position in range(max(positions) + 1)]
     for position, one in zip(positions, intervals, strict=True):

@@ -65,6 +65,8 @@ class Directory:
         """How close each server is to this client (higher is closer). Empty if `place` is not set."""
         self.private: tuple[str, ...] | None = None
         """The prefixes of pages that HTTP clients need a token to read, or None before the first lookup."""
+        self.private_generation = 0
+        """The number of times that `private` has changed."""
         self._penalties: dict[int, _Penalty] = {}
         self._lines: dict[int, Line] = {}
         self._lines_up: dict[int, Line] = {}
@@ -102,9 +104,8 @@ class Directory:
             private = tuple(located.private)
             if self.locations is not None:
                 self.locations.nearness = self.nearness
-                if self.private not in (None, private):
-                    # A stale page may have been removed before its prefix became public.
-                    self.locations.clear()
+            if self.private not in (None, private):
+                self.private_generation += 1
             self.private = private
 
     def penalize(self, server: int, now: float) -> None:

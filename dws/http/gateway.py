@@ -189,8 +189,8 @@ class Gateway(Application):
         """Count a page served from the gateway's cache as a request to the web server that stores it."""
         self._observe((now := monotonic()) - began)
         holders = target.page.holders
-        if now >= self._choices.due:
-            self._choices.note(target.counted_name, target.page.version, holders, FROM_CACHE, now)
+        if now >= self._choices.due and not target.is_private:
+            self._choices.note(target.name, target.page.version, holders, FROM_CACHE, now)
         reporter = self._reporters.get(holders[0])
         if reporter is None:
             known = self.calls.directory.servers.get(holders[0])
@@ -207,7 +207,7 @@ class Gateway(Application):
         self._observe((now := monotonic()) - began)
         if now >= self._choices.due:
             reason = ROTATED if target.page.reads > 1 else BY_BALANCER
-            self._choices.note(target.counted_name, target.page.version, holders, reason, now)
+            self._choices.note(target.name, target.page.version, holders, reason, now)
 
     def failed(self) -> None:
         self._monitoring.redirects.failed()

@@ -197,6 +197,13 @@ class Exchange:
         """Send 500, or abort the stream in progress. Does nothing if the response is already complete."""
         self.response_str(500, TEXT_HEADERS, "internal server error; see the server log\n")
 
+    def finish(self) -> None:
+        """Make sure that the client is not left waiting after the handler has returned."""
+        if not self.is_answered:
+            if self.connection.left.is_set():
+                self.connection.abort()
+            self.fail()
+
     def _has_body(self, status: int) -> bool:
         return self.method != "HEAD" and status not in WITHOUT_BODY
 

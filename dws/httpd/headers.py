@@ -4,7 +4,6 @@ Header values are Latin-1 text in both directions. No value can inject a line in
 """
 
 import re
-import sys
 from collections.abc import Sequence
 from functools import lru_cache
 from http import HTTPStatus
@@ -95,7 +94,7 @@ def header_fields(name_lines: bytes, value_lines: bytes) -> HeaderFields:
 # Each kind of client sends the same names in the same order. The cache is small, because keys can be large.
 @lru_cache(64)
 def _lower_names(name_lines: bytes) -> tuple[str, ...]:
-    return tuple(map(sys.intern, name_lines.decode().lower().split()))
+    return tuple(name_lines.decode().lower().split())
 
 
 @lru_cache(_CACHE_SIZE)

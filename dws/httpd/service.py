@@ -102,6 +102,4 @@ class HttpService:
         except Exception:
             _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
         finally:
-            if not exchange.is_answered and exchange.connection.left.is_set():
-                exchange.connection.abort()
-            exchange.fail()
+            exchange.finish()

@@ -5,16 +5,13 @@ notified. `find` therefore never returns a version that was replaced before the 
 slow writers down, none is taken while each object is read only once, as during a restore.
 """
 
-import asyncio
 from sys import getsizeof
-from time import monotonic
 from typing import Final
 
 from msgspec import Struct
 
 from dws.cache import Cache, Section
 from dws.client.lookup import LocatedPage, Lookup
-from dws.errors import TryAgain, Unreachable
 from dws.http.content.conditional import http_date, page_type
 from dws.limits import KIB
 from dws.messages import Record
@@ -25,9 +22,6 @@ from dws.sdk.transport.lookup_batcher import LookupBatcher
 #: Estimated memory of the Python objects of one entry, and of one header field, without their text.
 _ENTRY_BYTES: Final = KIB
 _FIELD_BYTES: Final = 200
-#: How long a lookup is retried, so that a read outlasts a restart of the balancer, and the pause in between.
-_LOOKUP_S: Final = 10.0
-_PAUSE_S: Final = 0.1
 
 
 class CachedObject(Struct, frozen=True, gc=False):
@@ -50,29 +44,21 @@ class ObjectCache:
         cached = self._objects.get(name)
         if cached is not None and self._lease.covers((cached.lookup,)):
             return cached
-        lookup = await self._locate(name)
+        lookup = await self._lookups.locate(name)
         if (page := lookup.pages.get(name)) is None:
             return None
         record = await self._lookups.record(page)
         fields = _fields_of(record)
         size_bytes = _ENTRY_BYTES + 2 * (getsizeof(name) + len(record.packed_extra))
         size_bytes += _FIELD_BYTES * len(fields)
-        self._objects.put(name, cached := CachedObject(page, record, fields, lookup), size_bytes)
+        cached = CachedObject(page, record, fields, lookup)
+        if page.holders:
+            self._objects.put(name, cached, size_bytes)
         return cached
 
     def forget(self, name: str) -> None:
         """Drop an object's entry, because the version that it describes could not be read."""
         self._objects.drop(name)
-
-    async def _locate(self, name: str) -> Lookup:
-        deadline = monotonic() + _LOOKUP_S
-        while True:
-            try:
-                return await self._lookups.locate(name)
-            except (Unreachable, TryAgain):
-                if monotonic() >= deadline:
-                    raise
-            await asyncio.sleep(_PAUSE_S)
 
 
 def _fields_of(record: Record) -> dict[str, str]:

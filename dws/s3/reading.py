@@ -4,14 +4,16 @@ Bytes are sent as stored, never compressed, in constant memory. They come throug
 batched fetches and cache as the pages of a web site.
 """
 
+import asyncio
 import time
 from typing import Final
 
 from dws.cache import Cache
 from dws.client.download import Replaced
-from dws.client.lookup import LocatedPage
+from dws.client.lookup import LocatedPage, NotInSync
+from dws.errors import TryAgain, Unreachable
 from dws.http.content.conditional import ConditionResult, Headers, content_range, http_date
-from dws.http.static.bodies import PAGE_MAX, Bodies
+from dws.http.static.bodies import PAGE_MAX, Bodies, TooManyStreams
 from dws.httpd.writer import send_stream
 from dws.s3.conditions import evaluate_read
 from dws.s3.errors import S3Error
@@ -27,6 +29,9 @@ from dws.sdk.transport.page_fetcher import PageFetcher
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16
+#: How long a read is retried, so that it outlasts a restart of the balancer, and the pause in between.
+_RETRY_S: Final = 10.0
+_PAUSE_S: Final = 0.1
 _IN_304: Final = ("etag", "last-modified", "cache-control", "expires")
 
 
@@ -41,21 +46,31 @@ class ObjectReader:
     async def get_object(self, request: S3Request) -> None:
         if request.query.get("partNumber", "1") != "1":
             raise S3Error("InvalidPartNumber", "partNumber must be 1; use a Range header for partial reads")
-        name = name_of(request.bucket, request.key)
-        for _ in range(_ATTEMPTS):
-            if (found := await self._objects.find(name)) is None:
-                raise await self._storage.not_found(request.bucket, request.key)
-            result = evaluate_read(request.headers, found.record)
-            headers = _headers(request, found, result)
-            if request.method == "HEAD" or result.start == result.end:
-                return request.respond(result.status, headers)
+        name, deadline, overwrites = name_of(request.bucket, request.key), time.monotonic() + _RETRY_S, 0
+        while overwrites < _ATTEMPTS:
             try:
-                return await self._send(request, found.page, result, headers)
-            except Replaced:
+                return await self._read(request, name)
+            except TooManyStreams as error:
+                raise S3Error("SlowDown", str(error)) from None
+            except (Replaced, NotInSync, Unreachable, TryAgain) as error:
                 self._objects.forget(name)
-                if request.exchange.is_answered:
+                if request.exchange.is_answered or time.monotonic() >= deadline:
                     raise
+                if isinstance(error, Replaced):
+                    overwrites += 1
+                else:
+                    await asyncio.sleep(_PAUSE_S)
         raise S3Error("SlowDown", "the object was repeatedly overwritten during the read; retry later")
+
+    async def _read(self, request: S3Request, name: str) -> None:
+        if (found := await self._objects.find(name)) is None:
+            raise await self._storage.not_found(request.bucket, request.key)
+        result = evaluate_read(request.headers, found.record)
+        headers = _headers(request, found, result)
+        if request.method == "HEAD" or result.start == result.end:
+            request.respond(result.status, headers)
+        else:
+            await self._send(request, found.page, result, headers)
 
     async def _send(
         self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers

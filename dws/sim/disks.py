@@ -196,7 +196,8 @@ class PageDisk:
             case SetAside():
                 return self._set_aside(op)
         if (op.incarnation, op.epoch) != (self.identity.incarnation, self.identity.start_epoch):
-            return OpResult(code="stale", text="the write predates a restart of the server or the balancer")
+            text = "stale write: this server (incarnation) or the balancer (epoch) has restarted since"
+            return OpResult(code="stale", text=text)
         result = self._store(op) if isinstance(op, StoreBatch) else self._drop(op)
         if not result.code:
             self.identity = replace(self.identity, decision=max(op.decision, self.identity.decision))
@@ -383,7 +384,7 @@ class CatalogDisk:
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Begin writing catalog changes. Raise if the disk is full or the balancer has restarted since."""
         if epoch != self.epoch:
-            raise Stale(f"cannot write: the catalog was reopened (start counter {self.epoch}, not {epoch})")
+            raise Stale(f"cannot write: the catalog was reopened (epoch {self.epoch}, not {epoch})")
         if self.full:
             raise Full("cannot write to the catalog: the disk is full")
         self._unsynced = (list(decisions), epoch)

@@ -56,9 +56,9 @@ LEASE = Planted(
 STALE = Planted(
     name="confirm a change, and keep the page",
     breaks="what a gateway answers from memory is visible",
-    module="dws/sdk/transport/lease_keeper.py",
-    old="self._changed(answer.names)",
-    new="pass",
+    module="dws/client/lease.py",
+    old="self._changed[name] = held.told.decision",
+    new="self._changed[name] = 0",
 )
 
 PLANTER = """

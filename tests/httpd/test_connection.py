@@ -290,7 +290,7 @@ def test_after_a_switch_of_protocols_nothing_is_parsed(wire: Wire) -> None:
     exchange.switch_protocols("h2c", [])
     switched = ok("now") + "HTTP/1.1 101 Switching Protocols|upgrade: h2c|connection: Upgrade||"
     assert wire.send(ask("GET /now")) == wire.after(2 * IDLE_S) == switched
-    assert exchange.unread == ask("GET /a").encode()
+    assert exchange.unread == ask("GET /now").encode()
 
 
 @pytest.mark.parametrize("early", [NOW, "\x81\x80mask"])

@@ -107,7 +107,7 @@ class Visit:
         self.code = ElementTree.fromstring(document).findtext("Code") if document else ""
 
     async def _play(self, door: S3Gateway, wire: bytes) -> None:
-        service = SimpleNamespace(end_of_head=b"\r\n", access_log=None)
+        service = SimpleNamespace(end_of_head=lambda: b"\r\n", access_log=None)
         channel: Any = SimpleNamespace(service=service, write=self.answer.extend, wake=lambda: None)
         parser = RequestParser(partial(Exchange, channel))
         head, end, body = wire.partition(b"\r\n\r\n")

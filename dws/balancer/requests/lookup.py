@@ -28,7 +28,7 @@ from dws.places import nearness
 _RETRY_S: Final = 0.1
 #: How many more queued pages a server may have and still be preferred because the request already uses it.
 #: This is about the total cost of a separate read request to another server.
-_GATHER_PAGES: Final = 8
+_GATHER_PAGES: Final = 32
 #: The maximum number of client locations for which server distances are cached.
 _PLACES_MAX: Final = 256
 

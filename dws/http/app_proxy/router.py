@@ -116,7 +116,7 @@ class _AppCall:
     )  # fmt: skip
 
     def __init__(
-        self, app: _App, exchange: Exchange, request: AppRequest, answered: "asyncio.Future[None] | None"
+        self, app: _App, exchange: Exchange, request: AppRequest, answered: asyncio.Future[None]
     ) -> None:
         self.app = app
         self.exchange = exchange
@@ -135,7 +135,7 @@ class _AppCall:
         return self.process is not None
 
     def settle(self) -> None:
-        if self.answered is not None and not self.answered.done():
+        if not self.answered.done():
             self.answered.set_result(None)
 
     def abort(self, why: Exception) -> None:
@@ -301,21 +301,16 @@ class AppRouter:
         app = self._apps.get(f"{site}/")
         return AppRoute(app, "", path) if app is not None and app.is_expected(monotonic()) else None
 
-    async def answer(self, request: Exchange, route: AppRoute) -> None:
-        """Forward a request to its app and wait until the response has been sent to the client."""
+    def serve(self, request: Exchange, route: AppRoute) -> asyncio.Future[None]:
+        """Start to forward a request. Return a future that is done when the app has no more to send."""
         answered = self._loop.create_future()
-        self.serve(request, route, answered)
-        # The HTTP server sends 500 if this coroutine returns before the response exists.
-        await answered
-
-    def serve(self, request: Exchange, route: AppRoute, answered: asyncio.Future[None] | None = None) -> None:
-        """Start to forward a request. The future `answered` is completed when the response is finished."""
         message = app_request(request, route.root, route.path, self._own_origins, self._proxies)
         visit = _AppCall(route.app, request, message, answered)
         if is_retryable(visit.request):
             self._submit(visit)
         else:
             self._begin_task(self._with_body(visit))
+        return answered
 
     async def _with_body(self, visit: _AppCall) -> None:
         request = visit.request

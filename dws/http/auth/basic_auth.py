@@ -106,14 +106,14 @@ def _folder_of(name: str) -> str:
     return name.rpartition("/")[0][:NAME_MAX_BYTES]
 
 
-@lru_cache(2_048)
+@lru_cache(512)
 def _files_from(folder: str) -> tuple[str, ...]:
     segments = folder.split("/")[: DEPTH_MAX + 1]
     files = ("/".join([*segments[:depth], HEADERS]) for depth in range(len(segments), 0, -1))
     return tuple(file for file in files if not page_name_error(file))
 
 
-@lru_cache(2_048)
+@lru_cache(512)
 def _states_from(folder: str) -> tuple[str, ...]:
     states = (file.rpartition("/")[0] + STATE for file in _files_from(folder)[-SITE_DEPTH_MAX - 1 :])
     return tuple(state for state in states if not name_error(state))

@@ -79,15 +79,11 @@ def page_type(record: Record) -> str:
     return kind
 
 
-def representation_of(
-    record: Record, is_utf8: bool, encoding: str = "", size: int | None = None
-) -> Representation:
-    """Return a page's representation in `encoding`. `size` is the encoded size, if it is known."""
+def representation_of(record: Record, encoding: str = "") -> Representation:
+    """Return a page's representation in `encoding`, from its metadata alone. It has no charset yet."""
     kind, tag = page_type(record), record.digest.hex() + (f"-{encoding}" if encoding else "")
-    if size is None:
-        size = -1 if encoding else record.size
     varies = bool(encoding) or is_compressible(kind, record.size)
-    return Representation(size, tag, record.modified, with_charset(kind, is_utf8), encoding, varies)
+    return Representation(-1 if encoding else record.size, tag, record.modified, kind, encoding, varies)
 
 
 def as_precompressed(rep: Representation, sibling: Record) -> Representation:

@@ -169,6 +169,8 @@ class Rules:
         self._headers = RuleIndex(headers)
         #: True if any rule applies even when the requested page exists.
         self.has_forced = any(rule.forced for rule in redirects)
+        #: True if any rule depends on the request's query parameters.
+        self.matches_queries = any(rule.parameters for rule in redirects)
         #: One message for each skipped line, with its file, line number and reason.
         self.errors = list(errors[:ERRORS_MAX])
         if len(errors) > ERRORS_MAX:
@@ -234,6 +236,7 @@ class FolderRules(Rules):
         self._inner = inner
         self.passwords, self.errors = outer.passwords, outer.errors
         self.has_forced = outer.has_forced or inner.has_forced
+        self.matches_queries = outer.matches_queries or inner.matches_queries
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
         """Return the redirect or rewrite for a `path` in the nested site, whose rules are tried first."""

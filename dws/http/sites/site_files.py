@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 from dws.cache import Cache, Section
 from dws.client.lookup import LocatedPage
 from dws.errors import OverBound, Unavailable
-from dws.http.auth.basic_auth import AuthFiles, Passwords, headers_files_for
+from dws.http.auth.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, headers_files_for
 from dws.http.content.urls import HEADERS
 from dws.http.sites.rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
 from dws.limits import KIB, MIB
@@ -36,6 +36,8 @@ _PARTS_AT_ONCE: Final = 32
 _LOGGED_ERRORS_MAX: Final = 20
 #: A parsed file takes about this many times its stored size in memory.
 _PARSED_FACTOR: Final = 8
+#: The share of the cache for the last seen passwords, which visitors must not be able to evict.
+_LAST_SEEN_SHARE: Final = 1 / 16
 
 _Parsed = TypeVar("_Parsed")
 
@@ -56,7 +58,7 @@ class SiteFiles:
         self._states: LoadingSection[bytes, SiteState] = LoadingSection(cache)
         self._manifests: LoadingSection[bytes, ReleaseManifest] = LoadingSection(cache)
         self._parts: LoadingSection[bytes, dict[str, File]] = LoadingSection(cache)
-        self._last_seen: Section[str, Passwords] = Section(cache)
+        self._last_seen: Section[str, Passwords] = Section(cache.split_off(_LAST_SEEN_SHARE))
 
     async def rules(self, root: str, pages: Sequence[LocatedPage | None]) -> Rules:
         """Return the rules in a site's `_redirects` and `_headers` pages (None if absent). Log any errors."""
@@ -86,8 +88,10 @@ class SiteFiles:
             passwords = Passwords.closed(too_large(HEADERS, page.size))
         else:
             passwords = await self._passwords.load(page.digest, parse)
-        if self._last_seen.get(page.name) is not passwords:
-            self._last_seen.put(page.name, passwords, _parsed_bytes(min(page.size, FILE_MAX_BYTES)))
+        if passwords is NO_PASSWORDS:
+            self._last_seen.drop(page.name)
+        elif self._last_seen.get(page.name) is not passwords:
+            self._last_seen.put(page.name, passwords, KIB + min(page.size, FILE_MAX_BYTES))
         return passwords
 
     def forget_missing(self, files: Iterable[str], existing: Container[str]) -> None:

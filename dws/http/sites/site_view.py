@@ -229,7 +229,7 @@ class SiteView:
         return {file: await self._files.passwords(page) for file, page in pages.items()}
 
 
-@lru_cache(2_048)
+@lru_cache(512)
 def _site_files(root: str, folder: str) -> tuple[str, ...]:
     """Return the names of the files that can set the passwords, release and rules of a folder's pages."""
     return tuple(dict.fromkeys((*names_above(f"{folder}/"), *rules_files_of(root))))

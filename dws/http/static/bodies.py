@@ -29,6 +29,10 @@ TEXT_MAX: Final = 8 * MIB
 STREAMS_MAX: Final = 512
 
 
+class TooManyStreams(TryAgain):
+    """This process is already streaming as many large pages as it may."""
+
+
 class Bodies:
     """A caching source of page content. `local` is the disk store of this process's web server, if any.
 
@@ -57,12 +61,13 @@ class Bodies:
 
     async def load(self, page: LocatedPage, compression: str) -> tuple[bytes, bool]:
         """Return a whole page, and True if this call fetched it from a web server, which counts the visit."""
-        if self.local is not None and not (compression or page.was_read) and page.size <= PAGE_MAX:
+        local, is_fetched = self.local, False
+        if local is not None and not (compression or page.was_read) and page.size <= PAGE_MAX:
             # The operating system caches the local disk, so a page gets a copy here only on its second read.
             page.was_read = True
-            if (body := await self.local.body(await self._lookups.record(page))) is not None:
+            if (body := await local.body(await self._lookups.record(page))) is not None:
                 return body, False
-        is_fetched = False
+            local = None
 
         async def produce() -> tuple[bytes, int]:
             nonlocal is_fetched
@@ -70,7 +75,7 @@ class Bodies:
                 plain, is_fetched = await self.load(page, "")
                 body = await asyncio.get_running_loop().run_in_executor(None, compress, plain, compression)
                 return body, len(body)
-            stored = await self.local.body(await self._lookups.record(page)) if self.local else None
+            stored = await local.body(await self._lookups.record(page)) if local else None
             if stored is None:
                 is_fetched = True
                 stored = await self._fetcher.whole(await self._lookups.replicas(page))
@@ -93,13 +98,14 @@ class Bodies:
 
     async def open(self, page: LocatedPage, start: int, end: int) -> RangeReader:
         """Return a reader that fetches a byte range of a page from the web servers."""
+        page.check_available()
         return self._fetcher.open(await self._lookups.replicas(page, by_load=True), start, end)
 
     @contextmanager
     def streaming(self) -> Iterator[None]:
-        """Count one response that is streamed from a web server. Raises TryAgain if there are too many."""
+        """Count one response that is streamed from a web server. Raises TooManyStreams at the limit."""
         if self._streams >= STREAMS_MAX:
-            raise TryAgain(f"too many concurrent large downloads (limit: {STREAMS_MAX}); retry later")
+            raise TooManyStreams(f"too many concurrent large downloads (limit: {STREAMS_MAX}); retry later")
         self._streams += 1
         try:
             yield

@@ -131,36 +131,41 @@ class Pipeline:
 
     async def serve(self, request: Exchange, path: str) -> None:
         """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments."""
-        began, attempts, apps, root = monotonic(), 0, self._apps, self.root_of(request)
+        began, root, apps, query, retries = monotonic(), self.root_of(request), self._apps, "", 0
         try:
             while True:
-                attempts += 1
                 root_app = apps.root_route(root, path) if apps.generation else None
                 key = RouteKey(
-                    root, path, request.query_string, visitor_of(request.headers), request.method in READS,
-                    root_app is not None, apps.generation,
+                    root, path, query, visitor_of(request.headers), request.method in READS,
+                    root_app is not None, apps.generation, self._directory.private_generation,
                 )  # fmt: skip
                 try:
                     # 1. Resolve.
                     route = self._routes.get(key)
                     if route is None or time() >= route.expires_at or not self.lease.covers(route.lookups):
                         route = await self._resolve(request, key, route)
+                    if route.uses_query and query != request.query_string:
+                        # Most routes serve every query string, so it becomes part of the key only now.
+                        query = request.query_string
+                        continue
                     # 2. Authorize.
                     self.authorize(request, route)
-                    target = route.target
+                    target = route.target or root_app
                     if type(target) is PageTarget:
-                        if not (self._redirector and await self._redirect(request, path, target, began)):
+                        redirector = self._redirector if target.may_redirect else None
+                        if not (redirector and await self._redirect(request, key, target, redirector, began)):
                             await self._send_page(request, key, route, target, began)
                     elif type(target) is Reply:
                         request.response_bytes(target.status, target.headers, target.body)
-                    elif isinstance(app := target or root_app, AppRoute):
-                        await apps.answer(request, app)
                     else:
-                        raise Unavailable("the app at this path has stopped")
+                        assert isinstance(target, AppRoute)
+                        await apps.serve(request, target)
+                        request.finish()
                     return
                 except Unavailable as error:
                     self._routes.drop(key)
-                    await self._wait_to_retry(error, attempts, monotonic() - began)
+                    retries += not isinstance(error, NotInSync)
+                    await self._wait_to_retry(error, retries, monotonic() - began)
         except Exception as error:
             self.send_failure(request, error)
 
@@ -201,14 +206,14 @@ class Pipeline:
             if route.is_private or any(map(self.resolver.is_private, route.names)):
                 self._permission.check_origin(request)
 
-    async def _redirect(self, request: Exchange, path: str, target: PageTarget, began: float) -> bool:
-        """Redirect the client to a web server that stores the page. Return False if that is not possible."""
-        if self._redirector is None or not target.may_redirect:
-            return False
+    async def _redirect(
+        self, request: Exchange, key: RouteKey, target: PageTarget, redirector: Redirector, began: float
+    ) -> bool:
+        """Redirect the client to a web server that stores the page. Return False if none serves HTTP."""
         target.page.check_available()
         # For a long download, let the balancer choose the server, because it knows their loads.
         holders = (await self.lookups.replicas(target.page, by_load=target.page.size > PAGE_MAX)).holders
-        if (headers := self._redirector(url_path(path), request.query_string, holders)) is None:
+        if (headers := redirector(url_path(key.path), request.query_string, holders)) is None:
             return False
         request.response_empty(302, headers)
         self._metrics.redirected(target, holders, began)
@@ -325,12 +330,12 @@ class Pipeline:
             self._routes.grow(key, 2 * len(head.lines))
         return head
 
-    async def _wait_to_retry(self, error: Unavailable, attempts: int, waited_s: float) -> None:
+    async def _wait_to_retry(self, error: Unavailable, retries: int, waited_s: float) -> None:
         """Return when a failed request should be resolved again, or raise `error` if it should not."""
         if isinstance(error, NotInSync) and waited_s <= self._calls.patience_s:
             # This happens briefly after a balancer failover.
             await asyncio.sleep(error.retry_s)
-        elif attempts >= _TRIES or waited_s > _AGAIN_WITHIN_S:
+        elif retries >= _TRIES or waited_s > _AGAIN_WITHIN_S:
             # A new lookup helps if the page was replaced while it was read, but rarely after a slow failure.
             raise error
 

@@ -43,6 +43,8 @@ from dws.sdk.transport.lookup_batcher import LookupBatcher
 #: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
 _UNCACHEABLE: Final = 0.0
 _PAGE_BYTES: Final = 600
+#: The share of the cache that remembers served versions. They are rarely read, so any scan would evict them.
+_SERVED_SHARE: Final = 1 / 16
 
 
 class Resolver:
@@ -64,7 +66,8 @@ class Resolver:
         self._listings = listings
         self._url = url
         self._cluster = ""
-        self._served_publicly: Section[tuple[str, int], LocatedPage] = Section(cache)
+        own_cache = cache.split_off(_SERVED_SHARE if bodies.local is not None else 0.0)
+        self._served_publicly: Section[tuple[str, int], LocatedPage] = Section(own_cache)
         """The page versions that this web server has served without a password or token."""
 
     async def resolve(self, key: RouteKey) -> Route:
@@ -130,6 +133,8 @@ class Resolver:
         self._require_access(route, first or name, found.auth)
         rules = await view.rules(found)
         rule = rules.target(path, key.query, page_exists=first is not None)
+        may_apply = first is None or rules.has_forced
+        route.uses_query = isinstance(rule, Redirect) or (rules.matches_queries and may_apply)
         if isinstance(rule, Redirect):
             headers = [("location", rule.location), ANY_ORIGIN, ("cache-control", "no-cache")]
             return Reply(rule.status, private_headers(headers) if route.is_private else headers)
@@ -143,7 +148,7 @@ class Resolver:
         elif first in own:
             return await self._page(key, view, route, rules, found, first, 200, own)
         elif first is not None:
-            return _add_slash(key)
+            return _add_slash(key, route)
         return await self._missing(key, view, route, rules, found.auth)
 
     async def _missing(
@@ -152,7 +157,7 @@ class Resolver:
         """Handle a path without a page: try the app at `/`, a folder listing, then the nearest 404.html."""
         if key.has_root_app:
             return None
-        if self._listings and (listing := await self._listing(key, view, auth)):
+        if self._listings and (listing := await self._listing(key, view, route, auth)):
             return listing
         names = not_found_pages(key.root, key.path)
         found = await view.locate(names)
@@ -169,7 +174,7 @@ class Resolver:
             return _html(404, builtin_pages.no_index(count))
         return _html(200, builtin_pages.empty(self._url))
 
-    async def _listing(self, key: RouteKey, view: SiteView, auth: AuthFiles) -> Reply | None:
+    async def _listing(self, key: RouteKey, view: SiteView, route: Route, auth: AuthFiles) -> Reply | None:
         """Return a directory listing, or a redirect that adds the slash. None if the path is no folder."""
         view.expires_at = _UNCACHEABLE
         name = key.root + key.path
@@ -181,7 +186,7 @@ class Resolver:
         hide_protected(folder, name, auth)
         if not folder.files and not folder.folders:
             return None
-        return _html(200, render_listing(key.path, folder)) if name == prefix else _add_slash(key)
+        return _html(200, render_listing(key.path, folder)) if name == prefix else _add_slash(key, route)
 
     async def _page(
         self, key: RouteKey, view: SiteView, route: Route, rules: Rules, found: Found, name: str, status: int,
@@ -189,10 +194,10 @@ class Resolver:
     ) -> PageTarget:  # fmt: skip
         """Return the page `name` as a target. `own_names` are the names that the URL itself can mean."""
         is_substitute = status != 200 or name not in own_names
-        if is_substitute:
-            # A rewrite may lead from a public path to a protected page.
-            route.is_private |= view.is_private
-            self._require_access(route, name, found.auth)
+        # A rewrite may lead from a public path to a protected page. It also takes a second lookup, which may
+        # find a newer page with a newer password.
+        route.is_private |= view.is_private
+        self._require_access(route, name, found.auth)
         page, released = found.pages[name], await view.released_file(name)
         if page.name == name:
             self._remember_if_public(route, page)
@@ -249,7 +254,9 @@ class Resolver:
         if self._needs_token(name):
             route.is_private = True
         elif auth and (rule := auth_rule_for(name, auth)) is not None:
-            route.passwords, route.is_private = (*route.passwords, rule), True
+            route.is_private = True
+            if rule not in route.passwords:
+                route.passwords = (*route.passwords, rule)
 
     def _needs_token(self, name: str) -> bool:
         private = self._lookups.directory.private
@@ -260,7 +267,8 @@ def _html(status: int, text: str) -> Reply:
     return Reply(status, PAGE_HEADERS, text.encode())
 
 
-def _add_slash(key: RouteKey) -> Reply:
+def _add_slash(key: RouteKey, route: Route) -> Reply:
     """Return a redirect to the same path with a trailing slash, so that relative links in the folder work."""
+    route.uses_query = True
     query = f"?{key.query}" if key.query else ""
     return Reply(302, [("location", f"{url_path(key.path)}/{query}"), NO_STORE, ANY_ORIGIN])

@@ -28,9 +28,11 @@ class RouteKey(Struct, frozen=True, gc=False):
     Attributes:
         root: The page name prefix that the request's host name maps to.
         path: The decoded URL path, without dot segments.
+        query: The query string, or "" unless the route is known to depend on it.
         is_read: True for GET and HEAD. Other methods can only reach an app.
         has_root_app: True if an app receives the requests that match no page.
         apps_generation: A number that changes when an app takes over a prefix, which hides the pages there.
+        private_generation: A number that changes with the list of prefixes that require a token.
     """
 
     root: str
@@ -40,6 +42,7 @@ class RouteKey(Struct, frozen=True, gc=False):
     is_read: bool
     has_root_app: bool
     apps_generation: int
+    private_generation: int
 
 
 class Reply(Struct, frozen=True, gc=False):
@@ -117,6 +120,7 @@ class Route(Struct, gc=False):
         lookups: The lookups that the route was made from. They list every name that it depends on.
         expires_at: The Unix time after which the route is invalid even if no page has changed.
         is_private: True if the response is not meant for everyone: it is protected, or is a preview.
+        uses_query: True if a request with another query string may get another route.
     """
 
     target: Reply | PageTarget | AppRoute | None
@@ -125,14 +129,14 @@ class Route(Struct, gc=False):
     lookups: list[Lookup] = []
     expires_at: float = inf
     is_private: bool = False
+    uses_query: bool = False
 
 
 def route_bytes(key: RouteKey, route: Route) -> int:
     """Estimate the memory of a cached route, including its key, whose size clients control."""
     size_bytes = _ROUTE_BYTES + getsizeof(key.path) + len(key.query) + _FIELD_BYTES * len(key.visitor.cookies)
-    # Each lookup holds the requested name in a few spellings, and shares the names of the site's files.
     for lookup in route.lookups:
-        size_bytes += _PAGE_BYTES * len(lookup.pages) + 4 * getsizeof(lookup.names[0]) + 8 * len(lookup.names)
+        size_bytes += _PAGE_BYTES * len(lookup.pages) + sum(map(getsizeof, lookup.names))
     if type(route.target) is Reply:
         size_bytes += len(route.target.body) + _headers_bytes(route.target.headers)
     elif type(route.target) is PageTarget and route.target.page.record is not None:

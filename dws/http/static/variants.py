@@ -66,16 +66,16 @@ class VariantSelector:
             del own["content-encoding"]
         if "content-encoding" in own and kind == content_type(target.name):
             own.setdefault("content-type", content_type(uncompressed(target.name)))
-        representation, compression = representation_of(record, False), ""
+        representation, compression = representation_of(record), ""
         may_compress = representation.varies and record.size <= TEXT_MAX
         if encodings and "content-encoding" not in own and is_compressible(kind):
             files = await self._precompressed(route, target, record, may_compress)
             if encoding := next((each for each in encodings if each in files), ""):
-                source, encoded = files[encoding], representation_of(record, False, encoding)
+                source, encoded = files[encoding], representation_of(record, encoding)
                 representation = as_precompressed(encoded, await self._lookups.record(source))
             elif may_compress:
                 compression = encodings[0]
-                representation = representation_of(record, False, compression)
+                representation = representation_of(record, compression)
         if target.released is not None:
             representation = as_released(representation, own, removed)
         fits_in_memory = source.size <= PAGE_MAX or may_compress

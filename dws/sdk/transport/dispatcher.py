@@ -133,8 +133,7 @@ class Dispatcher(ABC):
 
     @abstractmethod
     async def during(self, operation: Operation, step: Awaitable[None]) -> None:
-        """Await the caller's own I/O (`step`) for a transfer. It may be cancelled if the transfer ends first.
-        """
+        """Await `step`, such as a read from the file being uploaded. Cancel it if `operation` ends first."""
 
     @abstractmethod
     def close(self) -> None:

@@ -6,6 +6,7 @@ import pytest
 from blake3 import blake3
 from hypothesis import example, given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from dws.http.content.conditional import (
     ConditionResult,
@@ -37,7 +38,14 @@ def record(name: str = "/a.txt", kind: str = "text/plain", size: int = len(BODY)
     return Record(name, make_version(3, 17), bytes(16), size, blake3(BODY).digest(), b"", kind, AT, 1)
 
 
-SHOWN = representation_of(record(), is_utf8=True)
+def shown_as(page: Record, is_utf8: bool, encoding: str = "", size: int | None = None) -> Representation:
+    """Return a page's representation as it is once its body has been read."""
+    shown = representation_of(page, encoding)
+    size = shown.size if size is None else size
+    return replace(shown, content_type=with_charset(shown.content_type, is_utf8), size=size)
+
+
+SHOWN = shown_as(record(), is_utf8=True)
 HEX = record().digest.hex()
 TAG = f'"{HEX}"'
 ANYHOW = RequestConditions()
@@ -81,7 +89,7 @@ def test_range(field: str, expected: tuple[int, int, int]) -> None:
 )
 def test_range_of_an_empty_page(field: str, status: int) -> None:
     assert evaluate_conditions(
-        representation_of(record(size=0), True), RequestConditions(range=field), "GET"
+        shown_as(record(size=0), True), RequestConditions(range=field), "GET"
     ) == (status, 0, 0)
 
 
@@ -97,7 +105,7 @@ def test_a_range_is_the_bytes_that_it_names(size: int, first: int | None, last: 
         named = [at for at in places if first <= at and (last is None or at <= last)]
     field = f"bytes={'' if first is None else first}-{'' if last is None else last}"
     status, start, end = evaluate_conditions(
-        representation_of(record(size=size), True), RequestConditions(range=field), "GET"
+        shown_as(record(size=size), True), RequestConditions(range=field), "GET"
     )
     if (first, last) == (None, None) or (first is not None and last is not None and last < first):
         assert (status, start, end) == (200, 0, size)
@@ -305,8 +313,8 @@ def test_headers_of_a_part() -> None:
 
 def test_an_encoded_page_is_another_representation() -> None:
     plain, encoded = (
-        headers_of(representation_of(LARGE, True)),
-        headers_of(representation_of(LARGE, True, "br", 700)),
+        headers_of(shown_as(LARGE, True)),
+        headers_of(shown_as(LARGE, True, "br", 700)),
     )
     assert (encoded["etag"], encoded["content-length"]) == (f'"{HEX}-br"', "700")
     assert encoded["content-encoding"] == "br"
@@ -316,7 +324,7 @@ def test_an_encoded_page_is_another_representation() -> None:
 
 
 def test_conditions_are_judged_before_a_page_is_compressed() -> None:
-    shown = representation_of(LARGE, True, "zstd")
+    shown = shown_as(LARGE, True, "zstd")
     assert evaluate_conditions(shown, RequestConditions(if_none_match=f'"{HEX}-zstd"'), "GET").status == 304
     assert evaluate_conditions(shown, RequestConditions(range="bytes=0-1"), "GET") == (200, 0, -1)
     assert "content-length" not in headers_of(shown)
@@ -332,12 +340,12 @@ def test_conditions_are_judged_before_a_page_is_compressed() -> None:
     ],
 )
 def test_each_answer_tells_that_there_are_encodings(asked: RequestConditions) -> None:
-    assert headers_of(representation_of(LARGE, True), asked)["vary"] == "accept-encoding"
+    assert headers_of(shown_as(LARGE, True), asked)["vary"] == "accept-encoding"
     assert "vary" not in headers_of(SHOWN, asked)
 
 
 def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
-    assert headers_of(representation_of(LARGE, True, "br"), RequestConditions(if_none_match="*")) == {
+    assert headers_of(shown_as(LARGE, True, "br"), RequestConditions(if_none_match="*")) == {
         "cache-control": "no-cache",
         "etag": f'"{HEX}-br"',
         "vary": "accept-encoding",
@@ -349,7 +357,7 @@ def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
 
 def test_what_the_site_says_goes_before_our_defaults() -> None:
     own = [("cache-control", "max-age=60"), ("content-type", "text/x"), ("link", "</a>"), ("link", "</b>")]
-    shown, removed = representation_of(LARGE, True), frozenset({"access-control-allow-origin", "vary"})
+    shown, removed = shown_as(LARGE, True), frozenset({"access-control-allow-origin", "vary"})
     found = page_headers(shown, ConditionResult(200, 0, 5_000), own, removed)
     assert [each for each in found if each in own] == own
     names = [name for name, _ in found if name != "access-control-expose-headers"]

@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -25,11 +26,12 @@ from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.auth.tokens import Grant, issue
 from dws.http.gateway import Gateway
+from dws.http.sites.site_view import SiteView
 from dws.http.static import bodies
 from dws.httpd.connection import Connection
 from dws.httpd.service import HttpService
 from dws.limits import CACHE_BYTES
-from dws.messages import Fetch, Locate, Read, Stat
+from dws.messages import Fetch, Locate, Located, Read, Stat
 from dws.sdk.transport import asyncio_rpc
 from tests.http.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
@@ -38,6 +40,7 @@ from tests.http.test_proxy_gateway import ask
 pytestmark = pytest.mark.slow
 
 TEXT = b"Some text that is long enough to be compressed. " * 20
+PASSWORD = b"/*\n  Basic-Auth: ann:one\n"
 
 
 class Response(NamedTuple):
@@ -118,7 +121,7 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[RealCluster]:
-    private = ",".join(f"/site{seed}/private/" for seed in range(4))
+    private = ",".join(f"/site{seed}/private/" for seed in range(10))
     flags = ("--keys", str(keys), "--set", f"private={private}", "--http-mode", "proxy")
     data = tmp_path_factory.mktemp("pipeline") / "data"
     with RealCluster(data, *flags, webservers=2, site=None) as running:
@@ -195,11 +198,12 @@ def test_every_kind_of_hit_is_served_without_a_message(play: Any, sent: list[obj
         await bench.client.put({"/hit.html": TEXT})
         get = bench.gateway()
         etag = (await get("/hit.html")).header("etag")
+        visitors = count()
         while True:
             # Until the lease has been granted, and whenever a slow machine lets it lapse, there are lookups.
             reads(sent)
             statuses = [
-                (await get("/hit.html", f"Cookie: visitor={random.random()}", *fields, method=method)).status
+                (await get(f"/hit.html?{next(visitors)}", *fields, method=method)).status
                 for method, *fields in (
                     ["GET"], ["HEAD"], ["GET", f"If-None-Match: {etag}"], ["GET", "Range: bytes=3-9"]
                 )
@@ -231,12 +235,65 @@ def test_headers_that_change_while_a_page_is_loaded_apply_to_the_next_request(
     play(story)
 
 
+def test_a_precompressed_file_is_served_as_soon_as_it_is_uploaded(play: Any) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/late.js": TEXT})
+        get = bench.gateway()
+        for content in (TEXT, b"first", b"second"):
+            if content != TEXT:
+                await bench.client.put({"/late.js.gz": gzip.compress(content)})
+            for _ in range(5):
+                assert gzip.decompress((await get("/late.js", "Accept-Encoding: gzip")).body) == content
+
+    play(story)
+
+
+def test_a_rewrite_needs_the_password_that_was_stored_with_its_target(
+    play: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/race/index.html": b"open", "/race/_redirects": b"/* /index.html 200!"})
+        get, rules = bench.gateway(sites={"h": "/race"}), SiteView.rules
+
+        async def protect_and_read_rules(*arguments: Any) -> Any:
+            await bench.client.put({"/race/index.html": b"secret", "/race/_headers": PASSWORD})
+            return await rules(*arguments)
+
+        monkeypatch.setattr(SiteView, "rules", protect_and_read_rules)
+        assert (await get("/")).status == 401
+
+    play(story)
+
+
+def test_a_stale_route_does_not_outlive_its_private_prefix(play: Any) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/site9/private/x": b"secret", "/site9/private/_headers": PASSWORD})
+        get = bench.gateway(max_stale_s=3600.0)
+        assert "token" in (await get("/site9/private/x")).body.decode()
+        directory = bench.gateways[0][0].calls.directory
+        directory.learn(Located(directory.epoch, directory.table, list(directory.servers.values()), []))
+        assert "user name and password" in (await get("/site9/private/x")).body.decode()
+
+    play(story)
+
+
+def test_visitors_cannot_evict_the_knowledge_that_a_name_is_protected(play: Any) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/members/name": b"x", "/members/_headers": PASSWORD})
+        get = bench.gateway(100_000)
+        assert (await get("/members/name")).status == 401
+        await asyncio.gather(*(get(f"/missing/{number}") for number in range(300)))
+        assert bench.gateways[0][0].pipeline.resolver.is_private("/members/name")
+
+    play(story)
+
+
 def test_long_request_fields_count_against_the_memory_budget(play: Any) -> None:
     async def story(bench: Bench) -> None:
-        await bench.client.put({"/budget.html": b"x"})
+        await bench.client.put({"/budget/index.html": b"x"})
         get = bench.gateway(200_000)
         for number in range(100):
-            assert (await get(f"/budget.html?{number}{'q' * 10_000}")).status == 200
+            assert (await get(f"/budget?{number}{'q' * 10_000}")).status == 302
         assert len(bench.gateways[0][0].pipeline._routes) < 20
 
     play(story)
