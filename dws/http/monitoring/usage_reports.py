@@ -3,7 +3,7 @@
 import logging
 import secrets
 import time
-from typing import Any, Final
+from typing import Final
 
 from dws.errors import DwsError, Unreachable
 from dws.http.monitoring.counters import VisitCounter
@@ -32,7 +32,7 @@ class VisitReporter:
             return
         report = self.tally.report()
 
-        def on_reply(reply: Any) -> None:
+        def on_reply(reply: object) -> None:
             self._is_reporting = False
             if isinstance(reply, Counted):
                 self.answered_at = time.monotonic()
