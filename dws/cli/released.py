@@ -82,7 +82,7 @@ def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new:
             outer, inner = sorted((site, other), key=len)
             if other != site and (is_new or outer == site):
                 output.warn(
-                    f"the site {site_text(inner)} hides the files that {site_text(outer)} has in that folder;"
+                    f"the site {site_text(inner)} hides any files that {site_text(outer)} has in that folder;"
                     f" to remove it, run `dws rm -r --releases {output.printable(inner + RELEASES_FOLDER)}`"
                 )
     except DwsError as error:

@@ -115,7 +115,7 @@ def _report(session: Session, site: str, state: SiteState, new: Release | None, 
     if fields["preview"]:
         output.data(f"{title} is a preview: {size}\n{fields['preview']}")
         if not _site_url(session):
-            output.say("open this path on any host of the site; set DWS_PUBLIC_URL to print a full URL")
+            output.say("this path works on any host of the site; set DWS_PUBLIC_URL to print its public URL")
         return output.say(output.printable(f"run `dws release {site}/ {new.number}` to activate it"))
     output.data(f"{title} is active{_in_place_of(new.previous)}: {size}")
     if (old := state.release(new.previous)) and not old.manifest:

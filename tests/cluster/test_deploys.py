@@ -313,7 +313,7 @@ def test_a_deploy_tells_what_it_drops_and_covers(dws: Dws) -> None:
     write(Path("site"), a=b"1")
     write(Path("site/css"), b=b"")
     assert not dws("deploy site --to /outer").stderr
-    assert "/outer/css/ hides the files that /outer/ has" in dws("deploy site --to /outer/css").stderr
+    assert "/outer/css/ hides any files that /outer/ has" in dws("deploy site --to /outer/css").stderr
     assert not dws("deploy site --to /outer/css").stderr
     write(Path("site"), a=b"2")
     told = dws("deploy site --to /outer --keep 1").stderr

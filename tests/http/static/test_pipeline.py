@@ -299,17 +299,19 @@ def test_long_request_fields_count_against_the_memory_budget(play: Any) -> None:
     play(story)
 
 
-def test_the_dashboard_shows_the_visits_of_a_released_site(
+def test_the_dashboard_shows_a_released_site_but_no_protected_page(
     cluster: RealCluster, play: Any, tmp_path: Path
 ) -> None:
     files = {"open.html": "a", "closed.html": "b", "_headers": "/closed*\n Basic-Auth: a:b"}
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     play(lambda bench: bench.command("deploy", str(tmp_path), "--to", "/shown"))
+    play(lambda bench: bench.command("put", str(tmp_path), "--to", "/plain"))
+    paths = ("/shown/open.html", "/shown/closed.html", "/plain/closed.html")
     for url in (cluster.gateway, *cluster.http_endpoints().values()):
         for _ in range(20):
-            command = ["curl", "-fsS", "-u", "a:b", f"{url}/shown/open.html", f"{url}/shown/closed.html"]
-            assert subprocess.check_output(command) == b"ab"
+            command = ["curl", "-fsS", "-u", "a:b", *(url + path for path in paths)]
+            assert subprocess.check_output(command) == b"abb"
 
     def shown() -> dict[str, Any] | None:
         assert ask(cluster, "/shown/open.html")[0] == 200
