@@ -17,7 +17,8 @@ from msgspec import Struct
 from dws.releases import Release, SiteState
 
 _COOKIE: Final = "dws-release-"
-_COOKIES: Final = re.compile(rf"(?:^|;)\s*({_COOKIE}\w{{8}})=([\w-]{{1,64}})", re.ASCII)
+#: The pattern starts with the literal prefix, which is several times faster to search for than a separator.
+_COOKIES: Final = re.compile(rf"({_COOKIE}(?<![^;\s]{_COOKIE})\w{{8}})=([\w-]{{1,64}})", re.ASCII)
 _COOKIES_MAX: Final = 16
 #: Browsers encode other characters differently, and match a cookie's path against their own encoding.
 _COOKIE_PATH: Final = re.compile(r"[\w/.~-]+", re.ASCII)
