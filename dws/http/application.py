@@ -138,6 +138,7 @@ class Application:
 
     def _tick(self) -> None:
         now = monotonic()
+        self.pipeline.visits.flush()
         self.tick(now)
         self.apps.tick(now)
         if self.apps:

@@ -70,6 +70,7 @@ class Endpoint(Application):
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._reporter = VisitReporter(self.calls, self._server)
+        self.observe = self._reporter.tally.took
         self._local = LocalStore(loop, self._reader, self._reporter.tally.damage)
         self.pipeline = Pipeline(
             self.calls, self.runner, self.balancer, self.cache, self.apps, self.permission, self,
@@ -90,15 +91,14 @@ class Endpoint(Application):
 
     # -- MetricsRecorder -------------------------------------------------------------------------
 
-    def served(self, target: PageTarget, size_bytes: int, began: float, is_first: bool) -> None:
+    def visited(self, target: PageTarget) -> None:
         tally, name = self._reporter.tally, target.counted_name
-        tally.took(time.monotonic() - began)
         if name == target.page.name:
-            tally.visit(name, 1, size_bytes, demand=int(is_first))
+            tally.visit(name, target.visits, target.sent_bytes, target.demand)
         else:
             # Visitors know a file of a release by its URL, but extra copies are made of the stored page.
-            tally.visit(name, 1, size_bytes)
-            tally.visit(target.page.name, 0, 0, demand=int(is_first))
+            tally.visit(name, target.visits, target.sent_bytes)
+            tally.visit(target.page.name, 0, 0, target.demand)
 
     def fetched(self, began: float) -> None:
         """Do nothing for a page fetched from another server, because that server has counted the request."""

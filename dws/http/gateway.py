@@ -74,7 +74,8 @@ class Gateway(Application):
         super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place, cache_bytes)
         self.url = ""
         """The gateway's public URL, once it is known."""
-        self._redirects = redirects
+        self._redirects = redirects or GatewayStats()
+        self.observe = self._redirects.observe
         self._mode = mode
         self._sites = sites or {}
         self._listings = listings
@@ -91,7 +92,6 @@ class Gateway(Application):
             self.calls, self.balancer, self.name, self.pipeline.resolver.is_private, self._redirects,
             self._choices.recent,
         )  # fmt: skip
-        self._observe = self._monitoring.redirects.observe
         self._check_balancer()
 
     def _check_balancer(self) -> None:
@@ -185,11 +185,10 @@ class Gateway(Application):
 
     # -- MetricsRecorder ---------------------------------------------------------------------------------
 
-    def served(self, target: PageTarget, size_bytes: int, began: float, is_first: bool) -> None:
-        """Count a page served from the gateway's cache as a request to the web server that stores it."""
-        self._observe((now := monotonic()) - began)
+    def visited(self, target: PageTarget) -> None:
+        """Count visits to a page in the gateway's cache as requests to the web server that stores it."""
         holders = target.page.holders
-        if now >= self._choices.due and not target.is_private:
+        if (now := monotonic()) >= self._choices.due and not target.is_private:
             self._choices.note(target.name, target.page.version, holders, FROM_CACHE, now)
         reporter = self._reporters.get(holders[0])
         if reporter is None:
@@ -198,13 +197,13 @@ class Gateway(Application):
                 return
             reporter = self._reporters[holders[0]] = VisitReporter(self.calls, known.endpoint)
         # It does not count for hot-page detection, because extra replicas would not reduce server load.
-        reporter.tally.visit(target.counted_name, 1, size_bytes)
+        reporter.tally.visit(target.counted_name, target.visits, target.sent_bytes)
 
     def fetched(self, began: float) -> None:
-        self._observe(monotonic() - began)
+        self.observe(monotonic() - began)
 
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
-        self._observe((now := monotonic()) - began)
+        self.observe((now := monotonic()) - began)
         if now >= self._choices.due:
             reason = ROTATED if target.page.reads > 1 else BY_BALANCER
             self._choices.note(target.name, target.page.version, holders, reason, now)

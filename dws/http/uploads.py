@@ -43,7 +43,7 @@ from dws.http.content.conditional import etag_matches_page, etags_of, parse_http
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader, too_large
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import HeaderFields
+from dws.httpd.request_fields import HeaderFields
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
 from dws.names import is_content_type, site_name_error

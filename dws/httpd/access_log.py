@@ -12,8 +12,9 @@ from time import time
 from typing import Final, Protocol
 from urllib.parse import unquote
 
-from dws.httpd.headers import HeaderFields, url_path
+from dws.httpd.headers import url_path
 from dws.httpd.log_file import LogFile
+from dws.httpd.request_fields import HeaderFields
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.runtime.processes import AccessLogSettings
 
@@ -36,7 +37,9 @@ class LoggedRequest(Protocol):
     path: str
     query_string: str
     http_version: str
-    headers: HeaderFields
+
+    @property
+    def headers(self) -> HeaderFields: ...
 
 
 class AccessLog:

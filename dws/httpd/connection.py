@@ -9,7 +9,6 @@ import select
 import ssl
 import struct
 from collections import deque
-from functools import partial
 from socket import SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
@@ -65,7 +64,7 @@ class Connection(asyncio.Protocol):
         self.tls = Tls(service.tls) if service.tls is not None else None
         self.left = asyncio.Event()
         self._socket = socket
-        self._parser = RequestParser(partial(Exchange, self))
+        self._parser = RequestParser(self)
         self._unparsed: deque[bytes] = deque()
         self._current: Exchange | None = None
         #: The time of the last output. Input does not count, because a client could send a head very slowly.

@@ -7,19 +7,21 @@ complete.
 
 import asyncio
 import logging
+from functools import cached_property
 from typing import Final, Protocol, Self
-from urllib.parse import unquote
+
+from msgspec import Struct
 
 from dws.httpd.access_log import AccessLog
 from dws.httpd.headers import (
     TEXT_HEADERS,
     WITHOUT_BODY,
-    HeaderFields,
     Headers,
     HttpProtocolError,
     ResponseHead,
     response_head,
 )
+from dws.httpd.request_fields import HeaderFields, KnownFields, RawFields, header_fields, text_of
 from dws.httpd.tls import Tls
 from dws.httpd.writer import PIECE_BYTES, ClientGone, FileRange, ResponseWriter
 
@@ -55,34 +57,42 @@ class Channel(Protocol):
     def reset(self) -> None: ...
 
 
-class Exchange:
+class Exchange(Struct, eq=False, dict=True):
     """One HTTP request and its response. Use it only on the event loop's thread.
 
-    `raw_path` is the path as received. `path` is percent-decoded once, with U+FFFD for invalid UTF-8.
+    Attributes:
+        raw_path: The path as received, except that bytes outside ASCII are percent-encoded.
+        path: The path, percent-decoded once, with U+FFFD for invalid UTF-8.
+        known: The headers that serving a static file depends on. `headers` has all of them.
+        keep_alive: True if the connection can be reused for another request.
+        refusal: The error to respond with, if the request could not be parsed.
     """
 
-    # Class-level defaults avoid assignments for each request.
+    connection: Channel
+    method: str
+    http_version: str
+    raw_path: str
+    path: str
+    query_string: str
+    known: KnownFields
+    _raw_fields: RawFields
+    keep_alive: bool = False
     refusal: HttpProtocolError | None = None
+    is_received: bool = False
+    is_answered: bool = False
     stream: "Stream | None" = None
     unread: bytes | bytearray = b""
-    _is_broken = False
+    _is_broken: bool = False
     _arrived: asyncio.Event | None = None
 
-    def __init__(
-        self, connection: Channel, method: str, target: bytes, version: str, headers: HeaderFields
-    ) -> None:
-        self.connection = connection
-        self.method = method
-        self.http_version = version
-        self.headers = headers
-        path, _, self.query_string = target.decode("latin-1").partition("#")[0].partition("?")
-        # The parser has percent-encoded any bytes that are not ASCII.
-        self.raw_path = path
-        self.path = unquote(path) if "%" in path else path
-        self.keep_alive = False
-        """True if the connection can be reused for another request."""
-        self.is_received = False
-        self.is_answered = False
+    @cached_property
+    def headers(self) -> HeaderFields:
+        """All of the request's headers, decoded on first use."""
+        fields = header_fields(self._raw_fields)
+        if self.known.host is not None:
+            # An absolute URL in the request line replaces the Host header.
+            fields["host"] = text_of(self.known.host)
+        return fields
 
     @property
     def scheme(self) -> str:
@@ -126,17 +136,16 @@ class Exchange:
     def add_body(self, part: bytes) -> None:
         self.unread = self.unread or bytearray()
         self.unread += part
-        self._wake_reader()
+        if self._arrived is not None:
+            self._arrived.set()
 
     def end_body(self) -> None:
         self.is_received = True
-        self._wake_reader()
+        if self._arrived is not None:
+            self._arrived.set()
 
     def break_body(self) -> None:
         self._is_broken = True
-        self._wake_reader()
-
-    def _wake_reader(self) -> None:
         if self._arrived is not None:
             self._arrived.set()
 

@@ -6,41 +6,40 @@ ignores Upgrade offers until `switch` is called, and percent-encodes non-ASCII r
 
 import re
 from collections import deque
-from collections.abc import Callable
 from typing import Final
+from urllib.parse import unquote
 
 import httptools
 
-from dws.httpd.exchange import Exchange
-from dws.httpd.headers import HeaderFields, HttpProtocolError, check_request, header_fields, origin_form
+from dws.httpd.exchange import Channel, Exchange
+from dws.httpd.headers import HttpProtocolError
+from dws.httpd.request_fields import NO_FIELDS, RawFields, checked_fields, origin_form
 from dws.limits import KIB
 
 #: The size limit for the request line and headers together. A larger request gets 431.
 HEAD_MAX_BYTES: Final = 64 * KIB
-#: The overhead counted for each header, as in HTTP/2, because many short headers also use memory.
-_FIELD_BYTES: Final = 32
+#: The overhead counted for each name and each value, as in HTTP/2, since short headers also use memory.
+_OVERHEAD_BYTES: Final = 16
 _TOO_LARGE: Final = f"request line and headers too large (limit: {HEAD_MAX_BYTES:,} bytes)"
 _UNKNOWN_METHOD: Final = "unsupported HTTP method"
 _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
 _METHOD_MAX_BYTES: Final = 20
+_SLASH: Final = ord("/")
 _NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
 
 
 class RequestParser:
-    """The parser of one connection. It calls `make(method, target, version, headers)` for each request."""
+    """The parser of one connection. It creates an Exchange for each request."""
 
-    def __init__(self, make: Callable[[str, bytes, str, HeaderFields], Exchange]) -> None:
+    def __init__(self, connection: Channel) -> None:
         self.requests: deque[Exchange] = deque()
         """The queue of parsed requests whose headers are complete. The connection removes those it starts."""
         self.is_switched = False
-        self._make = make
+        self._connection = connection
         self._parser = httptools.HttpRequestParser(self)
         self._incoming: Exchange | None = None
         self._target = self._line_start = b""
-        self._names: list[bytes] = []
-        self._values: list[bytes] = []
-        self._fields: HeaderFields | None = None
-        """The headers of a request that is being validated, for the access log in case it is refused."""
+        self._fields: RawFields = []
         #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
         self._buffered_bytes = 0
         self._is_upgrade = False
@@ -89,7 +88,7 @@ class RequestParser:
             else:
                 if self._buffered_bytes:
                     self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
-                    if self._buffered_bytes + _FIELD_BYTES * len(self._names) > HEAD_MAX_BYTES:
+                    if self._buffered_bytes + _OVERHEAD_BYTES * len(self._fields) > HEAD_MAX_BYTES:
                         self.refuse(HttpProtocolError(431, _TOO_LARGE))
                 return
 
@@ -97,8 +96,13 @@ class RequestParser:
         """Stop parsing and queue an error response. In mid-body, mark the body as truncated instead."""
         if self._incoming is None and not self._has_ended:
             method = self._parser.get_method().decode() if self._target else "-"
-            refused = self._make(method, self._target, "1.1", self._fields or HeaderFields())
-            refused.refusal = refusal
+            # The access log shows some headers of a refused request, unless they are too large to keep.
+            fields = [] if refusal.status == 431 else self._fields
+            path, _, query = self._target.decode("latin-1").partition("?")
+            refused = Exchange(
+                self._connection, method, "1.1", path, unquote(path), query, NO_FIELDS, fields,
+                refusal=refusal,
+            )  # fmt: skip
             self.requests.append(refused)
         self.end()
 
@@ -107,7 +111,7 @@ class RequestParser:
         if not self._has_ended:
             self._has_ended = True
             # Break the reference cycles, so that no garbage collection is needed.
-            del self._parser, self._make
+            del self._parser, self._connection
         if self._incoming is not None:
             self._incoming.break_body()
             self._incoming = None
@@ -132,31 +136,29 @@ class RequestParser:
         self._target += part
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        # This runs a dozen times for each request of a browser, so the lines are decoded together, later.
-        self._names.append(name)
-        self._values.append(value)
+        self._fields.append(name)
+        self._fields.append(value)
 
     def on_headers_complete(self) -> None:
-        names, values = self._names, self._values
-        self._names, self._values = [], []
         if self._incoming is not None:
             return  # this is the synthetic head from _without_upgrade
-        parser, target = self._parser, self._target
-        name_lines, value_lines = b"\n".join(names), b"\n".join(map(bytes.rstrip, values))
-        if len(target) + len(name_lines) + len(value_lines) + _FIELD_BYTES * len(names) > HEAD_MAX_BYTES:
+        parser, target, fields = self._parser, self._target, self._fields
+        if len(target) + len(b"".join(fields)) + _OVERHEAD_BYTES * len(fields) > HEAD_MAX_BYTES:
             raise HttpProtocolError(431, _TOO_LARGE)
-        self._fields = fields = header_fields(name_lines, value_lines)
         method, version = parser.get_method().decode(), parser.get_http_version()
-        check_request(version, fields)
+        known = checked_fields(version, fields)
         if method == "CONNECT":
             raise HttpProtocolError(501, _UNKNOWN_METHOD)
-        if target[:1] != b"/":
-            target = origin_form(method, target, fields)
-        self._incoming = exchange = self._make(method, target, version, fields)
-        exchange.keep_alive = parser.should_keep_alive()
+        if target[0] != _SLASH:
+            target = origin_form(method, target, known)
+        path, _, query = target.decode("latin-1").partition("#")[0].partition("?")
+        self._incoming = exchange = Exchange(
+            self._connection, method, version, path, unquote(path) if "%" in path else path, query, known,
+            fields, parser.should_keep_alive(),
+        )  # fmt: skip
         self.requests.append(exchange)
         self._is_upgrade = parser.should_upgrade()
-        self._fields, self._buffered_bytes = None, 0
+        self._fields, self._buffered_bytes = [], 0
 
     def on_body(self, part: bytes) -> None:
         assert self._incoming is not None
@@ -171,5 +173,5 @@ class RequestParser:
         self._incoming = None
         self._target = self._line_start = b""
         self._buffered_bytes = 0
-        if self._names:
-            self._names, self._values = [], []  # trailer fields
+        if self._fields:
+            self._fields = []  # trailer fields

@@ -5,7 +5,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final
 
-from dws.httpd.headers import HeaderFields
+from dws.httpd.request_fields import HeaderFields
 
 _CACHE_SIZE: Final = 512
 _HOPS_MAX: Final = 16

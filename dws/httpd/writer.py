@@ -81,16 +81,16 @@ class ResponseWriter:
     def add(self, part: bytes | memoryview | FileRange) -> None:
         self._waiting.append(part)
         self.waiting_bytes += len(part)
-        if self._transport.is_closing():
-            self.discard()
 
     def flush(self) -> None:
         """Send queued output until the socket is full or it is another connection's turn. Raises OSError."""
         waiting, until_bytes = self._waiting, self._sent_bytes + _TURN_BYTES
-        while waiting and not self.is_blocked and self._sent_bytes < until_bytes:
+        while waiting:
             if self._transport.is_closing():
                 self.discard()
                 return
+            if self.is_blocked or self._sent_bytes >= until_bytes:
+                break
             first = waiting[0]
             if isinstance(first, FileRange):
                 sent = self._send_file(first)

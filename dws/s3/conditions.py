@@ -9,17 +9,17 @@ from typing import Final, NamedTuple
 from dws.http.content.conditional import (
     ConditionResult,
     Representation,
-    RequestConditions,
-    conditions_of,
     evaluate_conditions,
     parse_http_date,
 )
+from dws.httpd.request_fields import known_fields
 from dws.messages import ABSENT, Record
 from dws.s3.arguments import parse_uint
 from dws.s3.errors import S3Error
 from dws.s3.metadata import etag_of
 
 READ_CONDITIONS: Final = ("if-match", "if-none-match", "if-modified-since", "if-unmodified-since", "if-range")
+_READ_FIELDS: Final = frozenset({"range", *READ_CONDITIONS})
 WRITE_CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
 #: In the order of the fields of WriteCondition.
 DELETE_CONDITIONS: Final = (*WRITE_CONDITIONS, "x-amz-if-match-size", "x-amz-if-match-last-modified-time")
@@ -46,10 +46,9 @@ UNCONDITIONAL: Final = WriteCondition()
 
 def evaluate_read(headers: Mapping[str, str], record: Record) -> ConditionResult:
     """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416."""
-    conditions = conditions_of(headers)
-    if conditions == RequestConditions():
+    if _READ_FIELDS.isdisjoint(headers):
         return ConditionResult(200, 0, record.size)
-    result = _evaluate(record, conditions)
+    result = _evaluate(record, headers)
     if result.status == 412:
         raise _failed()
     if result.status == 416:
@@ -62,7 +61,8 @@ def check_source(headers: Mapping[str, str], record: Record) -> None:
     """Raise S3Error unless the source of a copy meets the x-amz-copy-source-if-* conditions."""
     none_match, modified, match, unmodified = map(headers.get, SOURCE_CONDITIONS)
     _check_syntax((match, none_match), (modified, unmodified))
-    if _evaluate(record, RequestConditions(None, none_match, modified, match, unmodified)).status != 200:
+    conditions = {name.removeprefix("x-amz-copy-source-"): headers.get(name) for name in SOURCE_CONDITIONS}
+    if _evaluate(record, conditions).status != 200:
         raise _failed()
 
 
@@ -77,7 +77,7 @@ def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
         if if_match is not None:
             raise S3Error("NoSuchKey", "the If-Match condition failed because the object does not exist")
         return ABSENT
-    conditions = RequestConditions(if_match=if_match, if_none_match=if_none_match, if_unmodified_since=since)
+    conditions = {"if-match": if_match, "if-none-match": if_none_match, "if-unmodified-since": since}
     if _evaluate(record, conditions).status != 200:
         raise _failed()
     if size not in (None, record.size) or modified not in (None, int(record.modified)):
@@ -112,10 +112,10 @@ def _invalid_date(text: str) -> S3Error:
     return S3Error("InvalidArgument", f"a date condition must be an HTTP date: {text[:80]!r}")
 
 
-def _evaluate(record: Record, conditions: RequestConditions) -> ConditionResult:
+def _evaluate(record: Record, conditions: Mapping[str, str | None]) -> ConditionResult:
     # In S3, a Range header also applies to HEAD requests.
     return evaluate_conditions(
-        Representation(record.size, etag_of(record), record.modified, ""), conditions, "GET"
+        Representation(record.size, etag_of(record), record.modified, ""), known_fields(conditions), "GET"
     )
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.httpd.headers import HeaderFields
+from dws.httpd.request_fields import HeaderFields
 from dws.limits import CONTENT_TYPE_MAX
 from dws.messages import Record
 from dws.names import is_content_type

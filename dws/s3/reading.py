@@ -75,7 +75,7 @@ class ObjectReader:
     async def _send(
         self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers
     ) -> None:
-        status, start, end = result
+        status, start, end = result.status, result.start, result.end
         if page.size <= PAGE_MAX:
             body = self._bodies.cached(page, "") or (await self._bodies.load(page, ""))[0]
             request.respond(status, headers, body[start:end])
@@ -89,7 +89,7 @@ class ObjectReader:
 
 
 def _headers(request: S3Request, cached: CachedObject, result: ConditionResult) -> Headers:
-    status, start, end = result
+    status, start, end = result.status, result.start, result.end
     fields = dict(cached.fields)
     if cached.record.modified > (now := time.time()):
         # RFC 9110, 8.8.2.1: never later than Date. The writer's clock, or a file's time, can be ahead.

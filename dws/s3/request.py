@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, unquote
 
 from dws.auth.keys import Secret
 from dws.httpd.exchange import Exchange, Stream
-from dws.httpd.headers import HeaderFields
+from dws.httpd.request_fields import HeaderFields
 from dws.s3 import access_keys
 from dws.s3.access_keys import EVERY_BUCKET, Rights
 from dws.s3.bodies import Body, UploadLimits

@@ -15,7 +15,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from msgspec import Struct
 
-from dws.httpd.headers import HeaderFields
+from dws.httpd.request_fields import HeaderFields
 from dws.s3.errors import S3Error
 
 UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"

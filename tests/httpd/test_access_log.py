@@ -8,8 +8,8 @@ import pytest
 
 from dws.errors import ConfigError
 from dws.httpd.access_log import AccessLog, time_field
-from dws.httpd.headers import HeaderFields
 from dws.httpd.log_file import WAITING_MAX, LogFile
+from dws.httpd.request_fields import HeaderFields
 from dws.settings.parsers import parse_proxies
 
 

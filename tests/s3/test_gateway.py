@@ -19,7 +19,6 @@ from botocore.credentials import Credentials
 
 from dws import errors
 from dws.auth.keys import ClusterKeys
-from dws.httpd.exchange import Exchange
 from dws.httpd.parser import RequestParser
 from dws.limits import MIB
 from dws.s3.access_keys import Rights, issue
@@ -109,7 +108,7 @@ class Visit:
     async def _play(self, door: S3Gateway, wire: bytes) -> None:
         service = SimpleNamespace(end_of_head=lambda: b"\r\n", access_log=None)
         channel: Any = SimpleNamespace(service=service, write=self.answer.extend, wake=lambda: None)
-        parser = RequestParser(partial(Exchange, channel))
+        parser = RequestParser(channel)
         head, end, body = wire.partition(b"\r\n\r\n")
         parser.feed(head + end)
         task = asyncio.create_task(door.handle(exchange := parser.requests[0]))

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dws.cache import Cache
 from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import Unreachable
-from dws.httpd.headers import HeaderFields
+from dws.httpd.request_fields import HeaderFields
 from dws.limits import MIB
 from dws.messages import Record
 from dws.s3 import object_cache

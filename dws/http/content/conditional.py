@@ -6,7 +6,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
 from zlib import crc32
 
 from msgspec import Struct
@@ -15,6 +15,7 @@ from werkzeug.datastructures import ETags
 from werkzeug.http import parse_date, parse_etags
 
 from dws.http.content.encodings import ENCODINGS, is_compressible
+from dws.httpd.request_fields import KnownFields, text_of
 from dws.messages import Record
 from dws.names import is_content_type
 from dws.sdk.content_types import UNKNOWN_TYPE, content_type, is_text
@@ -135,29 +136,7 @@ def is_utf8(head: bytes, whole: bool, content_type: str) -> bool:
     return declared is None or declared[1].lower() in _UTF8_LABELS
 
 
-class RequestConditions(Struct, frozen=True, gc=False):
-    """The Range and conditional headers of a request. Absent headers are None."""
-
-    range: str | None = None
-    if_none_match: str | None = None
-    if_modified_since: str | None = None
-    if_match: str | None = None
-    if_unmodified_since: str | None = None
-    if_range: str | None = None
-
-
-UNCONDITIONAL: Final = RequestConditions()
-
-
-def conditions_of(fields: Mapping[str, str]) -> RequestConditions:
-    get = fields.get
-    return RequestConditions(
-        get("range"), get("if-none-match"), get("if-modified-since"), get("if-match"),
-        get("if-unmodified-since"), get("if-range"),
-    )  # fmt: skip
-
-
-class ConditionResult(NamedTuple):
+class ConditionResult(Struct, frozen=True, gc=False):
     """The status (200, 206, 304, 412 or 416) and the byte range [start, end) to send for a request.
 
     The range is empty unless the status is 200 or 206. `end` is -1 if the size is not known yet.
@@ -172,26 +151,27 @@ _NOT_MODIFIED: Final = ConditionResult(304, 0, 0)
 _FAILED: Final = ConditionResult(412, 0, 0)
 
 
-def evaluate_conditions(rep: Representation, conditions: RequestConditions, method: str) -> ConditionResult:
+def evaluate_conditions(rep: Representation, fields: KnownFields, method: str) -> ConditionResult:
     """Evaluate the preconditions and then the range of a GET or HEAD request (RFC 9110, 13.2.2)."""
-    if conditions.if_match is not None:
-        if not _matches(rep.tag, conditions.if_match, weakly=False):
+    if fields.if_match is not None:
+        if not _matches(rep.tag, fields.if_match, weakly=False):
             return _FAILED
-    elif conditions.if_unmodified_since and _is_modified_since(rep, conditions.if_unmodified_since):
+    elif fields.if_unmodified_since and _is_modified_since(rep, fields.if_unmodified_since):
         return _FAILED
-    if conditions.if_none_match is not None:
-        if _matches(rep.tag, conditions.if_none_match, weakly=True):
+    if fields.if_none_match is not None:
+        if _matches(rep.tag, fields.if_none_match, weakly=True):
             return _NOT_MODIFIED
-    elif conditions.if_modified_since and _is_modified_since(rep, conditions.if_modified_since) is False:
+    elif fields.if_modified_since and _is_modified_since(rep, fields.if_modified_since) is False:
         return _NOT_MODIFIED
-    if conditions.range is not None and method == "GET" and rep.size >= 0:
-        if conditions.if_range is None or _range_applies(rep, conditions.if_range):
-            return _ranged(conditions.range, rep.size) or ConditionResult(200, 0, rep.size)
+    if fields.range is not None and method == "GET" and rep.size >= 0:
+        if fields.if_range is None or _range_applies(rep, text_of(fields.if_range)):
+            return _ranged(text_of(fields.range), rep.size) or ConditionResult(200, 0, rep.size)
     return ConditionResult(200, 0, rep.size)
 
 
-def _is_modified_since(rep: Representation, field: str) -> bool | None:
+def _is_modified_since(rep: Representation, value: bytes) -> bool | None:
     """Compare the modification time with an HTTP date. Return None if either is missing or invalid."""
+    field = text_of(value)
     if rep.modified is not None and field == http_date(rep.modified):
         return False  # clients usually send back Last-Modified unchanged
     modified, since = _modified(rep), parse_http_date(field)
@@ -226,16 +206,15 @@ def etags_of(field: str) -> ETags:
     return ETags(star_tag=True) if has_star else parse_etags(field)
 
 
-def _matches(tag: str, field: str, weakly: bool) -> bool:
-    if field == f'"{tag}"':
+def _matches(tag: str, field: bytes, weakly: bool) -> bool:
+    if field.decode("latin-1") == f'"{tag}"':
         return True  # browsers send back exactly the one ETag that they have, which needs no parsing
-    tags = etags_of(field)
+    tags = etags_of(text_of(field))
     return tags.contains_weak(tag) if weakly else tag in tags
 
 
-def _range_applies(rep: Representation, field: str) -> bool:
+def _range_applies(rep: Representation, text: str) -> bool:
     """Return True if If-Range matches the representation, by strong ETag comparison or exact date."""
-    text = field.strip()
     if text.startswith(('"', "W/")):
         return text == f'"{rep.tag}"'
     return rep.modified is not None and parse_http_date(text) == _modified(rep)
@@ -288,7 +267,7 @@ def page_headers(
     The site's custom headers `own` (in lower case) override the defaults, and `removed` names defaults to
     omit.
     """
-    status, start, end = result
+    status, start, end = result.status, result.start, result.end
     vary = [("vary", "accept-encoding")] if rep.varies else []
     if status == 412:
         return plain_headers(*vary)

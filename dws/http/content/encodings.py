@@ -9,6 +9,7 @@ import zstandard
 from werkzeug.datastructures import Accept
 from werkzeug.http import parse_accept_header
 
+from dws.httpd.request_fields import text_of
 from dws.sdk.content_types import bare_type, is_text
 
 #: Supported encodings, best compression first.
@@ -36,7 +37,7 @@ _COMPRESSIBLE: Final = frozenset(
 )  # fmt: skip
 
 
-def accepted_encodings(accept_encoding: str | None) -> tuple[str, ...]:
+def accepted_encodings(accept_encoding: bytes | None) -> tuple[str, ...]:
     """Return the encodings that the client accepts, best first (RFC 9110, 12.5.3).
 
     The result is empty if the header is absent, because such a client may support none. If no encoding
@@ -49,8 +50,8 @@ def accepted_encodings(accept_encoding: str | None) -> tuple[str, ...]:
 
 # Browsers send the same few values with every request.
 @lru_cache(256)
-def _parse_accepted(field: str) -> tuple[str, ...]:
-    qualities = {coding.lower(): quality for coding, quality in parse_accept_header(field, Accept)}
+def _parse_accepted(field: bytes) -> tuple[str, ...]:
+    qualities = {coding.lower(): quality for coding, quality in parse_accept_header(text_of(field), Accept)}
     others = qualities.get("*", 0)
     accepted = {each: qualities.get(each, others) for each in ENCODINGS}
     if "gzip" not in qualities:

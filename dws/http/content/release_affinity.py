@@ -6,7 +6,6 @@ inactive release requires its secret, and no release's cookie can be guessed.
 """
 
 import re
-from collections.abc import Mapping
 from functools import lru_cache
 from math import inf
 from typing import Final
@@ -14,15 +13,16 @@ from typing import Final
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.httpd.request_fields import KnownFields
 from dws.releases import Release, SiteState
 
 _COOKIE: Final = "dws-release-"
 #: The pattern starts with the literal prefix, which is several times faster to search for than a separator.
-_COOKIES: Final = re.compile(rf"({_COOKIE}(?<![^;\s]{_COOKIE})\w{{8}})=([\w-]{{1,64}})", re.ASCII)
+_COOKIES: Final = re.compile(rf"{_COOKIE}(?<![^;\s]{_COOKIE})\w{{8}}=[\w-]{{1,64}}".encode())
 _COOKIES_MAX: Final = 16
 #: Browsers encode other characters differently, and match a cookie's path against their own encoding.
 _COOKIE_PATH: Final = re.compile(r"[\w/.~-]+", re.ASCII)
-_FRAMES: Final = ("iframe", "frame", "embed", "object")
+_FRAMES: Final = (b"iframe", b"frame", b"embed", b"object")
 _HTML: Final = (".html", ".htm")
 #: A page served just before a site's first deploy set no cookie. It may keep loading assets for this long.
 _LOADING_S: Final = 5.0
@@ -32,33 +32,41 @@ class Visitor(Struct, frozen=True, gc=False):
     """The parts of a request that decide which release (deployed version) of a site it is served from.
 
     `navigates` is True for opening a document, False for loading an asset, and None if that is unknown.
+    `cookies` are the request's release cookies, each as `name=value`.
     """
 
     navigates: bool | None
-    cookies: tuple[tuple[str, str], ...]
+    cookies: tuple[bytes, ...]
 
 
 #: A browser that opens a page of a site for the first time.
 NEW_VISITOR: Final = Visitor(True, ())
 
 
-def visitor_of(fields: Mapping[str, str]) -> Visitor:
-    cookies = fields.get("cookie", "")
-    ours = tuple(_COOKIES.findall(cookies)[:_COOKIES_MAX]) if _COOKIE in cookies else ()
-    return Visitor(_navigates(fields), ours)
-
-
-def _navigates(fields: Mapping[str, str]) -> bool | None:
+def visitor_of(fields: KnownFields) -> Visitor:
     # Browsers send Sec-Fetch-Dest only over HTTPS and to localhost.
-    destination = fields.get("sec-fetch-dest")
+    destination = fields.sec_fetch_dest and fields.sec_fetch_dest.rstrip()
+    navigates: bool | None
     # A service worker may handle all navigations itself, so it discovers a new release through its script.
-    if destination in ("document", "serviceworker"):
-        return True
-    if fields.get("accept", "").startswith("text/html"):
+    if destination in (b"document", b"serviceworker"):
+        navigates = True
+    elif fields.accept and fields.accept.startswith(b"text/html"):
         # Chromium sends this Accept header for every <link rel=prefetch>, even for a script.
-        is_prefetch = "prefetch" in (fields.get("sec-purpose"), fields.get("purpose"))
-        return destination not in _FRAMES and not is_prefetch
-    return False if destination or "referer" in fields else None
+        is_prefetch = any(
+            each and each.rstrip() == b"prefetch" for each in (fields.sec_purpose, fields.purpose)
+        )
+        navigates = destination not in _FRAMES and not is_prefetch
+    else:
+        navigates = False if destination or fields.referer is not None else None
+    if fields.cookie and (cookies := _COOKIES.findall(fields.cookie)):
+        return _visitor(navigates, *cookies[:_COOKIES_MAX])
+    return _visitor(navigates)
+
+
+# All visitors of a release share one object, so that the route cache can compare them by identity.
+@lru_cache(1_024)
+def _visitor(navigates: bool | None, *cookies: bytes) -> Visitor:
+    return Visitor(navigates, cookies)
 
 
 def is_navigation(visitor: Visitor, path: str) -> bool:
@@ -117,7 +125,7 @@ def set_cookie(site: str, root: str, value: str) -> str:
 
 
 def _cookie_of(visitor: Visitor, site: str) -> str:
-    return dict(visitor.cookies).get(_cookie_name(site), "")
+    return dict(each.decode().split("=") for each in visitor.cookies).get(_cookie_name(site), "")
 
 
 def _cookie_name(site: str) -> str:

@@ -31,14 +31,7 @@ from dws.http.app_proxy.translate import is_websocket_upgrade
 from dws.http.auth.permission import HttpError, Permission, authorization, send_error
 from dws.http.content import builtin_pages
 from dws.http.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
-from dws.http.content.conditional import (
-    UNCONDITIONAL,
-    ConditionResult,
-    conditions_of,
-    content_range,
-    evaluate_conditions,
-    may_be_old,
-)
+from dws.http.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.http.content.encodings import accepted_encodings
 from dws.http.content.release_affinity import visitor_of
 from dws.http.content.urls import STATE, VERSIONS, is_rules_file
@@ -48,8 +41,10 @@ from dws.http.static.local_store import LocalStore
 from dws.http.static.resolver import Resolver
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey, Variant, route_bytes, variant_bytes
 from dws.http.static.variants import VariantSelector, is_in_future, response_headers
+from dws.http.static.visits import VisitLog
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import Headers, ResponseHead, response_head, url_path
+from dws.httpd.request_fields import NO_FIELDS, text_of
 from dws.httpd.writer import ClientGone, send_stream
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.leader_rpc import LeaderCalls
@@ -76,9 +71,12 @@ Redirector = Callable[[str, str, list[int]], Headers | None]
 class MetricsRecorder(Protocol):
     """The interface for counting page responses. `began` is the monotonic time at which a request arrived."""
 
-    def served(self, target: PageTarget, size_bytes: int, began: float, is_first: bool) -> None:
-        """Count a page served from memory or local disk. `is_first` is True if its first byte was sent, so
-        that a download in many ranges counts once for hot-page detection."""
+    @property
+    def observe(self) -> Callable[[float], None]:
+        """The function that counts the response time of a page served from memory or from the local disk."""
+
+    def visited(self, target: PageTarget) -> None:
+        """Count the recent visits to such a page, which `target` has added up."""
 
     def fetched(self, began: float) -> None:
         """Count the response time of a page fetched from another server, which counts the request itself."""
@@ -110,6 +108,7 @@ class Pipeline:
     ) -> None:  # fmt: skip
         self.lease = LeaseKeeper(calls, balancer)
         self.lookups = LookupBatcher(calls, balancer)
+        self.visits = VisitLog(metrics.observe, metrics.visited)
         fetcher = PageFetcher(runner, cache)
         files = SiteFiles(cache, self.lookups, fetcher)
         self._bodies = Bodies(cache, self.lookups, fetcher, local)
@@ -127,7 +126,7 @@ class Pipeline:
 
     def root_of(self, request: Exchange) -> str:
         """Return the page name prefix that the request's Host header maps to, or "" if it has none."""
-        return self._sites.get(host_name(request.headers.get("host", "")), "") if self._sites else ""
+        return self._sites.get(host_name(text_of(request.known.host or b"")), "") if self._sites else ""
 
     async def serve(self, request: Exchange, path: str) -> None:
         """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments."""
@@ -136,7 +135,7 @@ class Pipeline:
             while True:
                 root_app = apps.root_route(root, path) if apps.generation else None
                 key = RouteKey(
-                    root, path, query, visitor_of(request.headers), request.method in READS,
+                    root, path, query, visitor_of(request.known), request.method in READS,
                     root_app is not None, apps.generation, self._directory.private_generation,
                 )  # fmt: skip
                 try:
@@ -201,7 +200,7 @@ class Pipeline:
         for rule in route.passwords:
             if refusal := rule.refusal(authorization(request)):
                 raise HttpError.of(refusal)
-        if "upgrade" in request.headers and is_websocket_upgrade(request):
+        if request.known.upgrade and is_websocket_upgrade(request):
             # Browsers let any site open a WebSocket and read from it, and they send the cached password.
             if route.is_private or any(map(self.resolver.is_private, route.names)):
                 self._permission.check_origin(request)
@@ -223,13 +222,13 @@ class Pipeline:
         self, request: Exchange, key: RouteKey, route: Route, target: PageTarget, began: float,
         may_encode: bool = True,
     ) -> None:  # fmt: skip
-        fields, method, bodies = request.headers, request.method, self._bodies
+        fields, method = request.known, request.method
         # Conditions apply to the requested page, not to an error page such as 404.html.
-        conditions = conditions_of(fields) if target.status == 200 else UNCONDITIONAL
+        conditions = fields if target.status == 200 else NO_FIELDS
 
         # 3. Select the representation. Ranges refer to the page as it is stored.
         may_encode = may_encode and conditions.range is None
-        encodings = accepted_encodings(fields.get("accept-encoding")) if may_encode else ()
+        encodings = accepted_encodings(fields.accept_encoding) if may_encode else ()
         variant = target.variants.get(encodings)
         if variant is None:
             target.page.check_available()
@@ -244,15 +243,15 @@ class Pipeline:
         if result.status in _REFUSALS:
             headers = response_headers(target, variant, result, False)
             request.response_str(result.status, headers, _REFUSALS[result.status])
-            self._metrics.served(target, 0, began, False)
+            self.visits.add(target, began)
         elif result.start == result.end or (method == "HEAD" and not compression):
             head = variant.heads.get(result.status) or await self._build_head(key, target, variant, result)
             request.response_prepared(target.status_for(result), head)
-            self._metrics.served(target, 0, began, False)
+            self.visits.add(target, began)
         elif source.size <= PAGE_MAX:
             await self._send_from_memory(request, key, target, variant, result, began)
-        elif variant.fits_in_memory and bodies.can_pin(source, compression):
-            with bodies.pinned(source, compression):
+        elif variant.fits_in_memory and self._bodies.can_pin(source, compression):
+            with self._bodies.pinned(source, compression):
                 await self._send_from_memory(request, key, target, variant, result, began)
                 await request.connection.writer.drained()
         elif compression:
@@ -268,7 +267,7 @@ class Pipeline:
         body, is_fetched = self._bodies.cached(variant.source, variant.compression), False
         if body is None:
             body, is_fetched = await self._bodies.load(variant.source, variant.compression)
-        status, start, end = result
+        status, start, end = result.status, result.start, result.end
         head = variant.heads.get(status) or await self._build_head(key, target, variant, result, len(body))
         if status == 206:
             lines = f"content-range: {content_range(result, len(body))}\r\ncontent-length: {end - start}\r\n"
@@ -280,9 +279,9 @@ class Pipeline:
         if is_fetched:
             self._metrics.fetched(began)
         elif request.method == "HEAD":
-            self._metrics.served(target, 0, began, False)
+            self.visits.add(target, began)
         else:
-            self._metrics.served(target, end - start if status == 206 else len(body), began, not start)
+            self.visits.add(target, began, end - start if status == 206 else len(body), not start)
 
     async def _send_stream(
         self, request: Exchange, target: PageTarget, variant: Variant, result: ConditionResult, began: float
@@ -290,13 +289,13 @@ class Pipeline:
         """Send a byte range of a large page from its local file, or while fetching it from a web server."""
         is_utf8 = await self._bodies.is_utf8(target.page, variant.representation.content_type)
         headers = response_headers(target, variant, result, is_utf8)
-        status, (_, start, end) = target.status_for(result), result
+        status, start, end = target.status_for(result), result.start, result.end
         if file := await self._bodies.file(variant.source, start, end):
             try:
                 request.response_file_range(status, headers, str(file), start, end)
             except FileNotFoundError:
                 raise replaced(variant.source.name) from None
-            self._metrics.served(target, end - start, began, not start)
+            self.visits.add(target, began, end - start, not start)
             return
         with self._bodies.streaming():
             reader = await self._bodies.open(variant.source, start, end)

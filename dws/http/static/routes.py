@@ -86,6 +86,8 @@ class PageTarget(Struct, gc=False):
         may_redirect: True if a gateway may send the client to a web server for this page.
         is_exact: True if the URL names one specific version of the page.
         variants: The variants selected so far, by the content encodings that the client accepts.
+        visits: The requests served since the last report, with their `sent_bytes`. `demand` counts those that
+            began at the first byte, so that a download in many ranges counts once for hot-page detection.
     """
 
     page: LocatedPage
@@ -99,6 +101,9 @@ class PageTarget(Struct, gc=False):
     may_redirect: bool = False
     is_exact: bool = False
     variants: dict[tuple[str, ...], Variant] = {}
+    visits: int = 0
+    sent_bytes: int = 0
+    demand: int = 0
 
     def status_for(self, result: ConditionResult) -> int:
         """Return the response's status, given the outcome of the request's conditions."""

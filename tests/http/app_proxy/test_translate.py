@@ -7,7 +7,7 @@ from urllib.parse import unquote
 import pytest
 
 from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
-from dws.httpd.headers import HeaderFields
+from dws.httpd.request_fields import HeaderFields
 from dws.httpd.trusted_proxies import TrustedProxies
 
 

@@ -6,12 +6,11 @@ import pytest
 from blake3 import blake3
 from hypothesis import example, given
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from dws.http.content.conditional import (
     ConditionResult,
     Representation,
-    RequestConditions,
     etag_matches_page,
     evaluate_conditions,
     http_date,
@@ -23,6 +22,7 @@ from dws.http.content.conditional import (
     representation_of,
     with_charset,
 )
+from dws.httpd.request_fields import NO_FIELDS, KnownFields, known_fields
 from dws.messages import Record
 from dws.names import make_version
 
@@ -48,7 +48,13 @@ def shown_as(page: Record, is_utf8: bool, encoding: str = "", size: int | None =
 SHOWN = shown_as(record(), is_utf8=True)
 HEX = record().digest.hex()
 TAG = f'"{HEX}"'
-ANYHOW = RequestConditions()
+ANYHOW = NO_FIELDS
+
+
+def sent(**fields: str) -> KnownFields:
+    return known_fields({name.replace("_", "-"): value for name, value in fields.items()})
+
+
 LARGE = record("/a.html", "text/html", 5_000)
 
 
@@ -80,7 +86,7 @@ LARGE = record("/a.html", "text/html", 5_000)
     ],
 )
 def test_range(field: str, expected: tuple[int, int, int]) -> None:
-    assert evaluate_conditions(SHOWN, RequestConditions(range=field), "GET") == expected
+    assert evaluate_conditions(SHOWN, sent(range=field), "GET") == ConditionResult(*expected)
 
 
 @pytest.mark.parametrize(
@@ -88,9 +94,8 @@ def test_range(field: str, expected: tuple[int, int, int]) -> None:
     [("bytes=0-", 200), ("bytes=0-99", 200), ("bytes=-5", 200), ("bytes=-0", 416), ("bytes=1-", 416)],
 )
 def test_range_of_an_empty_page(field: str, status: int) -> None:
-    assert evaluate_conditions(
-        shown_as(record(size=0), True), RequestConditions(range=field), "GET"
-    ) == (status, 0, 0)
+    result = evaluate_conditions(shown_as(record(size=0), True), sent(range=field), "GET")
+    assert result == ConditionResult(status, 0, 0)
 
 
 PLACES = st.none() | st.integers(0, 20)
@@ -104,8 +109,8 @@ def test_a_range_is_the_bytes_that_it_names(size: int, first: int | None, last: 
     else:
         named = [at for at in places if first <= at and (last is None or at <= last)]
     field = f"bytes={'' if first is None else first}-{'' if last is None else last}"
-    status, start, end = evaluate_conditions(
-        shown_as(record(size=size), True), RequestConditions(range=field), "GET"
+    status, start, end = astuple(
+        evaluate_conditions(shown_as(record(size=size), True), sent(range=field), "GET")
     )
     if (first, last) == (None, None) or (first is not None and last is not None and last < first):
         assert (status, start, end) == (200, 0, size)
@@ -114,7 +119,7 @@ def test_a_range_is_the_bytes_that_it_names(size: int, first: int | None, last: 
 
 
 def test_head_has_no_range() -> None:
-    assert evaluate_conditions(SHOWN, RequestConditions(range="bytes=1-2"), "HEAD") == (200, 0, 10)
+    assert evaluate_conditions(SHOWN, sent(range="bytes=1-2"), "HEAD") == ConditionResult(200, 0, 10)
 
 
 # -- conditions --------------------------------------------------------------------------------
@@ -123,51 +128,51 @@ def test_head_has_no_range() -> None:
 @pytest.mark.parametrize(
     ("asked", "status"),
     [
-        (RequestConditions(if_none_match=TAG), 304),
-        (RequestConditions(if_none_match="W/" + TAG), 304),
-        (RequestConditions(if_none_match=f'"x", {TAG}'), 304),
-        (RequestConditions(if_none_match="*"), 304),
-        (RequestConditions(if_none_match='"x"'), 200),
-        (RequestConditions(if_none_match=f'"{HEX}-br"'), 200),
-        (RequestConditions(if_modified_since=DATE), 304),
-        (RequestConditions(if_modified_since=AFTER), 304),
-        (RequestConditions(if_modified_since=BEFORE), 200),
+        (sent(if_none_match=TAG), 304),
+        (sent(if_none_match="W/" + TAG), 304),
+        (sent(if_none_match=f'"x", {TAG}'), 304),
+        (sent(if_none_match="*"), 304),
+        (sent(if_none_match='"x"'), 200),
+        (sent(if_none_match=f'"{HEX}-br"'), 200),
+        (sent(if_modified_since=DATE), 304),
+        (sent(if_modified_since=AFTER), 304),
+        (sent(if_modified_since=BEFORE), 200),
         # If-None-Match makes If-Modified-Since meaningless, either way
-        (RequestConditions(if_none_match='"x"', if_modified_since=DATE), 200),
-        (RequestConditions(if_none_match=TAG, if_modified_since=BEFORE), 304),
-        (RequestConditions(if_match=TAG), 200),
-        (RequestConditions(if_match="*"), 200),
-        (RequestConditions(if_match='"x"'), 412),
-        (RequestConditions(if_match="W/" + TAG), 412),
-        (RequestConditions(if_unmodified_since=DATE), 200),
-        (RequestConditions(if_unmodified_since=BEFORE), 412),
-        (RequestConditions(if_match=TAG, if_unmodified_since=BEFORE), 200),
+        (sent(if_none_match='"x"', if_modified_since=DATE), 200),
+        (sent(if_none_match=TAG, if_modified_since=BEFORE), 304),
+        (sent(if_match=TAG), 200),
+        (sent(if_match="*"), 200),
+        (sent(if_match='"x"'), 412),
+        (sent(if_match="W/" + TAG), 412),
+        (sent(if_unmodified_since=DATE), 200),
+        (sent(if_unmodified_since=BEFORE), 412),
+        (sent(if_match=TAG, if_unmodified_since=BEFORE), 200),
         # 412 comes before 304, and both before any range
-        (RequestConditions(if_match='"x"', if_none_match=TAG), 412),
-        (RequestConditions(if_match=TAG, if_none_match=TAG), 304),
-        (RequestConditions(range="bytes=99-", if_none_match=TAG), 304),
-        (RequestConditions(range="bytes=99-", if_match='"x"'), 412),
-        (RequestConditions(range="bytes=0-1", if_range=TAG), 206),
-        (RequestConditions(range="bytes=0-1", if_range='"x"'), 200),
-        (RequestConditions(range="bytes=0-1", if_range="W/" + TAG), 200),
-        (RequestConditions(range="bytes=0-1", if_range=f'"{HEX}-br"'), 200),
-        (RequestConditions(range="bytes=0-1", if_range=DATE), 206),
-        (RequestConditions(range="bytes=0-1", if_range=AFTER), 200),
-        (RequestConditions(range="bytes=99-", if_range='"x"'), 200),
-        (RequestConditions(if_range='"x"'), 200),
+        (sent(if_match='"x"', if_none_match=TAG), 412),
+        (sent(if_match=TAG, if_none_match=TAG), 304),
+        (sent(range="bytes=99-", if_none_match=TAG), 304),
+        (sent(range="bytes=99-", if_match='"x"'), 412),
+        (sent(range="bytes=0-1", if_range=TAG), 206),
+        (sent(range="bytes=0-1", if_range='"x"'), 200),
+        (sent(range="bytes=0-1", if_range="W/" + TAG), 200),
+        (sent(range="bytes=0-1", if_range=f'"{HEX}-br"'), 200),
+        (sent(range="bytes=0-1", if_range=DATE), 206),
+        (sent(range="bytes=0-1", if_range=AFTER), 200),
+        (sent(range="bytes=99-", if_range='"x"'), 200),
+        (sent(if_range='"x"'), 200),
     ],
 )
-def test_conditions(asked: RequestConditions, status: int) -> None:
+def test_conditions(asked: KnownFields, status: int) -> None:
     assert evaluate_conditions(SHOWN, asked, "GET").status == status
     assert evaluate_conditions(SHOWN, asked, "HEAD").status == (200 if status == 206 else status)
 
 
 @pytest.mark.parametrize("field", ["yesterday", "", "0", FOREVER, FOREVER.replace("1995", "9" * 20)])
 def test_what_is_no_date_is_no_condition(field: str) -> None:
-    assert evaluate_conditions(SHOWN, RequestConditions(if_modified_since=field), "GET").status == 200
-    assert evaluate_conditions(SHOWN, RequestConditions(if_unmodified_since=field), "GET").status == 200
+    assert evaluate_conditions(SHOWN, sent(if_modified_since=field), "GET").status == 200
+    assert evaluate_conditions(SHOWN, sent(if_unmodified_since=field), "GET").status == 200
     assert (
-        evaluate_conditions(SHOWN, RequestConditions(range="bytes=0-1", if_range=field), "GET").status == 200
+        evaluate_conditions(SHOWN, sent(range="bytes=0-1", if_range=field), "GET").status == 200
     )
 
 
@@ -284,7 +289,7 @@ def test_a_character_that_is_cut_in_two() -> None:
 # -- headers -------------------------------------------------------------------------------------------
 
 
-def headers_of(shown: Representation, asked: RequestConditions = ANYHOW, **more: bool) -> dict[str, str]:
+def headers_of(shown: Representation, asked: KnownFields = ANYHOW, **more: bool) -> dict[str, str]:
     found = page_headers(shown, evaluate_conditions(shown, asked, "GET"), **more)
     assert len(dict(found)) == len(found)
     return dict(found)
@@ -306,9 +311,9 @@ def test_headers_of_a_page() -> None:
 
 
 def test_headers_of_a_part() -> None:
-    part = headers_of(SHOWN, RequestConditions(range="bytes=2-4"))
+    part = headers_of(SHOWN, sent(range="bytes=2-4"))
     assert part == headers_of(SHOWN) | {"content-range": "bytes 2-4/10", "content-length": "3"}
-    assert headers_of(SHOWN, RequestConditions(range="bytes=10-"))["content-range"] == "bytes */10"
+    assert headers_of(SHOWN, sent(range="bytes=10-"))["content-range"] == "bytes */10"
 
 
 def test_an_encoded_page_is_another_representation() -> None:
@@ -325,8 +330,8 @@ def test_an_encoded_page_is_another_representation() -> None:
 
 def test_conditions_are_judged_before_a_page_is_compressed() -> None:
     shown = shown_as(LARGE, True, "zstd")
-    assert evaluate_conditions(shown, RequestConditions(if_none_match=f'"{HEX}-zstd"'), "GET").status == 304
-    assert evaluate_conditions(shown, RequestConditions(range="bytes=0-1"), "GET") == (200, 0, -1)
+    assert evaluate_conditions(shown, sent(if_none_match=f'"{HEX}-zstd"'), "GET").status == 304
+    assert evaluate_conditions(shown, sent(range="bytes=0-1"), "GET") == ConditionResult(200, 0, -1)
     assert "content-length" not in headers_of(shown)
 
 
@@ -334,18 +339,18 @@ def test_conditions_are_judged_before_a_page_is_compressed() -> None:
     "asked",
     [
         ANYHOW,
-        RequestConditions(if_none_match="*"),
-        RequestConditions(if_match='"x"'),
-        RequestConditions(range="bytes=1-"),
+        sent(if_none_match="*"),
+        sent(if_match='"x"'),
+        sent(range="bytes=1-"),
     ],
 )
-def test_each_answer_tells_that_there_are_encodings(asked: RequestConditions) -> None:
+def test_each_answer_tells_that_there_are_encodings(asked: KnownFields) -> None:
     assert headers_of(shown_as(LARGE, True), asked)["vary"] == "accept-encoding"
     assert "vary" not in headers_of(SHOWN, asked)
 
 
 def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
-    assert headers_of(shown_as(LARGE, True, "br"), RequestConditions(if_none_match="*")) == {
+    assert headers_of(shown_as(LARGE, True, "br"), sent(if_none_match="*")) == {
         "cache-control": "no-cache",
         "etag": f'"{HEX}-br"',
         "vary": "accept-encoding",

@@ -45,7 +45,7 @@ DECODERS = {"br": brotli.decompress, "zstd": zstandard.decompress, "gzip": gzip.
     ],
 )
 def test_wanted(field: str | None, expected: str) -> None:
-    assert accepted_encodings(field) == tuple(expected.split())
+    assert accepted_encodings(None if field is None else field.encode()) == tuple(expected.split())
 
 
 QUALITIES = st.dictionaries(st.sampled_from([*ENCODINGS, "identity", "*", "deflate"]), st.integers(0, 1000))
@@ -54,7 +54,7 @@ QUALITIES = st.dictionaries(st.sampled_from([*ENCODINGS, "identity", "*", "defla
 @given(QUALITIES)
 def test_wanted_is_what_the_rules_say(said: dict[str, int]) -> None:
     found = accepted_encodings(
-        ", ".join(f"{coding};q={quality / 1000:.3f}" for coding, quality in said.items())
+        ", ".join(f"{coding};q={quality / 1000:.3f}" for coding, quality in said.items()).encode()
     )
 
     def quality(encoding: str) -> int:

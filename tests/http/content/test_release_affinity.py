@@ -3,6 +3,7 @@
 import pytest
 
 from dws.http.content.release_affinity import cookie_for, releases_for, set_cookie, visitor_of
+from dws.httpd.request_fields import known_fields
 from dws.releases import Release, SiteState
 
 PAGE, PART = {"accept": "text/html,*/*"}, {"referer": "http://h/"}
@@ -23,7 +24,7 @@ def with_cookie(header: str) -> dict[str, str]:
 
 
 STATE = state_after(3)
-OF_2 = with_cookie(cookie_for(visitor_of(PAGE), "/", "/s", "", STATE.releases[1]))
+OF_2 = with_cookie(cookie_for(visitor_of(known_fields(PAGE)), "/", "/s", "", STATE.releases[1]))
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,7 @@ OF_2 = with_cookie(cookie_for(visitor_of(PAGE), "/", "/s", "", STATE.releases[1]
     ],
 )
 def test_the_order_of_releases(fields: dict[str, str], path: str, now: float, expected: list[int]) -> None:
-    releases = releases_for(visitor_of(fields), path, "/s", STATE, now)
+    releases = releases_for(visitor_of(known_fields(fields)), path, "/s", STATE, now)
     assert list(dict.fromkeys(each.number for each in releases)) == expected
 
 
@@ -53,7 +54,10 @@ def test_the_order_of_releases(fields: dict[str, str], path: str, now: float, ex
 def test_a_page_that_is_loading_at_the_first_deploy(
     fields: dict[str, str], now: float, expected: int
 ) -> None:
-    assert releases_for(visitor_of(fields), "/a.js", "/s", state_after(2), now)[0].number == expected
+    assert (
+        releases_for(visitor_of(known_fields(fields)), "/a.js", "/s", state_after(2), now)[0].number
+        == expected
+    )
 
 
 @pytest.mark.parametrize(("site", "root", "path"), [("/s", "", "/s"), ("/s", "/s", "/"), ("/ü;x", "", "/")])
