@@ -7,7 +7,6 @@ complete.
 
 import asyncio
 import logging
-from functools import cached_property
 from typing import Final, Protocol, Self
 
 from msgspec import Struct
@@ -57,7 +56,7 @@ class Channel(Protocol):
     def reset(self) -> None: ...
 
 
-class Exchange(Struct, eq=False, dict=True):
+class Exchange(Struct, eq=False):
     """One HTTP request and its response. Use it only on the event loop's thread.
 
     Attributes:
@@ -82,17 +81,19 @@ class Exchange(Struct, eq=False, dict=True):
     is_answered: bool = False
     stream: "Stream | None" = None
     unread: bytes | bytearray = b""
+    _headers: HeaderFields | None = None
     _is_broken: bool = False
     _arrived: asyncio.Event | None = None
 
-    @cached_property
+    @property
     def headers(self) -> HeaderFields:
         """All of the request's headers, decoded on first use."""
-        fields = header_fields(self._raw_fields)
-        if self.known.host is not None:
-            # An absolute URL in the request line replaces the Host header.
-            fields["host"] = text_of(self.known.host)
-        return fields
+        if self._headers is None:
+            self._headers = header_fields(self._raw_fields)
+            if self.known.host is not None:
+                # An absolute URL in the request line replaces the Host header.
+                self._headers["host"] = text_of(self.known.host)
+        return self._headers
 
     @property
     def scheme(self) -> str:

@@ -1,9 +1,9 @@
 """Write batching: decides which small pending uploads go into one batch, and when the batch starts.
 
-A batch costs the cluster little more than a single page. Two batches are kept in flight, each with half of
-the uploads, so that new uploads can be collected while others are being stored. The batcher briefly waits for
-clients that just got a reply and usually upload again at once; otherwise every other batch would be small. No
-upload waits long for another batch, which may be stalled by a server that hangs.
+A batch costs the cluster little more than a single page. Under a high load, two batches are kept in flight,
+each with half of the uploads, so that new uploads can be collected while others are being stored. The batcher
+briefly waits for clients that just got a reply and usually upload again at once; otherwise every other batch
+would be small. No upload waits long for another batch, which may be stalled by a server that hangs.
 """
 
 from collections import deque
@@ -17,6 +17,8 @@ from dws.limits import BATCH_MAX_PAGES, DIRECT_MAX_BYTES, MIB
 Upload = TypeVar("Upload")
 
 _BATCHES_IN_FLIGHT: Final = 2
+#: Fewer uploads are not divided, because a second batch costs as much CPU time as a dozen small pages.
+SPLIT_MIN_UPLOADS: Final = 24
 #: The longest time that an upload waits for an earlier batch to finish.
 STALLED_WAIT_S: Final = 0.1
 #: The longest time to wait for the next upload of a client that just got its reply.
@@ -94,5 +96,6 @@ class PutBatcher(Generic[Upload]):
 
     @property
     def _target_size(self) -> int:
-        """The batch size that divides all running, queued and expected uploads evenly among the batches."""
-        return -(-(self._uploads + len(self._waiting) + self._expected) // _BATCHES_IN_FLIGHT)
+        """An even share of all running, queued and expected uploads, or all of them if they are few."""
+        total = self._uploads + len(self._waiting) + self._expected
+        return total if total < SPLIT_MIN_UPLOADS else -(-total // _BATCHES_IN_FLIGHT)

@@ -52,6 +52,8 @@ from dws.messages import (
 from tests.client.download_by_hand import Library, near
 from tests.client.upload_by_hand import BACKUP, PRIMARY, VERSION, item
 
+pytestmark = pytest.mark.usefixtures("eager_split")
+
 
 class Store(Library):
     """Takes puts too. It has no room for /full, and has /same already. mute: requests that get no answer."""

@@ -11,6 +11,7 @@ def offer(joining: PutBatcher[str], *pages: str, now: float = 0.0) -> None:
         joining.offer([page[:2]], 1, page, now)
 
 
+@pytest.mark.usefixtures("eager_split")
 def test_who_comes_while_two_batches_are_under_way_goes_with_the_next() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a", "/b")
@@ -25,6 +26,7 @@ def test_who_comes_while_two_batches_are_under_way_goes_with_the_next() -> None:
     assert joining.take(9.0) == []
 
 
+@pytest.mark.usefixtures("eager_split")
 def test_each_of_two_batches_has_half_of_the_uploads() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a", "/b", "/c", "/d", "/e")
@@ -32,6 +34,7 @@ def test_each_of_two_batches_has_half_of_the_uploads() -> None:
     assert joining.take(0.0) == ["/d", "/e"]
 
 
+@pytest.mark.usefixtures("eager_split")
 def test_those_who_were_answered_are_waited_for_a_moment() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a", "/b", "/c", "/d")
@@ -49,6 +52,22 @@ def test_those_who_were_answered_are_waited_for_a_moment() -> None:
     assert joining.take(2.0 + REJOIN_WAIT_S) == ["/g"]
 
 
+@pytest.mark.parametrize(("uploads", "first_batch"), [(2, 2), (23, 23), (24, 12)])
+def test_only_many_uploads_are_divided(uploads: int, first_batch: int) -> None:
+    batcher: PutBatcher[int] = PutBatcher()
+    for number in range(uploads):
+        batcher.offer([f"/{number}"], 1, number, 0.0)
+    assert batcher.take(0.0) == list(range(first_batch))
+
+
+def test_an_upload_does_not_wait_for_the_only_running_batch() -> None:
+    batcher: PutBatcher[str] = PutBatcher()
+    offer(batcher, "/a", "/b")
+    assert batcher.take(0.0) == ["/a", "/b"]
+    offer(batcher, "/c", now=0.001)
+    assert batcher.take(0.001) == ["/c"]
+
+
 def test_who_uploads_alone_never_waits() -> None:
     joining: PutBatcher[str] = PutBatcher()
     for number in range(3):
@@ -57,6 +76,7 @@ def test_who_uploads_alone_never_waits() -> None:
         joining.ended(1, number + 0.5)
 
 
+@pytest.mark.usefixtures("eager_split")
 def test_batches_that_do_not_end_hold_nobody_up() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a", "/b")
@@ -68,6 +88,7 @@ def test_batches_that_do_not_end_hold_nobody_up() -> None:
     assert joining.take(5.0 + STALLED_WAIT_S) == ["/c"]
 
 
+@pytest.mark.usefixtures("eager_split")
 def test_a_page_is_in_a_batch_once_and_its_later_put_comes_later() -> None:
     joining: PutBatcher[str] = PutBatcher()
     offer(joining, "/a first", "/a second", "/b", "/c")
