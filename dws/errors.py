@@ -37,6 +37,10 @@ class NotFound(DwsError):
     code = "not-found"
 
 
+class NotConfigured(NotFound):
+    """The bucket, access key or domain does not exist."""
+
+
 class Unavailable(DwsError):
     """The page exists, but no live server holds a replica. The message names the last servers to hold it."""
 

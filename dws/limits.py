@@ -89,7 +89,7 @@ BALANCERS_MAX: Final = 16
 #: The longest cache lease. A hung lease holder, or a balancer restart, delays writes by this long.
 LEASE_MAX_S: Final = 1.0
 #: The maximum number of lease holders, as each adds two messages per commit. Others look up every page.
-HOLDERS_MAX: Final = 256
+HOLDERS_MAX: Final = 512
 #: The most changed pages in one cache invalidation. If more pages change, the holder drops its whole cache.
 HELD_MAX_NAMES: Final = 4_000
 #: The maximum number of app processes that a balancer reports.
@@ -112,11 +112,14 @@ KEEP_MAX_S: Final = 100 * 365 * 86_400
 TIME_MAX: Final = 253_402_300_799
 
 #: This release's protocol feature level. The first releases had 0. Level 1 added partial chunks in a Stage.
-LEVEL: Final = 2
+LEVEL: Final = 3
 #: The lowest feature level that stores a page's user metadata.
 EXTRA_LEVEL: Final = 2
 #: The lowest feature level that supports Assemble.
 SPANS_LEVEL: Final = 2
+#: The lowest feature level that stores buckets, access keys and domains, and the most of them in a cluster.
+CONFIG_LEVEL: Final = 3
+CONFIG_MAX_PAGES: Final = 30_000
 
 #: The default and the minimum memory budget for the cache of one HTTP or S3 process. Below the minimum, a
 #: large `_headers` file or a download's read-ahead would not fit.

@@ -190,13 +190,15 @@ class Hold(_Message, tag="hold"):
 
     This is a long poll: the balancer replies as soon as pages change, naming them, or after a short wait.
     `heard` confirms that the client has applied the previous reply. `serial` increases with each request. A
-    `lease_s` of 0 releases the lease.
+    `lease_s` of 0 releases the lease. A lease with `only_config` covers only buckets, access keys and
+    domains, so other writes do not wait for it.
     """
 
     holder: Id
     serial: Count
     heard: Mark | None
     lease_s: Seconds
+    only_config: bool = False
 
 
 class Held(_Message, tag="held"):
@@ -238,11 +240,14 @@ class Located(_Message, tag="located"):
         Meta(max_length=LOCATE_MAX_NAMES),
     ]
     later: Annotated[list["Later"], Meta(max_length=LOCATE_MAX_NAMES)] = []
-    # The prefixes of private pages, for nodes that serve HTTP. Sent together with `servers`.
+    # For gateways of 0.1.0: `private_setting` and the private buckets. Sent together with `servers`.
     private: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] = []
     shown: Mark | None = None  # the balancer's position at this lookup; set only while cache leases exist
     # The metadata of each page that exists, in order. Empty unless the request set `with_records`.
     records: Annotated[list[Record], Meta(max_length=LOCATE_MAX_NAMES)] = []
+    config: U64 = 0  # the checksum of the buckets, access keys and domains; 0 if there are none
+    # The balancer's `private` setting. Sent together with `servers`, if it differs from `private`.
+    private_setting: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] | None = None
 
 
 class Later(_Message):
@@ -286,6 +291,7 @@ class Reserve(_Message, tag="reserve"):
     place: Place = ""  # the writer's location
     keep_s: Annotated[float, Meta(ge=0, le=KEEP_MAX_S)] = 0.0  # time to live after the commit; 0: no expiry
     origins: Origins = []
+    completes_upload: bool = False  # the page replaces the parts of a multipart upload
 
 
 class Reserved(_Message, tag="reserved"):
@@ -297,6 +303,7 @@ class Reserved(_Message, tag="reserved"):
         knows_ends: True if the balancer supports page expiry. Older ones ignore a requested expiry.
         absent: Indexes of pages that do not currently exist, or None if this is not reported.
         level: Which protocol features the balancer supports (see limits.LEVEL).
+        room_bytes: The size at which a page of unknown size exceeds its bucket's quota, or -1 for no limit.
     """
 
     epoch: Epoch
@@ -309,6 +316,7 @@ class Reserved(_Message, tag="reserved"):
     knows_ends: bool = False
     absent: Annotated[list[Count], Meta(max_length=BATCH_MAX_PAGES)] | None = None
     level: Count = 0
+    room_bytes: int = -1
 
 
 class Await(_Message, tag="await"):
@@ -446,6 +454,24 @@ class Because(_Message, tag="because"):
     version: Version
     chosen: Text
     choices: list[Choice]
+
+
+class Usage(_Message, tag="usage"):
+    """A request for the sizes of some top-level folders, named without slashes. `/` means top-level files."""
+
+    folders: Annotated[list[Name], Meta(max_length=LOCATE_MAX_NAMES)]
+
+
+class FolderUsage(_Message):
+    """What counts towards a bucket's quota: its pages and releases, and the parts of multipart uploads."""
+
+    size_bytes: Count = 0
+    pages: Count = 0
+    parts_bytes: Count = 0
+
+
+class UsageIs(_Message, tag="usage-is"):
+    folders: Annotated[list[FolderUsage], Meta(max_length=LOCATE_MAX_NAMES)]
 
 
 class Status(_Message, tag="status"):
@@ -1354,11 +1380,11 @@ class Beat(_Message, tag="beat", kw_only=True):
 
 ClientRequest = (
     Locate | Reserve | Await | Abort | Remove | List | Stat | Why | Status | NodeStats | Ping
-    | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold
+    | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
-    | Pong | Error | Rebalancing | AppsAre | Held
+    | Pong | Error | Rebalancing | AppsAre | Held | UsageIs
 )  # fmt: skip
 ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed
 ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply

@@ -27,7 +27,14 @@ RESERVED_PREFIX: Final = "/_dws/"
 #: Internal pages (S3 gateway records and app prefix reservations), which visitors cannot read or write.
 HIDDEN_PREFIX: Final = f"{RESERVED_PREFIX}s3/"
 RESERVATIONS_PREFIX: Final = f"{RESERVED_PREFIX}apps/"
-_INTERNAL_PREFIXES: Final = (HIDDEN_PREFIX, RESERVATIONS_PREFIX)
+#: The marker pages that let a bucket without settings exist while it is empty.
+S3_BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
+#: Buckets, access keys and domains; the audit log; and the time at which each access key was last used.
+CONFIG_PREFIX: Final = f"{RESERVED_PREFIX}config/"
+AUDIT_PREFIX: Final = f"{RESERVED_PREFIX}audit/"
+KEY_USE_PREFIX: Final = f"{RESERVED_PREFIX}key-use/"
+TENANCY_PREFIXES: Final = (CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
+INTERNAL_PREFIXES: Final = (HIDDEN_PREFIX, RESERVATIONS_PREFIX, *TENANCY_PREFIXES)
 #: The subfolder, allowed in any folder, that stores the pages of that site's releases.
 RELEASES_FOLDER: Final = "/_dws-releases/"
 #: The maximum folder depth of a site with releases. Each level adds one name to every lookup.
@@ -62,7 +69,7 @@ def name_error(name: str) -> str | None:
         return f"is {size:,} bytes long (limit: {NAME_MAX_BYTES:,})"
     if _CONTROL.search(name):
         return "contains a control character"
-    if is_below(name, RESERVED_PREFIX) and not name.startswith(_INTERNAL_PREFIXES):
+    if is_below(name, RESERVED_PREFIX) and not name.startswith(INTERNAL_PREFIXES):
         return f"{RESERVED_PREFIX} is reserved"
     if name == "/":
         return "must have at least one path segment"
@@ -92,7 +99,7 @@ def site_name_error(name: str) -> str | None:
     """Return why HTTP visitors may not request `name`, or None. Internal pages count as invalid here."""
     if is_in_releases(name):
         return f"is inside {RELEASES_FOLDER}, which is reserved"
-    return f"{RESERVED_PREFIX} is reserved" if name.startswith(_INTERNAL_PREFIXES) else name_error(name)
+    return f"{RESERVED_PREFIX} is reserved" if name.startswith(INTERNAL_PREFIXES) else name_error(name)
 
 
 def reservation_name(prefix: str) -> str:

@@ -4,6 +4,7 @@ from typing import Any, Final, get_args
 
 from dws import messages
 from dws.messages import (
+    ABSENT,
     Abort,
     AppBeat,
     AppHello,
@@ -45,10 +46,12 @@ from dws.messages import (
     Stored,
     Sums,
     Unstage,
+    Usage,
     Verify,
     Visits,
     Why,
 )
+from dws.names import AUDIT_PREFIX, TENANCY_PREFIXES
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -62,7 +65,7 @@ ROLES: Final = (*CLIENT_ROLES, NODE)
 #: The minimum role for each request type. Add every new request here, or nobody will be allowed to send it.
 TAKES: Final[dict[type[Any], str]] = {
     # to the balancer
-    Locate: READ, Apps: READ, List: READ, Stat: READ, Why: READ, Status: READ,
+    Locate: READ, Apps: READ, List: READ, Stat: READ, Why: READ, Status: READ, Usage: READ,
     Relay: READ,  # the leader checks the wrapped request separately
     Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE,
     Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN,
@@ -85,6 +88,25 @@ ALLOWED: Final[dict[str, frozenset[type[Any]]]] = {
     role: frozenset(kind for kind, required in TAKES.items() if ROLES.index(required) <= ROLES.index(role))
     for role in ROLES
 }
+
+
+def admin_only_page(message: object) -> str | None:
+    """Return a page that this write changes although only admins and nodes may, or None if there is none.
+
+    Other writers may add entries to the audit log, but cannot replace or remove any.
+    """
+    if type(message) is Reserve:
+        names = [
+            it.name for it in message.pages if it.condition != ABSENT or not it.name.startswith(AUDIT_PREFIX)
+        ]
+    elif type(message) is Commit:
+        # A rebuild of the catalog would adopt a page that was only written to a web server.
+        names = [page.name for page in message.pages if not page.name.startswith(AUDIT_PREFIX)]
+    elif type(message) is Remove:
+        names = [page.name for page in message.pages]
+    else:
+        return None
+    return next((name for name in names if name.startswith(TENANCY_PREFIXES)), None)
 
 
 def requests() -> set[type[Any]]:

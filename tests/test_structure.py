@@ -40,7 +40,7 @@ PURE_IN_SHELLS = (
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
-    ("stores",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
+    ("stores", "tenancy"), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor"), ("http", "apps"),
     ("s3",), ("cli",),
 )  # fmt: skip

@@ -15,8 +15,8 @@ from dws.auth.keys import ClientKey, ClusterKeys, RotatingKey, Secret
 from dws.errors import ConfigError, NotAllowed
 from dws.key_refusals import KeyRefusals, Reason
 from dws.messages import Error
-from dws.roles import ALLOWED, NODE, ROLES, TAKES
-from patterns.zeromq.curve import Secure, listen
+from dws.roles import ADMIN, ALLOWED, NODE, ROLES, TAKES, admin_only_page
+from patterns.zeromq.curve import KeyPair, Secure, listen
 
 _log = logging.getLogger("dws.keys")
 
@@ -82,7 +82,14 @@ class Keyring:
         """Return a permission error reply if the key of `user` does not allow this request, otherwise None.
         """
         if type(message) in self._allowed.get(user, ()):
-            return None
+            if (
+                user == NODE
+                or (page := admin_only_page(message)) is None
+                or self._roles[user.encode()] == ADMIN
+            ):
+                return None
+            text = f"permission denied: changing {page} requires the admin role, but your key is for write"
+            return Error(NotAllowed.code, text)
         role = self._roles.get(user.encode())
         required = TAKES[type(message)]
         if role is None:
@@ -95,6 +102,11 @@ class Keyring:
         """Return the cluster secrets that have not expired, which are used to verify access tokens."""
         self.refresh()
         return self._valid
+
+    @property
+    def identity(self) -> KeyPair:
+        """The cluster's key pair, which a rotation does not change."""
+        return self._keys.identity
 
     def _node_key(self) -> ClientKey:
         """Return the key with which this node currently authenticates to other nodes."""

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from dws.auth.keys import Secret
 from dws.errors import ConfigError
-from dws.names import is_below
+from dws.tenancy.records import BadToken, Grant
 
 #: Enough for about 30 prefixes. HTTP servers and proxies accept at least 8 KiB of request headers.
 TOKEN_MAX_CHARS: Final = 4096
@@ -22,24 +22,6 @@ TOKEN_MAX_CHARS: Final = 4096
 _ALGORITHM: Final = "HS256"
 #: A Unix timestamp, up to the year 9999.
 _Time = Annotated[float, Meta(ge=0, lt=253_402_300_800)]
-
-
-class BadToken(Exception):
-    """An access token is invalid. The message is a predicate, such as "has expired", without a subject."""
-
-
-class Grant(Struct, frozen=True):
-    """A token's permissions and its expiry (`until`, a Unix timestamp). Write access implies read access."""
-
-    write: tuple[str, ...]
-    read: tuple[str, ...]
-    until: float
-
-    def may_write(self, name: str) -> bool:
-        return any(is_below(name, prefix) for prefix in self.write)
-
-    def may_read(self, name: str) -> bool:
-        return self.may_write(name) or any(is_below(name, prefix) for prefix in self.read)
 
 
 class _Claims(Struct, frozen=True):

@@ -46,6 +46,7 @@ from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair, SecondLook
 from dws.balancer.replication.under_replicated import HotPages
 from dws.balancer.requests.batches import Batches
+from dws.balancer.requests.config_gate import config_refusal
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.leases import Leases
 from dws.balancer.requests.lookup import Lookup
@@ -88,6 +89,8 @@ from dws.messages import (
     Status,
     Stored,
     SumsAre,
+    Usage,
+    UsageIs,
     Welcome,
     Why,
 )
@@ -207,6 +210,11 @@ class Balancer:
             return [Answer(token, self.members.behind)]
         match message:
             case Reserve():
+                servers = self.members.by_id.values()
+                if refusal := config_refusal(
+                    message.pages, self.catalog, servers, lambda: self.standing()[0]
+                ):
+                    return [Answer(token, refusal)]
                 return self.batches.reserve(token, message, now)
             case Await():
                 return self.batches.await_(token, message, now)
@@ -224,6 +232,8 @@ class Balancer:
                 return listed
             case Stat():
                 return [Answer(token, self.report.stat(message))]
+            case Usage():
+                return [Answer(token, UsageIs([*map(self.catalog.tenants.usage_of, message.folders)]))]
             case Why():
                 return [Answer(token, self.report.why(message, now))]
             case Status():

@@ -22,7 +22,7 @@ MEANINGS: Final = {
     OK: "success",
     FAILED: "general failure, or broken pipe",
     USAGE: "invalid arguments, settings or page names; nothing was sent",
-    NOT_FOUND: "page not found",
+    NOT_FOUND: "page, bucket, access key or domain not found",
     UNREACHABLE: "cluster unreachable, timed out, or outcome unknown",
     CONFLICT: "precondition failed, or checksum mismatch",
     NOT_ALLOWED: "the key is missing, invalid, or lacks permission",
@@ -49,6 +49,7 @@ _CODES: Final[dict[type[BaseException], int]] = {
 
 _HINTS: Final[dict[type[BaseException], str]] = {
     errors.NotFound: "run `dws ls` to list the pages",
+    errors.NotConfigured: "",
     errors.Unreachable: "set the balancer's address with -b or DWS_BALANCER",
     errors.GatewayUnreachable: "once it responds, run `dws releases` to see which release is active",
     errors.OutcomeUnknown: "it is safe to run the same command again",

@@ -37,11 +37,13 @@ NAMES_MAX: Final = 10_000
 class Lease:
     """A record of the page changes that the balancer has reported, which is complete for a set time.
 
-    `holder` identifies this process to the balancer: 16 random bytes, new at each start.
+    `holder` identifies this process to the balancer: 16 random bytes, new at each start. With `only_config`,
+    the lease covers only the cluster's buckets, access keys and domains.
     """
 
-    def __init__(self, holder: bytes) -> None:
+    def __init__(self, holder: bytes, only_config: bool = False) -> None:
         self._holder = holder
+        self._only_config = only_config
         self._serial = 0
         self._heard: Mark | None = None
         self._changed: OrderedDict[str, int] = OrderedDict()
@@ -106,7 +108,7 @@ class Lease:
     def _hold(self, lease_s: float) -> Hold:
         self._serial += 1
         self._is_wanted = lease_s > 0
-        return Hold(self._holder, self._serial, self._heard, lease_s)
+        return Hold(self._holder, self._serial, self._heard, lease_s, self._only_config)
 
     def _apply_invalidations(self, held: Held) -> None:
         if held.told != self._heard:

@@ -55,11 +55,13 @@ class Lookup(Struct, gc=False):
         pages: The pages that exist, by name.
         shown: The number of the last catalog change that the snapshot includes. A cache compares it with the
             changes that the balancer reports later. The balancer omits it while no client caches lookups.
+        config: The checksum of the cluster's buckets, access keys and domains at that moment.
     """
 
     names: tuple[str, ...]
     pages: dict[str, LocatedPage]
     shown: Mark | None
+    config: int = 0
 
     def version(self, name: str) -> int:
         """Return the version of a page, or 0 if it does not exist."""

@@ -63,10 +63,8 @@ class Directory:
         self.servers: dict[int, ServerRef] = {}
         self.nearness: dict[int, int] = {}
         """How close each server is to this client (higher is closer). Empty if `place` is not set."""
-        self.private: tuple[str, ...] | None = None
-        """The prefixes of pages that HTTP clients need a token to read, or None before the first lookup."""
-        self.private_generation = 0
-        """The number of times that `private` has changed."""
+        self.private: tuple[str, ...] = ()
+        """The balancer's `private` setting: the prefixes of pages that HTTP clients need a token to read."""
         self._penalties: dict[int, _Penalty] = {}
         self._lines: dict[int, Line] = {}
         self._lines_up: dict[int, Line] = {}
@@ -101,12 +99,11 @@ class Directory:
             self.servers = {server.number: server for server in (*kept, *located.servers)}
             if self.place:
                 self.nearness = {each.number: nearness(each.place, self.place) for each in located.servers}
-            private = tuple(located.private)
             if self.locations is not None:
                 self.locations.nearness = self.nearness
-            if self.private not in (None, private):
-                self.private_generation += 1
-            self.private = private
+            self.private = tuple(
+                located.private if located.private_setting is None else located.private_setting
+            )
 
     def penalize(self, server: int, now: float) -> None:
         last = self._penalties.get(server)

@@ -5,6 +5,7 @@ from itertools import islice
 
 from dws.limits import ASSEMBLE_MAX_PARTS, INLINE_MAX_BYTES
 from dws.messages import Assembled, AssemblePart, Span
+from dws.temporary_pages import MULTIPART_PARTS
 
 
 class SpanSource:
@@ -15,6 +16,11 @@ class SpanSource:
     def __init__(self, spans: Sequence[Span]) -> None:
         self.spans = tuple(spans)
         self.size = sum(span.size for span in spans)
+
+    @property
+    def has_parts(self) -> bool:
+        """True if the page is made of the parts of a multipart upload."""
+        return all(span.name.startswith(MULTIPART_PARTS) for span in self.spans)
 
     @property
     def origin(self) -> tuple[str, int] | None:

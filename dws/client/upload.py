@@ -135,6 +135,7 @@ class PutBatch(BatchOperation):
         request = self._reserve = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,
             self.directory.place, self._keep_s, [each.origin for each in self._span_sources if each.origin],
+            any(each.has_parts for each in self._span_sources),
         )  # fmt: skip
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
 
@@ -308,6 +309,11 @@ class PutBatch(BatchOperation):
             if not outbox.acknowledged(serial, message.have):
                 self._committed = False
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
+            room_bytes = self._reserved.room_bytes if self._reserved is not None else -1
+            if 0 <= room_bytes < outbox.bytes_done:
+                room = f"the bucket of {self._items[0].name} has room for only {room_bytes:,} more bytes"
+                advice = "Remove files, or raise the quota with `dws bucket set`"
+                return self.give_up(Full(f"quota exceeded: {room}. {advice}"), now)
         return self._stage_more(now)
 
     def _assemble(self, outbox: Outbox, primary: ServerRef) -> list[Send]:

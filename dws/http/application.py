@@ -6,14 +6,13 @@ request:
 
 - Any method except GET and HEAD counts as a write. A cross-site write is refused, and in a cluster with keys
   a write requires a token for its path: `dws token --write /_dws/NAME`.
-- A read requires a token if the operator has made the path private. A route that must never be public calls
-  `self.permission.check_read(request, ["/_dws/"], path)` first.
+- A read requires a token if the operator has made the path private.
+- On one of the cluster's domains, no such route exists: every path belongs to the site.
 
 Raise HttpError to end a request with an error. Apps get no such write checks, even for cross-site forms.
 """
 
 import asyncio
-from contextlib import suppress
 from time import monotonic
 from typing import Final
 
@@ -22,14 +21,15 @@ import msgspec
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.auth.keyring import Keyring
 from dws.cache import Cache
-from dws.errors import DwsError
 from dws.http.app_proxy.reservations import AppReservations
 from dws.http.app_proxy.router import AppRouter
+from dws.http.auth.key_use import KeyUseLog
 from dws.http.auth.permission import Permission
 from dws.http.content import builtin_pages
 from dws.http.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
-from dws.http.content.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_reserved, normalize_path
+from dws.http.content.urls import HEALTH, HEALTH_PATHS, is_content, is_reserved, normalize_path
 from dws.http.deploys import DeployHandler
+from dws.http.sites.domains import host_of
 from dws.http.static.pipeline import READS, Pipeline
 from dws.http.uploads import UploadHandler
 from dws.httpd.access_log import AccessLog
@@ -43,9 +43,12 @@ from dws.releases import DEPLOY
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.leader_rpc import LeaderCalls
+from dws.tenancy.records import AccessKey
+from dws.tenancy.validation import could_be_domain
 
 _TICK_S: Final = 1.0
 _WRITES: Final = ("PUT", "DELETE")
+_ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
 
 
 class Application:
@@ -121,11 +124,14 @@ class Application:
             loop, self.calls, self.balancer, self._own_hosts, self._reservations.reserve, self.proxies
         )
         self.start(loop)
+        self.permission.config = lambda: self.pipeline.watch.config
+        self.permission.on_key_use = KeyUseLog(AsyncClient(self.runner)).note
         self._tick()
 
     def ending(self) -> None:
         """Begin a graceful shutdown. Called before the server waits for responses to finish."""
         self.pipeline.lease.release()
+        self.pipeline.watch.release()
         self.apps.ending()
         self._uploads.ending()
 
@@ -141,16 +147,8 @@ class Application:
         self.pipeline.visits.flush()
         self.tick(now)
         self.apps.tick(now)
-        if self.apps:
-            run_eagerly(self._learn_private())
         self._check_key_mismatch()
         self._timer = self._loop.call_later(_TICK_S, self._tick)
-
-    async def _learn_private(self) -> None:
-        """Keep the list of private prefixes current for requests to apps, which look up no page."""
-        with suppress(DwsError):
-            # A request that needs the list repeats the lookup and reports the error.
-            await self.pipeline.lookups.learn_private()
 
     def _check_key_mismatch(self) -> None:
         if self.calls.expired != self._expired:
@@ -162,7 +160,7 @@ class Application:
     def begin(self, request: Exchange, _: Exchange) -> bool:
         """Pass a read of site content to the pipeline, without a task. Return False for other requests."""
         path = normalize_path(request.path)
-        if request.method in READS and self.apps.are_known and _is_content(path):
+        if request.method in READS and self.apps.are_known and is_content(path):
             run_eagerly(self.pipeline.serve(request, path))
             return True
         return False
@@ -176,44 +174,60 @@ class Application:
             self.pipeline.send_failure(request, error)
 
     async def _route(self, request: Exchange, path: str) -> None:
-        method = request.method
-        if _is_content(path) and not self.apps.are_known:
+        """Pass on any request that `begin` did not take, and check who may make it."""
+        method, pipeline = request.method, self.pipeline
+        if path not in HEALTH_PATHS:
+            await pipeline.update_config(request, path)
+        elif could_be_domain(host_of(request.known)):
+            # A health check must get its answer even if the cluster has never been reached.
+            await pipeline.watch.recent()
+        root, _, domain = pipeline.site_of(request)
+        is_for_site = domain is not None or is_content(path)
+        if is_for_site and not self.apps.are_known:
             # Otherwise an app's data could be served, and a PUT to an app would become a page.
             await self.apps.refresh()
-        if (method in READS and _is_content(path)) or self._is_for_app(request, path):
-            await self.pipeline.serve(request, path)
+        if (
+            (method in READS and is_for_site)
+            or (domain and domain.redirect_to)
+            or self._is_for_app(request, path)
+        ):
+            await pipeline.serve(request, path)
         elif method == "OPTIONS":
             request.response_empty(204, PREFLIGHT)
+        elif domain is not None:
+            text = "a domain is read-only; send uploads and deploys to the gateway's own address\n"
+            request.response_str(405, [*TEXT_HEADERS, _ONLY_READS], text)
         elif is_reserved(path):
-            await self._authorize(request, path)
+            key = await self._authorize(request, path)
             if not await self.handle_reserved(path, request):
-                await self._shared_route(request, path)
+                await self._shared_route(request, path, key)
         elif method in _WRITES:
-            await self._uploads.handle(request, self.pipeline.root_of(request) + path)
+            await self._uploads.handle(request, root + path)
         else:
             request.response_str(405, [*TEXT_HEADERS, ALLOW], f"method {method[:20]} is not allowed\n")
 
     def _is_for_app(self, request: Exchange, path: str) -> bool:
         """Return True if the path is below an app's prefix, or only the app at `/` can handle the method."""
-        if not self.apps or is_reserved(path):
+        if not self.apps:
             return False
-        root, is_for_pages = self.pipeline.root_of(request), request.method in (*_WRITES, "OPTIONS")
+        root, _, domain = self.pipeline.site_of(request)
+        if domain is None and is_reserved(path):
+            return False
+        # A domain accepts no uploads, so its root app gets those methods too.
+        is_for_pages = domain is None and request.method in (*_WRITES, "OPTIONS")
         return bool(self.apps.route(root, path) or (not is_for_pages and self.apps.root_route(root, path)))
 
-    async def _authorize(self, request: Exchange, path: str) -> None:
-        """Raise HttpError unless the request is allowed. Runs before every route below /_dws/."""
+    async def _authorize(self, request: Exchange, path: str) -> AccessKey | None:
+        """Check a request for a route below /_dws/, or raise HttpError. Return a write's access key."""
         if path not in HEALTH_PATHS:
-            route = await self.pipeline.resolver.reserved(path, self.permission.has_keys)
-            self.pipeline.authorize(request, route)
-        if request.method not in READS:
-            self.permission.check_write(request, path)
+            self.pipeline.authorize(request, await self.pipeline.resolver.reserved(path))
+        return self.permission.check_write(request, path) if request.method not in READS else None
 
-    async def _shared_route(self, request: Exchange, path: str) -> None:
+    async def _shared_route(self, request: Exchange, path: str, key: AccessKey | None) -> None:
         if request.method in ("POST", "PUT") and path.startswith(f"{DEPLOY}/") and path.endswith("/"):
-            await self._deploys.handle(request, path)
+            await self._deploys.handle(request, path, key.name if key else "")
         elif request.method not in READS:
-            allow = ("allow", "GET, HEAD, OPTIONS")
-            request.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} is read-only\n")
+            request.response_str(405, [*TEXT_HEADERS, _ONLY_READS], f"{path[:200]} is read-only\n")
         elif path == HEALTH and (reason := await self.health_error()):
             body = {"status": "unhealthy", "server": self.name, "reason": reason}
             request.response_bytes(503, [*JSON_HEADERS, builtin_pages.RETRY_AFTER], msgspec.json.encode(body))
@@ -225,8 +239,3 @@ class Application:
             request.response_str(503, [*TEXT_HEADERS, builtin_pages.RETRY_AFTER], f"{reason}\n")
         else:
             request.response_str(200, TEXT_HEADERS, "ok\n")
-
-
-def _is_content(path: str) -> bool:
-    """Return True if the path can name a page: it belongs to a site, or is a version URL."""
-    return not is_reserved(path) or path.startswith(VERSIONS)

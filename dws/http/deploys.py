@@ -40,7 +40,8 @@ class DeployHandler:
         self._requests = SharedBudget(_REQUESTS_MAX, busy)
         self._collected_bytes = SharedBudget(64 * MIB, busy)
 
-    async def handle(self, request: Exchange, path: str) -> None:
+    async def handle(self, request: Exchange, path: str, key_name: str = "") -> None:
+        """Run one step of a deploy. `key_name` names the access key that authorized the request, if any."""
         reader = BodyReader(request, -1, BodyLimits())
         try:
             site = checked_site(path.removeprefix(DEPLOY))

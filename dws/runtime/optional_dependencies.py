@@ -18,8 +18,8 @@ def is_installed() -> bool:
 
 
 def has_tokens() -> bool:
-    """Return True if PyJWT, which access tokens need, is installed. Older installations may lack it."""
-    return importlib.util.find_spec("jwt") is not None
+    """Return True if the packages for tokens and access keys are installed. Older installations lack them."""
+    return all(importlib.util.find_spec(name) is not None for name in ("jwt", "nacl"))
 
 
 def has_s3() -> bool:

@@ -16,7 +16,7 @@ from msgspec import Struct
 from dws.auth.keys import Secret
 from dws.errors import ConfigError
 from dws.s3.errors import S3Error
-from dws.s3.names import is_bucket
+from dws.tenancy.validation import is_bucket
 
 #: A wildcard for all buckets. It is not a valid bucket name.
 EVERY_BUCKET: Final = "."

@@ -1,11 +1,12 @@
 """S3 bucket operations. A bucket is a top-level folder; a hidden marker page lets it exist while empty."""
 
 from dws.s3.errors import S3Error
-from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket, is_bucket
+from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
 from dws.s3.request import S3Request
 from dws.s3.responses import OWNER, respond_xml
 from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
+from dws.tenancy.validation import is_bucket
 
 
 async def list_buckets(storage: Storage, request: S3Request) -> None:

@@ -11,9 +11,9 @@ from typing import Final
 
 from dws.addresses import host_name
 from dws.s3.errors import S3Error
-from dws.s3.names import is_dns_bucket
 from dws.s3.request import S3Request
 from dws.s3.storage import Storage
+from dws.tenancy.validation import is_dns_bucket
 
 USE_PATH_STYLE: Final = (
     "virtual-hosted-style requests are not supported: configure the client for path-style addressing"

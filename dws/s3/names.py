@@ -5,26 +5,17 @@ marker does, so a space is appended if the last segment is empty or all spaces: 
 which sorts first in its folder. Internal pages are stored under HIDDEN_PREFIX, outside all buckets.
 """
 
-import re
 from typing import Final
 
 from dws.limits import NAME_MAX_BYTES
-from dws.names import HIDDEN_PREFIX, site_name_error
+from dws.names import S3_BUCKETS, site_name_error
 from dws.s3.errors import S3Error
 from dws.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
+from dws.tenancy.validation import NEW_BUCKET_RULE, is_bucket, is_dns_bucket
 
-BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
+BUCKETS: Final = S3_BUCKETS
 UPLOADS: Final = MULTIPART_UPLOADS
 PARTS: Final = MULTIPART_PARTS
-
-_BUCKET_MAX_BYTES: Final = 255
-_NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
-
-
-def is_bucket(bucket: str) -> bool:
-    """Return True if dws accepts this bucket name: any top-level folder name, even if AWS would reject it."""
-    is_folder = "/" not in bucket and not site_name_error(f"/{bucket}")
-    return is_folder and len(bucket.encode()) <= _BUCKET_MAX_BYTES
 
 
 def check_bucket(bucket: str) -> None:
@@ -32,15 +23,9 @@ def check_bucket(bucket: str) -> None:
         raise S3Error("InvalidBucketName", f"invalid bucket name {bucket[:80]!r}")
 
 
-def is_dns_bucket(bucket: str) -> bool:
-    """Return True if a bucket name follows AWS's naming rules, so that clients may put it in a host name."""
-    return _NEW_BUCKET.fullmatch(bucket) is not None
-
-
 def check_new_bucket(bucket: str) -> None:
     if not is_dns_bucket(bucket):
-        rule = "3 to 63 lowercase letters and digits, with hyphens or single dots between them"
-        raise S3Error("InvalidBucketName", f"the name of a new bucket must have {rule}")
+        raise S3Error("InvalidBucketName", f"the name of a new bucket must have {NEW_BUCKET_RULE}")
 
 
 def _unchecked_name(bucket: str, key: str) -> str:

@@ -18,6 +18,7 @@ from dws.sdk.arguments import (
     checked_place,
 )
 from dws.sdk.calls import ClientCalls, ClientState
+from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.dispatcher import Key, OnSilence, Result
@@ -72,7 +73,7 @@ def connect(
 
 
 def _blocking(
-    call: Callable[Concatenate[ClientCalls, _Arguments], Coroutine[Any, Any, Result]],
+    call: Callable[Concatenate[ConfigCalls, _Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate["Client", _Arguments], Result]:
     @wraps(call)
     def method(client: "Client", /, *arguments: _Arguments.args, **options: _Arguments.kwargs) -> Result:
@@ -103,7 +104,7 @@ class Client(ClientState):
     ) -> None:
         rng, place = random.Random(seed), checked_place(place)
         runner = Runner(balancer, context, rng, observer, on_silence, key, max_stale_s, place)
-        self._calls = ClientCalls(runner)
+        self._calls = ConfigCalls(runner)
         super().__init__(runner, timeout_s=timeout_s)
 
     def __enter__(self) -> "Client":
@@ -142,6 +143,19 @@ class Client(ClientState):
     why = _blocking(ClientCalls.why)
     node_stats = _blocking(ClientCalls.node_stats)
     ping = _blocking(ClientCalls.ping)
+    create_bucket = _blocking(ConfigCalls.create_bucket)
+    set_bucket = _blocking(ConfigCalls.set_bucket)
+    remove_bucket = _blocking(ConfigCalls.remove_bucket)
+    buckets = _blocking(ConfigCalls.buckets)
+    bucket = _blocking(ConfigCalls.bucket)
+    create_access_key = _blocking(ConfigCalls.create_access_key)
+    revoke_access_key = _blocking(ConfigCalls.revoke_access_key)
+    access_keys = _blocking(ConfigCalls.access_keys)
+    add_domain = _blocking(ConfigCalls.add_domain)
+    check_domain = _blocking(ConfigCalls.check_domain)
+    remove_domain = _blocking(ConfigCalls.remove_domain)
+    domains = _blocking(ConfigCalls.domains)
+    audit_log = _blocking(ConfigCalls.audit_log)
 
     def open(self, name: str) -> "OpenPage":
         """Open a page of any size as a binary stream, with its digests verified. Raises NotFound."""
@@ -154,7 +168,7 @@ class Client(ClientState):
             yield from listing.records
 
 
-def calls_of(client: Client) -> ClientCalls:
+def calls_of(client: Client) -> ConfigCalls:
     """Return the coroutine API behind a blocking client, so that code can be shared with the asyncio one."""
     return client._calls
 

@@ -241,7 +241,7 @@ def test_what_is_no_name_is_400(site: Site, target: str, method: str) -> None:
     status, headers, _ = site.ask(target, method)
     assert status == 400
     assert "location" not in headers
-    assert not site.balancer.located
+    assert {name for asked in site.balancer.located for name in asked.names} <= {"/_dws/config/"}
 
 
 @pytest.mark.parametrize(

@@ -38,8 +38,10 @@ class Fields(dict[str, str]):
 def status_of(method: str, keyring: Keyring | None = None, **fields: str) -> int:
     application = Careless("gateway", "", frozenset(), keyring)
     calls = Mock(directory=Directory())
-    calls.directory.private, calls.loop.time.return_value, application.apps = (), 0.0, Mock()
+    calls.loop.time.return_value = 0.0
+    application.apps = Mock()
     application.pipeline = Pipeline(calls, Mock(), "", Cache(0), Mock(), application.permission, Mock())
+    application.pipeline.watch.is_current = lambda: True
     request = Mock(method=method, path="/_dws/new", headers=Fields(host=HOST, **fields))
     asyncio.run(application.__rsgi__(request, request))
     [answer] = request.response_str.call_args_list

@@ -15,6 +15,7 @@ from itertools import islice
 from dws.balancer.metadata.entries import PageEntry, Pages, pack, regroup, unpack_head, unpack_page
 from dws.balancer.metadata.name_index import NameIndex
 from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup, PlacementGroups
+from dws.balancer.metadata.tenants import Tenants
 from dws.limits import MANIFEST_BUCKETS
 from dws.messages import Record
 from dws.names import RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
@@ -135,6 +136,7 @@ class Catalog:
         self.expiries = ExpiryIndex()
         self.reservations: set[str] = set()
         """The marker pages that reserve URL prefixes for apps. Kept here to avoid sorting all page names."""
+        self.tenants = Tenants()
         self.bytes_visible = 0
         self._order: NameIndex | None = None
         for record in records:
@@ -174,6 +176,7 @@ class Catalog:
         group = self.groups.of(record.copies, holders)
         self.packed[name] = pack(record, group.number, self.groups.add(name, record.size, group))
         self.bytes_visible += record.size
+        self.tenants.add(record)
         if name.startswith(RESERVATIONS_PREFIX):
             self.reservations.add(name)
         if record.expires:
@@ -194,6 +197,7 @@ class Catalog:
         for server in group.holders:
             self.inventories[server].strays[(name, version)] = now
         self.bytes_visible -= size
+        self.tenants.remove(name, version, size)
         if name in self.expiries.by_name:
             self.expiries.note(name, 0)
         return name
@@ -205,6 +209,11 @@ class Catalog:
             return None
         version, _, digest, _, _ = unpack_head(packed)
         return version, digest
+
+    def size_of(self, name: str) -> int:
+        """Return a page's size in bytes, or 0 if it does not exist."""
+        packed = self.packed.get(name)
+        return 0 if packed is None else int(unpack_head(packed)[1])
 
     def group_of(self, name: str) -> GroupKey | None:
         """Return the page's (requested replica count, servers), or None if the page does not exist."""
@@ -362,6 +371,10 @@ class Catalog:
             assert inventories[server].count == inventory.count
         self.groups.check()
         self.expiries.check()
+        tenants = Tenants()
+        for name, entry in self.pages.items():
+            tenants.add(entry.record(name))
+        assert vars(tenants) == vars(self.tenants)
         assert self.expiries.by_name == {name: e.expires for name, e in self.pages.items() if e.expires}
         if self._order is not None:
             self._order.check()

@@ -1,10 +1,11 @@
 """A batch (pages that are written or removed atomically), its state machine and request validation."""
 
 import itertools
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dws.errors import BadName, BadRequest, OverBound
 from dws.extras import is_extra
@@ -34,6 +35,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (OPEN, "client gone"): NEVER,
     (OPEN, "copies differ"): NEVER,
     (OPEN, "disks full"): NEVER,
+    (OPEN, "over quota"): NEVER,
     (DECIDING, "persisted"): VISIBLE,
     (DOOMED, "persisted"): CONFLICT,
 }
@@ -52,6 +54,10 @@ class Batch(Struct):
     skipped: list[PutPage] = []
     renewed: dict[str, Record] = {}  # skipped pages whose expiry time changes
     origins: list[tuple[str, int]] = []  # copied from the Reserve request
+    completes_upload: bool = False  # likewise
+    growth: Counter[str] = field(default_factory=Counter)  # top-level folder → bytes claimed of its quota
+    is_committing: bool = False  # True once `growth` counts as committed
+    quota_error: Error | None = None  # waits for the client's next poll
     is_awaited: bool = False
     targets: list[int] = []  # primary first
     state: str = OPEN

@@ -37,6 +37,7 @@ from dws.balancer.requests.batch import (
 )
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.placement import Placement
+from dws.balancer.requests.quotas import Quotas
 from dws.config import Config
 from dws.effects import Answer, Effect, Effects, Log
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
@@ -94,6 +95,7 @@ class Batches:
         self._head = head
         self._config = config
         self._outcome_of = outcome_of
+        self._quotas = Quotas(catalog, decisions)
         self._counter = 0
         self._batches: dict[bytes, Batch] = {}
         self._by_version: dict[int, Batch] = {}
@@ -137,7 +139,10 @@ class Batches:
         batch = Batch(
             request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
             keep_s=request.keep_s, skipped=[request.pages[index] for index in skip], origins=request.origins,
+            completes_upload=request.completes_upload,
         )  # fmt: skip
+        if error := self._quotas.check_upload(batch):
+            return error
         if pages:
             targets = self._placement.place(batch, set(request.avoid), now)
             if isinstance(targets, Error):
@@ -161,7 +166,7 @@ class Batches:
             if answered > batch.alive:
                 batch.alive = answered
                 batch.confirmations += 1
-        if batch.asked or batch.renewed or batch.full:
+        if batch.asked or batch.renewed or batch.full or batch.quota_error:
             self._review(batch, now)
         self._notify(batch)
         return self._collect()
@@ -306,6 +311,7 @@ class Batches:
         self._batches[batch.id] = batch
         self._by_version[batch.version] = batch
         self._names_bytes += batch.memory_bytes
+        self._quotas.claim(batch)
 
     def _review(self, batch: Batch, now: float) -> None:
         """Advance an open batch: request missing replicas, commit it if possible, and notify its clients."""
@@ -313,10 +319,7 @@ class Batches:
             return
         holders = self._placement.holders(batch)
         if batch.waiters and (error := self._placement.space_error(batch, holders)):
-            # A progress reply has no error code, so end the batch only when a poll can get the error.
-            self._effects += [Answer(token, error) for token, _, _ in batch.waiters]
-            batch.waiters, batch.text = [], error.text
-            self._end(batch, "disks full")
+            self._fail(batch, error, "disks full")
             return
         if len(holders) < batch.copies and batch.pages:
             self._placement.order_copies(batch, holders, self._decisions.durable, now)
@@ -324,6 +327,12 @@ class Batches:
         else:
             self._decide(batch, now)
             self._notify(batch)
+
+    def _fail(self, batch: Batch, error: Error, event: str) -> None:
+        """End a batch with an error reply. A progress reply has no error code, so a poll must be waiting."""
+        self._effects += [Answer(token, error) for token, _, _ in batch.waiters]
+        batch.waiters, batch.text = [], error.text
+        self._end(batch, event)
 
     def _decide(self, batch: Batch, now: float) -> None:
         failing = self._failing(batch.conditions, visible_only=False)
@@ -349,7 +358,11 @@ class Batches:
         if self._decisions.decided_since(batch.changes, batch.alive):
             self._request_confirmation(batch, now)
             return
-        self._submit(batch, expires, now)
+        batch.quota_error = self._quotas.commit(batch)
+        if batch.quota_error is None:
+            self._submit(batch, expires, now)
+        elif batch.waiters:
+            self._fail(batch, batch.quota_error, "over quota")
 
     def _renewed(self, batch: Batch, expires: int) -> dict[str, Record]:
         """Return updated records for the batch's pages whose content is unchanged but whose expiry is new."""
@@ -410,6 +423,7 @@ class Batches:
         del self._batches[batch.id]
         del self._by_version[batch.version]
         self._names_bytes -= batch.memory_bytes
+        self._quotas.release(batch)
         if batch.state != VISIBLE:
             self._remember(batch.id, outcome)
 
@@ -464,7 +478,7 @@ class Batches:
         absent = [index for index, page in enumerate(request.pages) if not self._catalog.visible(page.name)]
         return Reserved(
             self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
-            absent=absent, level=LEVEL,
+            absent=absent, level=LEVEL, room_bytes=self._quotas.room_bytes(batch),
         )  # fmt: skip
 
     def _outcome(self, batch: Batch) -> Outcome:
@@ -532,5 +546,6 @@ class Batches:
             assert batch.state in (OPEN, DECIDING, DOOMED)
             assert batch.state == OPEN or batch.after > self._decisions.durable
             assert max(batch.opened, batch.alive, batch.asked) <= self._decisions.handed
+        self._quotas.check(self._batches.values())
         opened = [batch.opened for batch in self._batches.values()]
         assert opened == sorted(opened)  # otherwise `decided` would discard history that the oldest needs

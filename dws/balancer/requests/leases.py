@@ -4,6 +4,9 @@ Changes (decisions) become visible in order. Each waits until every client that 
 reached the disk has acknowledged it, or that lease has expired. Later leases cause no wait, because the reply
 that grants them includes the change. Other components treat a waiting change as still being written. Leases
 granted before the balancer restarted are handled in request_router.py.
+
+A lease may cover only the cluster's configuration: its buckets, access keys and domains. No other change
+waits for such a lease, so every HTTP and S3 process can hold one without slowing writers down.
 """
 
 from collections import Counter, deque
@@ -16,6 +19,7 @@ from dws.effects import Answer, Effects
 from dws.errors import BadRequest, Refused
 from dws.limits import HELD_MAX_NAMES, HOLDERS_MAX
 from dws.messages import Error, Held, Hold, Mark
+from dws.names import CONFIG_PREFIX
 from dws.stores.interface import CatalogHead
 
 #: A lease renewal with no changes to report gets its reply on the first tick after this delay. That is before
@@ -40,6 +44,7 @@ class _Holder(Struct, eq=False):
     until: float = -inf
     barred_until: float = -inf
     poll: _Poll | None = None
+    only_config: bool = False
 
 
 class _PendingDecision(Struct):
@@ -60,6 +65,8 @@ class Leases:
         self._pending: deque[_PendingDecision] = deque()
         self._shown = head.decision
         self._states = 0
+        self._config_changed = head.decision
+        """The number of the last catalog change that may have changed the configuration."""
 
     def shown(self) -> Mark | None:
         """Return the catalog position by which clients detect stale cached lookups, or None if none caches.
@@ -77,7 +84,7 @@ class Leases:
         if hold.serial < holder.serial:
             return self._refuse(token, "lease request superseded by a newer request from the same holder")
         effects = self._reply(holder)
-        holder.serial = hold.serial
+        holder.serial, holder.only_config = hold.serial, hold.only_config
         if not hold.lease_s:
             holder.until, holder.confirmed = -inf, self._position().decision
         elif hold.heard is not None and hold.heard.start == self._start:
@@ -86,21 +93,26 @@ class Leases:
             text = "cache lease refused for now: this client did not acknowledge a page change in time"
             return effects + self._refuse(token, text)
         lease_s = min(hold.lease_s, self._lease_s)
-        can_wait = hold.heard == self._position() and holder.until - now > self._lease_s / 2
+        can_wait = not self._has_news(holder, hold.heard) and holder.until - now > self._lease_s / 2
         holder.until = max(holder.until, now + lease_s)
         holder.poll = _Poll(token, hold.heard, lease_s, now + RENEW_S)
         return effects if can_wait else effects + self._reply(holder)
 
     def persisted(self, number: int, names: list[str], now: float) -> Effects:
         """Notify caching clients that the next catalog change is on disk and may affect these pages."""
-        awaited = {holder: holder.until for holder in self._holders.values() if now < holder.until}
+        concerned = list(self._holders.values())
+        if any(name.startswith(CONFIG_PREFIX) for name in names):
+            self._config_changed = number
+        else:
+            concerned = [holder for holder in concerned if not holder.only_config]
+        awaited = {holder: holder.until for holder in concerned if now < holder.until}
         self._pending.append(_PendingDecision(number, names, awaited))
-        return self._reply_all()
+        return [effect for holder in concerned for effect in self._reply(holder)]
 
     def states_changed(self) -> Effects:
         """Notify caching clients that a web server's state has changed. No acknowledgement is awaited."""
         self._states += 1
-        return self._reply_all()
+        return [effect for holder in self._holders.values() for effect in self._reply(holder)]
 
     def due(self, now: float) -> int | None:
         """Pop the oldest catalog change that waits to become visible, and return its number. Return None if
@@ -131,19 +143,25 @@ class Leases:
     def _position(self) -> Mark:
         return Mark(self._start, self._shown + len(self._pending), self._states)
 
-    def _reply_all(self) -> Effects:
-        return [effect for holder in self._holders.values() for effect in self._reply(holder)]
+    def _has_news(self, holder: _Holder, heard: Mark | None) -> bool:
+        return self._changed_since(holder, heard) is None if holder.only_config else heard != self._position()
 
     def _reply(self, holder: _Holder) -> Effects:
         poll, holder.poll = holder.poll, None
         if poll is None:
             return []
-        return [Answer(poll.token, Held(self._position(), self._changed_since(poll.heard), poll.lease_s))]
+        names = self._changed_since(holder, poll.heard)
+        return [Answer(poll.token, Held(self._position(), names, poll.lease_s))]
 
-    def _changed_since(self, heard: Mark | None) -> list[str] | None:
+    def _changed_since(self, holder: _Holder, heard: Mark | None) -> list[str] | None:
         """Return the pages changed since a client's last notification, or None if any may have changed."""
         if heard is None or (heard.start, heard.states) != (self._start, self._states):
             return None
+        if heard.decision < self._config_changed:
+            # A bucket's settings affect all its pages, and a gateway of 0.1.0 would not know that.
+            return None
+        if holder.only_config:
+            return []
         news = [each.names for each in self._pending if each.number > heard.decision]
         if heard.decision < self._shown or sum(map(len, news)) > HELD_MAX_NAMES:
             return None
@@ -158,5 +176,5 @@ class Leases:
         client's long poll is left waiting while there is a change to notify it of."""
         position = self._position()
         assert [each.number for each in self._pending] == list(range(self._shown + 1, position.decision + 1))
-        assert all(each.poll is None or each.poll.heard == position for each in self._holders.values())
+        assert not any(it.poll and self._has_news(it, it.poll.heard) for it in self._holders.values())
         assert len(self._holders) <= HOLDERS_MAX

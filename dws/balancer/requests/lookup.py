@@ -20,10 +20,11 @@ from dws.balancer.members.policy import POLICIES, REASONS, gather
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import HEAD_BYTES, unpack_head
 from dws.config import Config
-from dws.limits import CHOICES_MAX
+from dws.limits import CHOICES_MAX, PRIVATE_MAX
 from dws.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
 from dws.names import normalize_prefix
 from dws.places import nearness
+from dws.tenancy.records import ROOT
 
 _RETRY_S: Final = 0.1
 #: How many more queued pages a server may have and still be preferred because the request already uses it.
@@ -72,6 +73,9 @@ class Lookup:
         # Only least-load may be overridden to save messages. Other policies are followed exactly.
         self._gathers = config.policy == "least-load"
         self._private = [normalize_prefix(prefix) for prefix in config.private]
+        self._closed = self._private
+        """The prefixes that a gateway of 0.1.0, which knows no buckets, must keep private."""
+        self._config_checksum = 0
         self._counters = counters
         self._rng = rng
         self._shown = shown
@@ -139,13 +143,33 @@ class Lookup:
             self.choices.note(request.names[last], found[last], holders, avoid, self._loads, now, penalties)
         self._counters["lookups"] += 1
         self._counters["names looked up"] += len(found)
-        reply = Located(self._epoch, self._members.table, None, found, later, shown=self._shown())
+        if (config := self._catalog.tenants.checksum) != self._config_checksum:
+            self._close_private_buckets()
+        reply = Located(
+            self._epoch, self._members.table, None, found, later, shown=self._shown(), config=config
+        )
         if request.table != reply.table:
-            reply.servers, reply.private = self._members.refs(), self._private
+            reply.servers, reply.private = self._members.refs(), self._closed
+            reply.private_setting = self._private if self._closed != self._private else None
         if request.with_records:
             entries, named = self._catalog.pages, zip(request.names, found, strict=True)
             reply.records = [entries[name].record(name) for name, page in named if page]
         return reply
+
+    def _close_private_buckets(self) -> None:
+        """Update the private prefixes for gateways of 0.1.0. If there are too many, close everything."""
+        tenants = self._catalog.tenants
+        self._config_checksum = tenants.checksum
+        buckets = [
+            ROOT if name == ROOT else f"/{name}/"
+            for name, it in tenants.buckets.items()
+            if it.public is False
+        ]
+        closed = self._private + buckets if len(self._private) + len(buckets) <= PRIVATE_MAX else [ROOT]
+        if closed != self._closed:
+            self._closed = closed
+            # Clients receive the prefixes together with the list of servers.
+            self._members.table += 1
 
     def states_changed(self) -> None:
         """Clear the cached lists of live servers and their distances, after a server may have changed."""

@@ -1,22 +1,20 @@
 """Token authorization for HTTP reads and writes, as pure functions.
 
-If the cluster has security keys, every write requires a token, and so does every read below a path prefix
-that the operator has made private. Without keys, all requests are allowed except reads of private pages,
+If the cluster has security keys, every write requires a token, and so does every read of a private bucket or
+of a prefix in the `private` setting. Without keys, all requests are allowed except reads of private pages,
 because no valid token exists. Names are page names or /_dws/ paths, decoded once and without dot segments.
 """
 
 import base64
 import shlex
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from msgspec import Struct
 
 from dws.names import is_below
-
-if TYPE_CHECKING:
-    from dws.auth.keys import Secret
-    from dws.auth.tokens import Grant
+from dws.tenancy.config import top_folder
+from dws.tenancy.records import AccessKey, BadToken, Grant
 
 _NAME_MAX_CHARS: Final = 200
 #: Browsers do not support Bearer. They prompt for a user name and password, and the token is the password.
@@ -31,52 +29,47 @@ class Refusal(Struct, frozen=True):
     challenges: tuple[tuple[str, str], ...] = ()
 
 
-def is_private(name: str, private: Iterable[str]) -> bool:
-    return any(is_below(name, prefix) for prefix in private)
+class Credential(Struct, frozen=True):
+    """What a valid token allows. `key` is its named access key, or None for a token from `dws token`."""
+
+    grant: Grant
+    key: AccessKey | None = None
+
+
+#: Returns the credential of a token, or raises BadToken.
+Verify = Callable[[str], Credential]
 
 
 def check_access(
-    writes: bool,
-    names: Sequence[str],
-    authorization: Sequence[str],
-    secrets: "Sequence[Secret] | None",
-    private: Sequence[str],
-    now: float,
-) -> Refusal | None:
-    """Return the reason to deny a request, or None if it is allowed.
+    writes: bool, protected: Sequence[str], authorization: Sequence[str], verify: Verify | None,
+    private: Sequence[str] = (),
+) -> Refusal | Credential:  # fmt: skip
+    """Return the reason to deny a request that needs a token, or else the credential that allows it.
 
     Args:
-        names: Every name that the request reads or writes.
+        protected: The names that the request reads or writes, and that need a token. There is at least one.
         authorization: The values of all its Authorization headers.
-        secrets: The valid signing secrets, or None if the cluster has no keys.
-        now: The current Unix time.
+        verify: The function that verifies a token, or None if the cluster has no keys.
+        private: The prefixes of the `private` setting, for the advice in an error message.
     """
-    if writes:
-        protected = list(names) if secrets is not None else []
-    else:
-        protected = [name for name in names if is_private(name, private)]
-    if not protected:
-        return None
-    if secrets is None:
+    if verify is None:
         return Refusal(
             403, f"{_printable(protected[0])} is private, and this server has no keys to verify access tokens"
         )
     if len(authorization) > 1:
         return _refused(400, "invalid_request", "the request has more than one Authorization header", writes)
-    token = _extract_token(authorization[0]) if authorization else ""
+    token = extract_token(authorization[0]) if authorization else ""
     if not token:
         return _token_required(writes, protected, private)
-    # Imported lazily, because clusters without keys never need it.
-    from dws.auth.tokens import BadToken, check
-
     try:
-        grant = check(token, secrets, now)
+        credential = verify(token)
     except BadToken as error:
         return _refused(401, "invalid_token", f"the token {error}", writes)
+    grant = credential.grant
     is_allowed = grant.may_write if writes else grant.may_read
     denied = next((name for name in protected if not is_allowed(name)), None)
     if denied is None:
-        return None
+        return credential
     text = f"the token does not grant access to {_printable(denied)}: {_describe_scope(grant, writes)}"
     return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)
 
@@ -86,7 +79,7 @@ def is_bearer(authorization: Sequence[str]) -> bool:
     return len(authorization) == 1 and authorization[0][:7].lower() == "bearer "
 
 
-def _extract_token(field: str) -> str:
+def extract_token(field: str) -> str:
     """Return the Bearer token, or the Basic password (the user name if that is empty), or "" if absent."""
     scheme, _, rest = field.strip().partition(" ")
     if scheme.lower() == "bearer":
@@ -107,6 +100,7 @@ def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) 
     else:
         what = "is private and requires a token"
         prefixes = [prefix for prefix in private if any(is_below(name, prefix) for name in names)]
+        prefixes = prefixes or [f"/{top_folder(names[0])}/" if names[0].count("/") > 1 else "/"]
     flags = " ".join(
         f"--{'write' if writes else 'read'} {shlex.quote(_printable(prefix))}" for prefix in prefixes
     )
@@ -127,7 +121,7 @@ def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
     return (("www-authenticate", bearer), *(() if writes else (_BASIC,)))
 
 
-def _describe_scope(grant: "Grant", writes: bool) -> str:
+def _describe_scope(grant: Grant, writes: bool) -> str:
     verb, prefixes = ("write", grant.write) if writes else ("read", (*grant.write, *grant.read))
     return f"it may {verb} " + (
         f"only below {', '.join(map(_printable, prefixes))}" if prefixes else "nothing"

@@ -1,16 +1,18 @@
 """Token and CSRF checks for HTTP requests. Each check raises HttpError if the request is denied."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Self
 
 from dws.auth.keyring import Keyring
 from dws.errors import ConfigError
 from dws.http.auth import access, csrf
-from dws.http.auth.access import Refusal
+from dws.http.auth.access import Credential, Refusal, Verify
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import TOKEN_PREFIX, AccessKey
 
 
 class HttpError(Exception):
@@ -37,37 +39,66 @@ class Permission:
     def __init__(self, keyring: Keyring | None = None, own_hosts: frozenset[str] = frozenset()) -> None:
         if keyring is not None and not has_tokens():
             raise ConfigError(how_to_install())
-        self._keyring = keyring
+        self.config: Callable[[], ClusterConfig] = ClusterConfig
+        """Returns the buckets, access keys and domains that requests are checked against."""
+        self.on_key_use: Callable[[AccessKey], None] = lambda key: None
+        self._verify = self._verifier(keyring) if keyring is not None else None
         self._own_hosts = own_hosts
 
     @property
     def has_keys(self) -> bool:
-        return self._keyring is not None
+        return self._verify is not None
 
-    def check_read(self, request: Exchange, private: Sequence[str], *names: str) -> None:
-        """Require a token with read access for each of `names` that is below a private prefix."""
-        if private:
-            self._check(False, request, private, names)
+    def check_read(self, request: Exchange, names: Sequence[str], host: str = "") -> None:
+        """Require a token that may read each private one of `names`. `host` is the request's domain."""
+        config = self.config()
+        if protected := [name for name in names if config.needs_token(name, host)]:
+            self._check(False, request, protected, config.private)
 
-    def check_write(self, request: Exchange, name: str) -> None:
-        """Raise HttpError for a cross-site write, or if a required write token is missing or invalid."""
-        if self._keyring is not None:
-            self._check(True, request, (), (name,))
+    def check_write(self, request: Exchange, name: str) -> AccessKey | None:
+        """Refuse a cross-site write, or one without a valid token. Return its named access key, if any."""
+        key = self._check(True, request, (name,)) if self.has_keys else None
         self.check_origin(request)
+        return key
 
-    def check_origin(self, request: Exchange) -> None:
+    def check_origin(self, request: Exchange, host: str = "") -> None:
         """Reject a cross-site request, which could abuse a browser's network access or cached password."""
-        if self._keyring is not None and access.is_bearer(authorization(request)):
+        if self.has_keys and access.is_bearer(authorization(request)):
             # Browsers never add a Bearer token automatically, so the sender really has the token.
             return
-        if reason := csrf.csrf_error(request.headers, self._own_hosts):
+        if reason := csrf.csrf_error(request.headers, self._own_hosts | {host} if host else self._own_hosts):
             raise HttpError(403, reason)
 
-    def _check(self, writes: bool, request: Exchange, private: Sequence[str], names: Sequence[str]) -> None:
-        secrets = None if self._keyring is None else self._keyring.secrets()
-        refusal = access.check_access(writes, names, authorization(request), secrets, private, time.time())
-        if refusal is not None:
-            raise HttpError.of(refusal)
+    def _check(
+        self, writes: bool, request: Exchange, names: Sequence[str], private: Sequence[str] = ()
+    ) -> AccessKey | None:
+        result = access.check_access(writes, names, authorization(request), self._verify, private)
+        if isinstance(result, Refusal):
+            raise HttpError.of(result)
+        if result.key is not None:
+            self.on_key_use(result.key)
+        return result.key
+
+    def _verifier(self, keyring: Keyring) -> Verify:
+        # Imported lazily, because clusters without keys never need these packages.
+        from dws.auth import tokens
+        from dws.auth.access_keys import AccessKeyChecker
+
+        checker = AccessKeyChecker(keyring.identity)
+
+        def verify(token: str) -> Credential:
+            if not token.startswith(TOKEN_PREFIX):
+                return Credential(tokens.check(token, keyring.secrets(), time.time()))
+            key_id, _, secret = token.removeprefix(TOKEN_PREFIX).partition(":")
+            key = checker.verify(self.config(), key_id, secret, time.time())
+            return Credential(key.grant, key)
+
+        return verify
+
+
+def has_access_key(request: Exchange) -> bool:
+    """Return True if the request claims to have a named access key."""
+    return any(access.extract_token(each).startswith(TOKEN_PREFIX) for each in authorization(request))
 
 
 def authorization(request: Exchange) -> list[str]:

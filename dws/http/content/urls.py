@@ -99,6 +99,11 @@ def is_reserved(path: str) -> bool:
     return path == HEALTH or path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]
 
 
+def is_content(path: str) -> bool:
+    """Return True if the path can name a page: it belongs to a site, or is a version URL."""
+    return not is_reserved(path) or path.startswith(VERSIONS)
+
+
 def page_name_error(name: str) -> str | None:
     """Return the reason why `name` is not a valid page name, or None if it is valid."""
     if "\N{REPLACEMENT CHARACTER}" in name:

@@ -21,20 +21,20 @@ from collections.abc import Callable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
 
-from dws.addresses import host_name
 from dws.cache import Cache, Section
 from dws.client.download import replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
 from dws.http.app_proxy.router import AppRoute, AppRouter
 from dws.http.app_proxy.translate import is_websocket_upgrade
-from dws.http.auth.permission import HttpError, Permission, authorization, send_error
+from dws.http.auth.permission import HttpError, Permission, authorization, has_access_key, send_error
 from dws.http.content import builtin_pages
 from dws.http.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.http.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.http.content.encodings import accepted_encodings
 from dws.http.content.release_affinity import visitor_of
-from dws.http.content.urls import STATE, VERSIONS, is_rules_file
+from dws.http.content.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.http.sites.domains import host_of, redirect_domain
 from dws.http.sites.site_files import SiteFiles
 from dws.http.static.bodies import PAGE_MAX, Bodies
 from dws.http.static.local_store import LocalStore
@@ -44,13 +44,15 @@ from dws.http.static.variants import VariantSelector, is_in_future, response_hea
 from dws.http.static.visits import VisitLog
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import Headers, ResponseHead, response_head, url_path
-from dws.httpd.request_fields import NO_FIELDS, text_of
+from dws.httpd.request_fields import NO_FIELDS
 from dws.httpd.writer import ClientGone, send_stream
 from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
+from dws.tenancy.records import Domain
 
 _log = logging.getLogger("dws.http.site")
 
@@ -108,12 +110,15 @@ class Pipeline:
     ) -> None:  # fmt: skip
         self.lease = LeaseKeeper(calls, balancer)
         self.lookups = LookupBatcher(calls, balancer)
+        self.watch = ConfigWatch(calls, balancer, self.lookups)
         self.visits = VisitLog(metrics.observe, metrics.visited)
         fetcher = PageFetcher(runner, cache)
         files = SiteFiles(cache, self.lookups, fetcher)
         self._bodies = Bodies(cache, self.lookups, fetcher, local)
-        self.resolver = Resolver(cache, self.lookups, files, self._bodies, apps, listings=listings, url=url)
-        self._selector = VariantSelector(self.lookups, files, self._bodies)
+        self.resolver = Resolver(
+            cache, self.lookups, files, self._bodies, apps, self.watch, listings=listings, url=url
+        )
+        self._selector = VariantSelector(self.lookups, files, self._bodies, self.watch)
         self._routes: Section[RouteKey, Route] = Section(cache)
         self._calls = calls
         self._directory = calls.directory
@@ -124,19 +129,51 @@ class Pipeline:
         self._sites = sites or {}
         self._warned_at = -_WARN_EVERY_S
 
-    def root_of(self, request: Exchange) -> str:
-        """Return the page name prefix that the request's Host header maps to, or "" if it has none."""
-        return self._sites.get(host_name(text_of(request.known.host or b"")), "") if self._sites else ""
+    def site_of(self, request: Exchange) -> tuple[str, str, Domain | None]:
+        """Return the page name prefix that a request's host name maps to, that name, and its domain.
+
+        The name is "" unless it is one of the cluster's domains. The prefix is "" for all pages.
+        """
+        config = self.watch.config
+        if not (config.domains or self._sites):
+            return "", "", None
+        host = host_of(request.known)
+        if domain := config.domain_of(host):
+            return domain.prefix[:-1], host, domain
+        return self._sites.get(host, ""), "", None
+
+    async def update_config(self, request: Exchange, path: str) -> None:
+        """Bring the buckets, access keys and domains up to date for a request. Raises DwsError.
+
+        Whatever works without the balancer makes do with the last known state: apps, version URLs, the paths
+        below /_dws/, and pages that may be stale. A named access key never does, as it may have been revoked.
+        """
+        root, host, _ = self.site_of(request)
+        is_page = (bool(host) or not is_reserved(path)) and not self._apps.route(root, path)
+        if (is_page and self._directory.locations is None) or has_access_key(request):
+            await self.watch.current()
+        elif self.watch.generation or not (is_content(path) or self._permission.has_keys):
+            await self.watch.recent()
+            if self.site_of(request)[:2] != (root, host):
+                await self.watch.current()
+        else:
+            await self.watch.current()
 
     async def serve(self, request: Exchange, path: str) -> None:
         """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments."""
-        began, root, apps, query, retries = monotonic(), self.root_of(request), self._apps, "", 0
+        began, apps, watch, query, retries = monotonic(), self._apps, self.watch, "", 0
         try:
+            if not watch.is_current():
+                await self.update_config(request, path)
             while True:
+                root, host, domain = self.site_of(request)
+                if domain is not None and domain.redirect_to:
+                    redirect_domain(request, domain)
+                    return
                 root_app = apps.root_route(root, path) if apps.generation else None
                 key = RouteKey(
-                    root, path, query, visitor_of(request.known), request.method in READS,
-                    root_app is not None, apps.generation, self._directory.private_generation,
+                    root, host, path, query, visitor_of(request.known), request.method in READS,
+                    root_app is not None, apps.generation, watch.generation,
                 )  # fmt: skip
                 try:
                     # 1. Resolve.
@@ -148,7 +185,7 @@ class Pipeline:
                         query = request.query_string
                         continue
                     # 2. Authorize.
-                    self.authorize(request, route)
+                    self.authorize(request, route, host)
                     target = route.target or root_app
                     if type(target) is PageTarget:
                         redirector = self._redirector if target.may_redirect else None
@@ -170,9 +207,7 @@ class Pipeline:
 
     async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
         """Return the route for a request whose cached route, if there is one, the lease does not cover."""
-        if not key.path.startswith(VERSIONS) and (app := self._apps.route(key.root, key.path)):
-            if self._directory.private is None:
-                await self.lookups.learn_private()
+        if (key.host or not key.path.startswith(VERSIONS)) and (app := self._apps.route(key.root, key.path)):
             return Route(app, (key.root + key.path,))
         if cached is not None and await self._may_serve_stale(request, cached):
             return cached
@@ -193,17 +228,17 @@ class Pipeline:
             route.lookups, site_files, _SITE_FILES_STALE_S
         )
 
-    def authorize(self, request: Exchange, route: Route) -> None:
+    def authorize(self, request: Exchange, route: Route, host: str = "") -> None:
         """Raise HttpError unless the request has the token or passwords that its route requires."""
-        if private := self._directory.private:
-            self._permission.check_read(request, private, *route.names)
+        if self.watch.config.has_private:
+            self._permission.check_read(request, route.names, host)
         for rule in route.passwords:
             if refusal := rule.refusal(authorization(request)):
                 raise HttpError.of(refusal)
         if request.known.upgrade and is_websocket_upgrade(request):
             # Browsers let any site open a WebSocket and read from it, and they send the cached password.
             if route.is_private or any(map(self.resolver.is_private, route.names)):
-                self._permission.check_origin(request)
+                self._permission.check_origin(request, host)
 
     async def _redirect(
         self, request: Exchange, key: RouteKey, target: PageTarget, redirector: Redirector, began: float

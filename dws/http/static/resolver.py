@@ -4,13 +4,13 @@ The resolver only finds out what a request would get and which credentials that 
 credentials, so its result holds for every client. The query string has no special meaning to dws.
 """
 
+from functools import partial
 from typing import Final
 
 from dws.cache import Cache, Section
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
 from dws.http.app_proxy.router import AppRouter
-from dws.http.auth.access import is_private
 from dws.http.auth.basic_auth import AuthFiles, auth_rule_for
 from dws.http.auth.permission import HttpError
 from dws.http.content import builtin_pages
@@ -37,7 +37,8 @@ from dws.http.sites.site_view import Found, SiteView
 from dws.http.static.bodies import Bodies
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, url_path
-from dws.names import is_in_releases
+from dws.names import INTERNAL_PREFIXES, is_in_releases
+from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 
 #: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
@@ -56,12 +57,13 @@ class Resolver:
     """
 
     def __init__(
-        self, cache: Cache, lookups: LookupBatcher, files: SiteFiles, bodies: Bodies, apps: AppRouter, *,
-        listings: bool, url: str,
+        self, cache: Cache, lookups: LookupBatcher, files: SiteFiles, bodies: Bodies, apps: AppRouter,
+        watch: ConfigWatch, *, listings: bool, url: str,
     ) -> None:  # fmt: skip
         self._lookups = lookups
         self._files = files
         self._apps = apps
+        self._watch = watch
         self._bodies = bodies
         self._listings = listings
         self._url = url
@@ -71,13 +73,13 @@ class Resolver:
         """The page versions that this web server has served without a password or token."""
 
     async def resolve(self, key: RouteKey) -> Route:
-        if key.path.startswith(VERSIONS):
+        if key.path.startswith(VERSIONS) and not key.host:
             return await self._version_url(key.path)
         name = key.root + key.path + (INDEX if key.path.endswith("/") else "")
         if not key.is_read:
             if reason := page_name_error(name):
                 raise HttpError(name_error_status(name), f"the path {reason}")
-            return (await self.as_shown(name))[1]
+            return (await self.as_shown(name, key.host))[1]
         view = self._view(key.visitor, key.root, name)
         route = Route(None, lookups=view.lookups)
         if not (reason := page_name_error(name)):
@@ -91,18 +93,16 @@ class Resolver:
         route.expires_at = view.expires_at
         return route
 
-    async def as_shown(self, name: str) -> tuple[LocatedPage | None, Route]:
+    async def as_shown(self, name: str, host: str = "") -> tuple[LocatedPage | None, Route]:
         """Return the page that a new visitor gets under a name, if any, and a route with its access rules."""
         view = self._view(NEW_VISITOR, "", name)
         found = await view.locate([name])
         route = Route(None, lookups=view.lookups, expires_at=view.expires_at)
-        self._require_access(route, name, found.auth)
+        self._require_access(route, name, found.auth, host)
         return found.pages.get(name), route
 
-    async def reserved(self, path: str, has_keys: bool) -> Route:
+    async def reserved(self, path: str) -> Route:
         """Return a route with the access rules of a path below /_dws/, and of any page that it names."""
-        if has_keys:
-            await self._lookups.learn_private()
         route = Route(None, names_read_by(path))
         name = route.names[-1] + (INDEX if path.endswith("/") else "")
         if path.startswith(WHY) and not page_name_error(name):
@@ -111,9 +111,10 @@ class Resolver:
         return route
 
     def is_private(self, name: str) -> bool:
-        """Return True if a page is known to need a token or password, or is internal deploy data."""
-        passwords = self._files.last_seen_passwords(name)
-        return is_in_releases(name) or self._needs_token(name) or auth_rule_for(name, passwords) is not None
+        """Return True if a page is known to need a token or password, or is internal to dws."""
+        if is_in_releases(name) or name.startswith(INTERNAL_PREFIXES) or self._watch.config.needs_token(name):
+            return True
+        return auth_rule_for(name, self._files.last_seen_passwords(name)) is not None
 
     async def _site_url(
         self, key: RouteKey, name: str, view: SiteView, route: Route
@@ -130,7 +131,7 @@ class Resolver:
             first = found.first(names)
         # Access is required even to learn that a page does not exist.
         route.names, route.is_private = (name,), view.is_private
-        self._require_access(route, first or name, found.auth)
+        self._require_access(route, first or name, found.auth, key.host)
         rules = await view.rules(found)
         rule = rules.target(path, key.query, page_exists=first is not None)
         may_apply = first is None or rules.has_forced
@@ -167,7 +168,7 @@ class Resolver:
             view.expires_at = _UNCACHEABLE
         if view.is_deployed:
             return _html(404, builtin_pages.not_in_release(key.path))
-        if key.path != "/":
+        if key.path != "/" or key.host:
             return _html(404, builtin_pages.not_found(key.path))
         view.expires_at = _UNCACHEABLE
         if count := (await self._lookups.status()).pages:
@@ -180,9 +181,10 @@ class Resolver:
         name = key.root + key.path
         prefix = name if name.endswith("/") else f"{name}/"
         folder = await view.folder(prefix) or await list_folder(self._lookups.ask, prefix)
-        if not self._needs_token(name):
-            folder.files = [each for each in folder.files if not self._needs_token(each.name)]
-            folder.folders = [each for each in folder.folders if not self._needs_token(f"{prefix}{each}/")]
+        needs_token = partial(self._watch.config.needs_token, host=key.host)
+        if not needs_token(name):
+            folder.files = [each for each in folder.files if not needs_token(each.name)]
+            folder.folders = [each for each in folder.folders if not needs_token(f"{prefix}{each}/")]
         hide_protected(folder, name, auth)
         if not folder.files and not folder.folders:
             return None
@@ -197,14 +199,14 @@ class Resolver:
         # A rewrite may lead from a public path to a protected page. It also takes a second lookup, which may
         # find a newer page with a newer password.
         route.is_private |= view.is_private
-        self._require_access(route, name, found.auth)
+        self._require_access(route, name, found.auth, key.host)
         page, released = found.pages[name], await view.released_file(name)
-        if page.name == name:
+        if page.name == name and not key.host:
             self._remember_if_public(route, page)
         # Clients do not send a token, password or cookie to another host. A browser may also have another
         # release cookie there, and Chromium discards a script cached from here if a redirect leads to a 304.
         is_pinned = released is not None and key.visitor.navigates is False and bool(key.visitor.cookies)
-        may_redirect = status == 200 and not route.is_private and not is_pinned
+        may_redirect = status == 200 and not (route.is_private or is_pinned or key.host)
         return PageTarget(
             page, name, rules, found.auth, released, status, is_substitute, route.is_private, may_redirect
         )
@@ -218,7 +220,6 @@ class Resolver:
         wanted = parse_version_path(path)
         # Pages below an app's prefix are never served directly, because the app may store data there.
         if wanted is None or is_rules_file(wanted.name) or self._apps.route("", wanted.name):
-            await self._lookups.learn_private()
             return Route(not_found, names_read_by(path), expires_at=_UNCACHEABLE)
         self._cluster = self._cluster or (await self._lookups.status()).cluster.hex()
         name, view = wanted.name, self._view(NEW_VISITOR, "", wanted.name)
@@ -246,21 +247,17 @@ class Resolver:
     def _view(self, visitor: Visitor, root: str, name: str) -> SiteView:
         return SiteView(self._lookups, self._files, visitor, root, name)
 
-    def _require_access(self, route: Route, name: str, auth: AuthFiles) -> None:
-        """Add the token or password that a page requires to a route."""
+    def _require_access(self, route: Route, name: str, auth: AuthFiles, host: str = "") -> None:
+        """Add the token or password that a page requires to a route. `host` is the request's domain."""
         if name not in route.names:
             route.names = (*route.names, name)
         # A request has only one Authorization header, so the operator's token overrides the site's password.
-        if self._needs_token(name):
+        if self._watch.config.needs_token(name, host):
             route.is_private = True
         elif auth and (rule := auth_rule_for(name, auth)) is not None:
             route.is_private = True
             if rule not in route.passwords:
                 route.passwords = (*route.passwords, rule)
-
-    def _needs_token(self, name: str) -> bool:
-        private = self._lookups.directory.private
-        return is_private(name, private) if private else False
 
 
 def _html(status: int, text: str) -> Reply:

@@ -27,22 +27,24 @@ class RouteKey(Struct, frozen=True, gc=False):
 
     Attributes:
         root: The page name prefix that the request's host name maps to.
+        host: The request's host name if it is one of the cluster's domains, otherwise "".
         path: The decoded URL path, without dot segments.
         query: The query string, or "" unless the route is known to depend on it.
         is_read: True for GET and HEAD. Other methods can only reach an app.
         has_root_app: True if an app receives the requests that match no page.
         apps_generation: A number that changes when an app takes over a prefix, which hides the pages there.
-        private_generation: A number that changes with the list of prefixes that require a token.
+        config_generation: A number that changes with the buckets, the domains and the `private` setting.
     """
 
     root: str
+    host: str
     path: str
     query: str
     visitor: Visitor
     is_read: bool
     has_root_app: bool
     apps_generation: int
-    private_generation: int
+    config_generation: int
 
 
 class Reply(Struct, frozen=True, gc=False):
@@ -120,7 +122,7 @@ class Route(Struct, gc=False):
 
     Attributes:
         target: The response, the page or the app. None stands for the app at the site's root.
-        names: The names that the response reveals. Each one below a private prefix requires a token.
+        names: The names that the response reveals. Each private one requires a token.
         passwords: The site passwords that the request must satisfy.
         lookups: The lookups that the route was made from. They list every name that it depends on.
         expires_at: The Unix time after which the route is invalid even if no page has changed.
@@ -139,7 +141,8 @@ class Route(Struct, gc=False):
 
 def route_bytes(key: RouteKey, route: Route) -> int:
     """Estimate the memory of a cached route, including its key, whose size clients control."""
-    size_bytes = _ROUTE_BYTES + getsizeof(key.path) + len(key.query) + _FIELD_BYTES * len(key.visitor.cookies)
+    size_bytes = _ROUTE_BYTES + getsizeof(key.path) + len(key.host) + len(key.query)
+    size_bytes += _FIELD_BYTES * len(key.visitor.cookies)
     for lookup in route.lookups:
         size_bytes += _PAGE_BYTES * len(lookup.pages) + sum(map(getsizeof, lookup.names))
     if type(route.target) is Reply:

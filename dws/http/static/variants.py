@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
-from dws.http.auth.access import is_private
 from dws.http.auth.basic_auth import auth_rule_for, names_above
 from dws.http.content.conditional import (
     ConditionResult,
@@ -34,6 +33,7 @@ from dws.http.static.routes import PageTarget, Route, RouteKey, Variant
 from dws.httpd.headers import Headers
 from dws.messages import Record
 from dws.sdk.content_types import bare_type, content_type
+from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 
 #: Headers that describe the requested page, and are therefore omitted from error pages such as 404.html.
@@ -43,7 +43,8 @@ _VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
 class VariantSelector:
     """A selector of the variant in which a page is sent. Its methods raise DwsError."""
 
-    def __init__(self, lookups: LookupBatcher, files: SiteFiles, bodies: Bodies) -> None:
+    def __init__(self, lookups: LookupBatcher, files: SiteFiles, bodies: Bodies, watch: ConfigWatch) -> None:
+        self._watch = watch
         self._lookups = lookups
         self._files = files
         self._bodies = bodies
@@ -69,7 +70,7 @@ class VariantSelector:
         representation, compression = representation_of(record), ""
         may_compress = representation.varies and record.size <= TEXT_MAX
         if encodings and "content-encoding" not in own and is_compressible(kind):
-            files = await self._precompressed(route, target, record, may_compress)
+            files = await self._precompressed(key, route, target, record, may_compress)
             if encoding := next((each for each in encodings if each in files), ""):
                 source, encoded = files[encoding], representation_of(record, encoding)
                 representation = as_precompressed(encoded, await self._lookups.record(source))
@@ -82,7 +83,7 @@ class VariantSelector:
         return Variant(source, compression, representation, list(own.items()), removed, fits_in_memory)
 
     async def _precompressed(
-        self, route: Route, target: PageTarget, record: Record, may_compress: bool
+        self, key: RouteKey, route: Route, target: PageTarget, record: Record, may_compress: bool
     ) -> dict[str, LocatedPage]:
         """Return a page's precompressed files, such as `app.js.br`, by encoding.
 
@@ -98,14 +99,16 @@ class VariantSelector:
             pages: Pages = {own + SUFFIXES[encoding]: located[blob] for encoding, blob in blobs.items()}
         else:
             pages = await self._locate_beside(route, target, list(names.values()))
-        files, private = {}, self._lookups.directory.private or ()
+        files, config = {}, self._watch.config
         for encoding, name in names.items():
             page = pages.get(name)
             if page is None or not page.holders or (may_compress and page.size > max(record.size, PAGE_MAX)):
                 continue
             its = await self._lookups.record(page)
             is_current = blobs is not None or its.version >= record.version or its.modified >= record.modified
-            readers = {(is_private(it, private), auth_rule_for(it, target.auth)) for it in (own, name)}
+            readers = {
+                (config.needs_token(it, key.host), auth_rule_for(it, target.auth)) for it in (own, name)
+            }
             if is_current and len(readers) == 1:
                 files[encoding] = page
         return files

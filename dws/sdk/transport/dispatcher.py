@@ -159,6 +159,10 @@ class Dispatcher(ABC):
     def _check_key_rejection(self, diagnose: Callable[[], NotAllowed | None]) -> None:
         """Run a blocking test of whether the cluster rejects the client's key, and act on its result."""
 
+    def cluster_public_key(self) -> bytes | None:
+        """Return the cluster's public key, or None if this client uses no key."""
+        return self._key().server if self._key else None
+
     def check_usable(self) -> None:
         """Raise DwsError if the client is closed, or WrongThread after a fork (libzmq's threads are gone)."""
         if os.getpid() != self._pid:

@@ -22,12 +22,12 @@ lease_clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME",
 class LeaseKeeper:
     """The I/O layer of a `Lease`. Use it only on the event loop's thread."""
 
-    def __init__(self, calls: LeaderCalls, balancer: str) -> None:
+    def __init__(self, calls: LeaderCalls, balancer: str, *, only_config: bool = False) -> None:
         self._calls = calls
         self._balancer = balancer
-        self._lease = Lease(os.urandom(16))
-        # A process that allows stale reads takes no lease, so writers never wait for it.
-        self._is_wanted = calls.directory.locations is None
+        self._lease = Lease(os.urandom(16), only_config)
+        # A process that allows stale reads takes no lease on pages, so writers never wait for it.
+        self._is_wanted = only_config or calls.directory.locations is None
 
     def covers(self, lookups: Sequence[Lookup]) -> bool:
         """Return True if these earlier lookups are still current. Request the lease if it has lapsed."""

@@ -25,7 +25,6 @@ REPLICAS_AGE_S: Final = 5.0
 #: The maximum number of Locate requests in flight. Further lookups queue up, so batches grow with the load.
 _IN_FLIGHT_MAX: Final = 2
 _STATUS_AGE_S: Final = 1.0
-_PRIVATE_AGE_S: Final = 2.0
 _UNEXPECTED: Final = "the balancer sent an unexpected reply to a page lookup"
 
 
@@ -49,7 +48,6 @@ class LookupBatcher:
         self._balancer = balancer
         self._batches: deque[_Batch] = deque()
         self._in_flight = 0
-        self._private_at = 0.0
         self._status: ClusterStatus | None = None
         self._status_at = -_STATUS_AGE_S
         self._status_request: asyncio.Future[ClusterStatus] | None = None
@@ -114,18 +112,6 @@ class LookupBatcher:
             page.record = stat.record
         return page.record
 
-    async def learn_private(self) -> None:
-        """Refresh the list of token-protected prefixes if it is old. If that fails, keep the old list."""
-        now = self._loop.time()
-        if self.directory.private is not None and now - self._private_at < _PRIVATE_AGE_S:
-            return
-        self._private_at = now
-        try:
-            self._learn([], await self.ask(self._request([])), None)
-        except DwsError:
-            if self.directory.private is None:
-                raise
-
     async def ask(self, message: object) -> object:
         return await self._calls.ask(self._balancer, message, self._calls.patience_s)
 
@@ -179,7 +165,7 @@ class LookupBatcher:
             if page is not None:
                 found[name] = page
             if not future.done():
-                future.set_result(Lookup((name, *beside), found, located.shown))
+                future.set_result(Lookup((name, *beside), found, located.shown, located.config))
 
     def _learn(self, names: list[str], reply: object, began: LookupStart | None) -> Located:
         """Update the known web servers and page locations from a lookup reply, or raise its error."""

@@ -4,6 +4,7 @@ import base64
 import json
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import jwt
 import pytest
@@ -11,9 +12,12 @@ import pytest
 from dws.auth.keys import ClusterKeys, Secret
 from dws.auth.tokens import TOKEN_MAX_CHARS, BadToken, Grant, check, issue
 from dws.errors import ConfigError
-from dws.http.auth.access import check_access, is_bearer
+from dws.http.auth.access import Credential, Refusal, check_access, is_bearer
+from dws.http.auth.permission import HttpError, Permission
 from dws.http.content.urls import names_read_by, normalize_path
+from dws.httpd.request_fields import HeaderFields
 from dws.names import normalize_prefix
+from dws.tenancy.config import ClusterConfig
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC)
 NOW = BEGAN.timestamp()
@@ -93,9 +97,22 @@ def test_a_token_that_would_be_too_long_is_not_made() -> None:
         token(write=tuple(f"/{'long' * 20}-{number}/" for number in range(100)))
 
 
+def refusal(
+    writes: bool, names: tuple[str, ...], fields: tuple[str, ...], secrets: list[Secret],
+    private: tuple[str, ...], now: float,
+) -> Refusal | None:  # fmt: skip
+    protected = [name for name in names if writes or ClusterConfig(private=private).needs_token(name)]
+    if not protected:
+        return None
+    result = check_access(
+        writes, protected, fields, lambda token: Credential(check(token, secrets, now)), private
+    )
+    return result if isinstance(result, Refusal) else None
+
+
 def status(writes: bool, name: str, *fields: str, private: tuple[str, ...] = PRIVATE) -> int:
     """200 if the request is carried out."""
-    refused = check_access(writes, (name,), fields, SECRETS, private, NOW)
+    refused = refusal(writes, (name,), fields, SECRETS, private, NOW)
     return 200 if refused is None else refused.status
 
 
@@ -159,10 +176,13 @@ def test_who_may_write_may_read() -> None:
 
 
 def test_without_keys_writing_is_open_and_what_is_private_closed() -> None:
-    assert check_access(True, ("/a",), (), None, PRIVATE, NOW) is None
-    assert check_access(False, ("/a",), (), None, PRIVATE, NOW) is None
-    refused = check_access(False, ("/internal/a",), (READER,), None, PRIVATE, NOW)
-    assert refused is not None and refused.status == 403
+    permission, request = Permission(), Mock(headers=HeaderFields(authorization=READER))
+    permission.config = lambda: ClusterConfig(private=PRIVATE)
+    permission.check_write(request, "/a")
+    permission.check_read(request, ["/a"])
+    with pytest.raises(HttpError) as refused:
+        permission.check_read(request, ["/internal/a"])
+    assert refused.value.status == 403
 
 
 @pytest.mark.parametrize("pair", ["ann:{}", "{}:", "{}"])
@@ -173,7 +193,7 @@ def test_a_browser_sends_it_as_a_password(pair: str) -> None:
 
 
 def challenges(writes: bool, *fields: str) -> list[str]:
-    refused = check_access(writes, ("/internal/a",), fields, SECRETS, PRIVATE, NOW)
+    refused = refusal(writes, ("/internal/a",), fields, SECRETS, PRIVATE, NOW)
     assert refused is not None
     assert {name for name, _ in refused.challenges} == {"www-authenticate"}
     return [value for _, value in refused.challenges]
@@ -190,9 +210,9 @@ def test_challenges_are_those_of_rfc_6750_and_browsers_get_one_that_they_know() 
 
 
 def test_a_refusal_says_what_to_do() -> None:
-    asked = check_access(True, ("/site/a b/page.html",), (), SECRETS, (), NOW)
+    asked = refusal(True, ("/site/a b/page.html",), (), SECRETS, (), NOW)
     assert asked is not None and "`dws token --write '/site/a b/' --for 30d`" in asked.text
-    beyond = check_access(True, ("/b",), (WRITER,), SECRETS, (), NOW)
+    beyond = refusal(True, ("/b",), (WRITER,), SECRETS, (), NOW)
     assert beyond is not None and "access to /b: it may write only below /site/" in beyond.text
 
 

@@ -1,0 +1,101 @@
+"""Enforces the size limits of buckets on writes.
+
+A batch claims its growth when it is opened, so that concurrent uploads cannot all count on the same free
+space. The check is repeated with the real sizes when the batch commits, against the visible pages and the
+commits that are not visible yet. A write that does not make its bucket larger is always accepted.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+
+from dws.balancer.core.commit_queue import CommitQueue
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.tenants import charged_folder
+from dws.balancer.requests.batch import Batch
+from dws.errors import Full
+from dws.messages import Error
+from dws.tenancy.config import quota_of
+
+
+class Quotas:
+    def __init__(self, catalog: Catalog, decisions: CommitQueue) -> None:
+        self._catalog = catalog
+        self._tenants = catalog.tenants
+        self._decisions = decisions
+        self._uploading: Counter[str] = Counter()
+        """The growth that open batches have claimed, in bytes by top-level folder."""
+        self._committing: Counter[str] = Counter()
+        """The growth of the batches that are being written to the catalog."""
+
+    def check_upload(self, batch: Batch) -> Error | None:
+        """Return an error if a new batch does not fit. Otherwise note its growth, for `claim`."""
+        if not self._tenants.buckets:
+            return None
+        # A stream of unknown size needs at least one byte.
+        batch.growth = self._growth((page.name, abs(page.size)) for page in batch.pages.values())
+        return self._refusal(batch, batch.growth, self._uploading, self._committing)
+
+    def claim(self, batch: Batch) -> None:
+        self._uploading += batch.growth
+
+    def room_bytes(self, batch: Batch) -> int:
+        """Return the size at which the client should give up a stream of unknown size, or -1 for no limit."""
+        stream = next((page.name for page in batch.pages.values() if page.size < 0), None)
+        folder = charged_folder(stream) if stream else None
+        if stream is None or folder is None or not (quota_bytes := quota_of(self._tenants.buckets, folder)):
+            return -1
+        return max(0, quota_bytes - self._used_bytes(folder, batch)) + self._catalog.size_of(stream)
+
+    def commit(self, batch: Batch) -> Error | None:
+        """Return an error if a fully uploaded batch does not fit. Otherwise count it as being committed."""
+        if not self._tenants.buckets:
+            growth: Counter[str] = Counter()
+        else:
+            growth = self._growth((record.name, record.size) for record in batch.records.values())
+        if refusal := self._refusal(batch, growth, self._committing):
+            return refusal
+        self.release(batch)
+        batch.growth, batch.is_committing = growth, True
+        self._committing += growth
+        return None
+
+    def release(self, batch: Batch) -> None:
+        """Stop counting a batch that has failed, or whose pages the catalog now counts."""
+        if batch.is_committing:
+            self._committing -= batch.growth
+        else:
+            self._uploading -= batch.growth
+
+    def _growth(self, pages: Iterable[tuple[str, int]]) -> Counter[str]:
+        """Return by how much these pages would enlarge each top-level folder that has a quota."""
+        growth: Counter[str] = Counter()
+        for name, size_bytes in pages:
+            if (folder := charged_folder(name)) is not None and quota_of(self._tenants.buckets, folder):
+                # A pending change of the page may already have been credited with its old size.
+                is_changing = self._decisions.unwritten(name) is not None
+                growth[folder] += size_bytes - (0 if is_changing else self._catalog.size_of(name))
+        return +growth
+
+    def _used_bytes(self, folder: str, batch: Batch) -> int:
+        usage = self._tenants.usage_of(folder)
+        # A completed multipart upload replaces its parts, so it must not be counted twice.
+        return usage.size_bytes + (0 if batch.completes_upload else usage.parts_bytes)
+
+    def _refusal(self, batch: Batch, growth: Counter[str], *pending: Counter[str]) -> Error | None:
+        for folder, more_bytes in growth.items():
+            quota_bytes = quota_of(self._tenants.buckets, folder)
+            used_bytes, pending_bytes = self._used_bytes(folder, batch), sum(each[folder] for each in pending)
+            if used_bytes + pending_bytes + more_bytes > quota_bytes:
+                in_progress = f", uploads in progress claim {pending_bytes:,}" if pending_bytes else ""
+                return Error(
+                    Full.code,
+                    f"quota exceeded: the bucket {folder!r} may hold {quota_bytes:,} bytes. It holds"
+                    f" {used_bytes:,}{in_progress}, and this write adds {more_bytes:,}. Remove files, or"
+                    " raise the quota with `dws bucket set`",
+                )
+        return None
+
+    def check(self, batches: Iterable[Batch]) -> None:
+        """Assert that the claims are exactly those of the open `batches`."""
+        claims = sum((batch.growth for batch in batches), Counter[str]())
+        assert claims == self._uploading + self._committing

@@ -1,0 +1,52 @@
+"""Writes that are recorded in the audit log."""
+
+import getpass
+import os
+import secrets
+import socket
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.errors import BadName, Refused
+from dws.messages import ABSENT
+from dws.names import RESERVED_PREFIX
+from dws.sdk.calls import ClientCalls, IsWanted
+from dws.tenancy.audit import KEEP_S, AuditEntry
+
+OLD_BALANCER: Final = (
+    "buckets, access keys and domains need dws 0.2.0 or later on every node; first upgrade the balancer"
+)
+
+
+def local_user() -> str:
+    """Return `user@host` for this process, the default author of changes."""
+    try:
+        name = getpass.getuser()
+    except (KeyError, OSError):  # in a container, the user may have no name
+        name = str(os.getuid())
+    return f"{name}@{socket.gethostname()}"
+
+
+async def put_audited(
+    client: ClientCalls, pages: Mapping[str, bytes], entry: AuditEntry, *,
+    conditions: Mapping[str, int] | None = None, extras: Mapping[str, Mapping[str, str]] | None = None,
+    is_wanted: IsWanted = None,
+) -> None:  # fmt: skip
+    """Store pages and an audit entry in one atomic batch. An entry without an author gets `user@host`.
+
+    Raises Refused, with nothing stored, if a node is too old to keep an audit log.
+    """
+    entry = replace(entry, by=entry.by or local_user())
+    name = entry.page(secrets.token_hex(4))
+    try:
+        await client.put(
+            {**pages, name: b""}, conditions={**(conditions or {}), name: ABSENT}, modified={name: entry.at},
+            extras={**(extras or {}), name: entry.extra}, expires={name: entry.at + KEEP_S},
+            is_wanted=is_wanted,
+        )  # fmt: skip
+    except BadName as error:
+        if str(error).endswith(f"{RESERVED_PREFIX} is reserved"):
+            raise Refused(OLD_BALANCER) from None
+        raise

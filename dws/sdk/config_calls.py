@@ -1,0 +1,369 @@
+"""The client methods for buckets, access keys, domains and the audit log.
+
+Each change is one conditional write together with its audit entry. In a cluster with keys, changes need the
+admin role. When a method returns, its change is in force at every gateway.
+"""
+
+import time
+from collections.abc import Sequence
+from typing import Final, TypeVar
+from urllib.parse import urlsplit
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.client.download import ReadPages
+from dws.errors import BadName, BadRequest, ConfigError, NotConfigured, Refused
+from dws.limits import LOCATE_MAX_NAMES
+from dws.messages import ABSENT, FolderUsage, Record, Usage
+from dws.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
+from dws.runtime.optional_dependencies import how_to_install
+from dws.sdk.audited import OLD_BALANCER, put_audited
+from dws.sdk.calls import ClientCalls
+from dws.tenancy import audit, records, validation
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.config import is_public, quota_of, top_folder
+from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, Setting
+
+_Setting = TypeVar("_Setting", Bucket, AccessKey, Domain)
+
+_QUOTA_MAX_BYTES: Final = (1 << 63) - 1
+
+
+class BucketInfo(Struct, frozen=True):
+    """A top-level folder with the settings that apply to it, whether they are its own or those of `/`.
+
+    Attributes:
+        public: False if its settings, or the balancer's `private` setting, close all of it.
+        settings: Its own settings, or None if nobody has created or configured it as a bucket.
+        size_bytes: The size that counts towards its quota, including releases and unfinished S3 uploads.
+        pages: The number of its pages, including the stored files of releases.
+    """
+
+    name: str
+    public: bool
+    quota_bytes: int
+    size_bytes: int
+    pages: int
+    domains: list[Domain]
+    settings: Bucket | None
+
+
+class Credentials(Struct, frozen=True):
+    """A new access key with its secret, which cannot be retrieved again."""
+
+    key: AccessKey
+    secret: str
+
+    @property
+    def token(self) -> str:
+        """The bearer token for HTTP requests and deploys."""
+        return records.token_of(self.key.id, self.secret)
+
+    def __repr__(self) -> str:
+        return f"Credentials(key={self.key.name!r})"
+
+
+class AccessKeyInfo(Struct, frozen=True):
+    """An access key and the Unix time of its last use: 0 if never, and up to ten minutes too early."""
+
+    key: AccessKey
+    last_used_at: float
+
+    @property
+    def is_valid(self) -> bool:
+        return not self.key.why_invalid(time.time())
+
+
+class ConfigCalls(ClientCalls):
+    """Where a method takes `by`, that is the author in the audit log. The default is `user@host`.
+
+    Changes raise Conflict if another client changed the same record at the same time, and Refused if a node
+    is too old to support them. Invalid arguments raise BadName or BadRequest, and change nothing.
+    """
+
+    # -- buckets -------------------------------------------------------------------------------------
+
+    async def create_bucket(
+        self, name: str, *, public: bool | None = None, quota_bytes: int = 0, by: str = ""
+    ) -> Bucket:
+        """Create a bucket. A new one is private by default, and an existing folder keeps its visibility."""
+        name = validation.checked_bucket(name)
+        existing, version = await self._setting(records.bucket_page(name), Bucket)
+        if existing is not None or name == ROOT:
+            raise Refused(f"the bucket {name!r} already exists; change it with `dws bucket set`")
+        if not await self._is_folder(name):
+            if not validation.is_dns_bucket(name):
+                raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")
+            public = bool(public)
+        bucket = Bucket(name, _checked_public(public), _checked_quota(quota_bytes), time.time())
+        await self._change(
+            bucket, version, by, "bucket create", name, _bucket_text(public, quota_bytes or None)
+        )
+        return bucket
+
+    async def set_bucket(
+        self, name: str, *, public: bool | None = None, quota_bytes: int | None = None, by: str = ""
+    ) -> Bucket:
+        """Change the given settings of a bucket or an existing folder. A quota of 0 removes its own quota.
+
+        The settings of `/` apply to top-level files, and to each top-level folder without its own.
+        """
+        name = validation.checked_bucket(name)
+        if public is None and quota_bytes is None:
+            raise BadRequest("nothing to change: give the bucket's visibility or its quota")
+        bucket, version = await self._setting(records.bucket_page(name), Bucket)
+        if bucket is None and name != ROOT and not await self._is_folder(name):
+            raise _no_bucket(name)
+        bucket = bucket or Bucket(name, created_at=time.time())
+        if public is not None:
+            bucket = replace(bucket, public=_checked_public(public))
+        if quota_bytes is not None:
+            bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
+        await self._change(bucket, version, by, "bucket set", name, _bucket_text(public, quota_bytes))
+        return bucket
+
+    async def remove_bucket(self, name: str, *, by: str = "") -> BucketInfo:
+        """Remove a bucket that has no pages, unfinished uploads or domains. `/` loses only its settings."""
+        info = await self.bucket(name)
+        name, page = info.name, records.bucket_page(info.name)
+        if name != ROOT and (info.pages or info.size_bytes or await self._has_pages(name)):
+            held = f"{info.pages:,} pages and {info.size_bytes:,} bytes, with releases and unfinished uploads"
+            raise Refused(f"the bucket {name!r} is not empty: it holds {held}")
+        if name != ROOT and info.domains:
+            raise Refused(
+                f"the bucket {name!r} still has the domain {info.domains[0].host}; remove that first"
+            )
+        _, version = await self._setting(page, Bucket)
+        # A batch either stores or removes pages, so the audit entry comes first: no removal goes unrecorded.
+        await put_audited(self, {}, AuditEntry(time.time(), by, "bucket rm", name))
+        await self.remove([page] if name == ROOT else [page, S3_BUCKETS + name], conditions={page: version})
+        return info
+
+    async def buckets(self) -> list[BucketInfo]:
+        """Return every bucket and every other top-level folder by name, and `/` if it has settings."""
+        settings = {it.name: it for it in await self._settings(records.BUCKETS, Bucket)}
+        names = {*settings, *(it.name.removeprefix(S3_BUCKETS) for it in await self._records(S3_BUCKETS))}
+        after, more = "", True
+        while more:
+            listing = await self.listing("/", after=after, delimiter="/")
+            names.update(filter(validation.is_bucket, map(top_folder, listing.folders)))
+            after, more = listing.last, listing.more
+        if root := (await self._setting(records.bucket_page(ROOT), Bucket))[0]:
+            settings[ROOT] = root
+        return await self._bucket_infos(sorted({*names, *settings}), settings)
+
+    async def bucket(self, name: str) -> BucketInfo:
+        """Return one bucket or top-level folder. Raises NotFound."""
+        name = validation.checked_bucket(name)
+        found = [(await self._setting(records.bucket_page(each), Bucket))[0] for each in (name, ROOT)]
+        if found[0] is None and name != ROOT and not await self._is_folder(name):
+            raise _no_bucket(name)
+        return (await self._bucket_infos([name], {it.name: it for it in found if it}))[0]
+
+    async def _bucket_infos(self, names: list[str], settings: dict[str, Bucket]) -> list[BucketInfo]:
+        usage: list[FolderUsage] = []
+        for start in range(0, len(names), LOCATE_MAX_NAMES):
+            try:
+                usage += (await self._call(Usage(names[start : start + LOCATE_MAX_NAMES]))).folders
+            except BadRequest:
+                raise Refused(OLD_BALANCER) from None
+        # Any lookup makes the balancer report its `private` setting.
+        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
+        closed = {prefix.strip("/") or ROOT for prefix in self._directory.private}
+        domains: dict[str, list[Domain]] = {}
+        for domain in await self.domains():
+            if domain.prefix:
+                domains.setdefault(top_folder(domain.prefix) or ROOT, []).append(domain)
+        return [
+            BucketInfo(
+                name, is_public(settings, name) and closed.isdisjoint((name, ROOT)), quota_of(settings, name),
+                used.size_bytes + used.parts_bytes, used.pages, domains.get(name, []), settings.get(name),
+            )
+            for name, used in zip(names, usage, strict=True)
+        ]  # fmt: skip
+
+    async def _is_folder(self, name: str) -> bool:
+        return await self._has_pages(name) or (await self.stat([S3_BUCKETS + name]))[0] is not None
+
+    async def _has_pages(self, name: str) -> bool:
+        return bool((await self.listing(f"/{name}/", limit=1)).records)
+
+    # -- access keys ---------------------------------------------------------------------------------
+
+    async def create_access_key(
+        self, name: str, *, read: Sequence[str] = (), write: Sequence[str] = (), deploy: Sequence[str] = (),
+        admin: bool = False, valid_s: float | None = None, imported: tuple[str, str] | None = None,
+        by: str = "",
+    ) -> Credentials:  # fmt: skip
+        """Create a key for S3, HTTP and deploys. The cluster must use keys. A revoked name can be reused.
+
+        Args:
+            read: The prefixes that it may read. `write` also allows storing and removing pages, and `deploy`
+                allows deploying, releasing and rolling back the sites at or below its prefixes.
+            admin: Allow everything that S3 and HTTP offer.
+            valid_s: The time until it expires. By default, it does not expire.
+            imported: An existing access key id and secret, to use instead of random ones.
+        """
+        name, now = validation.checked_key_name(name), time.time()
+        grants = [validation.checked_prefixes(each) for each in (read, write, deploy)]
+        if not (admin or any(grants)):
+            raise BadRequest(
+                "an access key needs at least one grant: a prefix to read, write or deploy"
+            )
+        if valid_s is not None and not 0 < valid_s < float("inf"):
+            raise BadRequest(f"valid_s must be None or a positive number of seconds, got {valid_s!r}")
+        key_id, secret, sealed, sealed_for = self._sealed_credentials(imported)
+        existing, version = await self._setting(records.KEYS + name, AccessKey)
+        if existing is not None and not existing.revoked_at:
+            raise Refused(f"the access key {name!r} already exists; revoke it first, or choose another name")
+        for other in await self._settings(records.KEYS, AccessKey) if imported else ():
+            if other.id == key_id and not other.revoked_at:
+                raise Refused(f"the access key {other.name!r} already has the id {key_id}")
+        expires_at = now + valid_s if valid_s else 0.0
+        key = AccessKey(
+            name, key_id, sealed, sealed_for, grants[0], grants[1], grants[2], admin, now, expires_at
+        )
+        await self._change(key, version, by, "access-key create", name, key.grants_text)
+        return Credentials(key, secret)
+
+    def _sealed_credentials(self, imported: tuple[str, str] | None) -> tuple[str, str, bytes, str]:
+        """Return an access key's id, its secret, the encrypted secret and the public key used for that."""
+        if (public_key := self._runner.cluster_public_key()) is None:
+            raise ConfigError(
+                "access keys need a cluster with keys, and a client with its admin key (--keys or --key)."
+                " A cluster without keys checks no credentials"
+            )
+        try:
+            from dws.auth.access_keys import new_credentials, seal
+        except ImportError:
+            raise ConfigError(how_to_install()) from None
+        key_id, secret = imported or new_credentials()
+        validation.check_credentials(key_id, secret)
+        return key_id, secret, seal(secret, public_key), public_key.decode()
+
+    async def revoke_access_key(self, name: str, *, by: str = "") -> AccessKey:
+        """End an access key, with its token and its presigned URLs. Raises NotFound."""
+        name = validation.checked_key_name(name)
+        key, version = await self._setting(records.KEYS + name, AccessKey)
+        if key is None:
+            raise NotConfigured(f"no such access key: {name}")
+        if not key.revoked_at:
+            key = replace(key, sealed_secret=b"", revoked_at=time.time())
+            await self._change(key, version, by, "access-key revoke", name)
+        return key
+
+    async def access_keys(self) -> list[AccessKeyInfo]:
+        """Return all access keys by name, including revoked and expired ones."""
+        used = {
+            it.name.removeprefix(KEY_USE_PREFIX): it.modified for it in await self._records(KEY_USE_PREFIX)
+        }
+        keys = await self._settings(records.KEYS, AccessKey)
+        return [AccessKeyInfo(key, used.get(key.id, 0.0)) for key in keys]
+
+    # -- domains -------------------------------------------------------------------------------------
+
+    async def add_domain(self, host: str, *, to: str = "", redirect_to: str = "", by: str = "") -> Domain:
+        """Publish the pages below the prefix `to` on a host name, or redirect it to the URL `redirect_to`.
+
+        `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken.
+        """
+        domain, version = await self._planned_domain(host, to, redirect_to)
+        if version is not None:
+            await self._change(domain, version, by, "domain add", domain.host, domain.target)
+        return domain
+
+    async def check_domain(self, host: str, *, to: str = "", redirect_to: str = "") -> Domain:
+        """Return the domain that `add_domain` would add, or raise its error. This changes nothing."""
+        return (await self._planned_domain(host, to, redirect_to))[0]
+
+    async def _planned_domain(self, host: str, to: str, redirect_to: str) -> tuple[Domain, int | None]:
+        """Return a domain, and the version of the page that it would replace or None if it exists already."""
+        if bool(to) == bool(redirect_to):
+            raise BadRequest("a domain needs either a prefix to serve or a URL to redirect to, but not both")
+        host, now = validation.checked_host(host), time.time()
+        if to:
+            domain = Domain(host, f"{checked_site(to)}/", created_at=now)
+        else:
+            domain = Domain(host, "", validation.checked_redirect(redirect_to), now)
+            if urlsplit(domain.redirect_to).hostname == host:
+                raise BadRequest(f"{host} cannot redirect to itself")
+        existing, version = await self._setting(records.page_of(domain), Domain)
+        if existing is None or existing.removed_at:
+            return domain, version
+        if existing.target != domain.target:
+            advice = f"remove it first with `dws domain rm {host}`"
+            raise Refused(f"the domain {host} already leads to {existing.target}; {advice}")
+        return existing, None
+
+    async def remove_domain(self, host: str, *, by: str = "") -> Domain:
+        """Stop serving a domain, and return it. Raises NotFound."""
+        host = validation.checked_host(host)
+        domain, version = await self._setting(records.DOMAINS + host, Domain)
+        if domain is None or domain.removed_at:
+            raise NotConfigured(f"no such domain: {host}")
+        await self._change(
+            replace(domain, removed_at=time.time()), version, by, "domain rm", host, domain.target
+        )
+        return domain
+
+    async def domains(self) -> list[Domain]:
+        """Return all domains, sorted by host name."""
+        return [it for it in await self._settings(records.DOMAINS, Domain) if not it.removed_at]
+
+    # -- the audit log -------------------------------------------------------------------------------
+
+    async def audit_log(self, since: float = 0.0) -> list[AuditEntry]:
+        """Return the changes to buckets, access keys, domains and releases from the Unix time `since` on."""
+        return list(map(audit.entry_of, await self._records(AUDIT_PREFIX, audit.first_page_at(since))))
+
+    # -- storage -------------------------------------------------------------------------------------
+
+    async def _change(
+        self, setting: Setting, version: int, by: str, action: str, target: str, detail: str = ""
+    ) -> None:
+        """Store a record with its audit entry, provided that its page still has `version`."""
+        page = records.page_of(setting)
+        entry, extras = AuditEntry(time.time(), by, action, target, detail), {page: records.extra_of(setting)}
+        await put_audited(self, {page: b""}, entry, conditions={page: version}, extras=extras)
+
+    async def _setting(self, page: str, kind: type[_Setting]) -> tuple[_Setting | None, int]:
+        """Return the record in a page, if any, and the page's version."""
+        [stat] = await self.stat([page])
+        setting = records.setting_of(stat.record) if stat else None
+        return setting if isinstance(setting, kind) else None, stat.record.version if stat else ABSENT
+
+    async def _settings(self, prefix: str, kind: type[_Setting]) -> list[_Setting]:
+        return [it for it in map(records.setting_of, await self._records(prefix)) if isinstance(it, kind)]
+
+    async def _records(self, prefix: str, after: str = "") -> list[Record]:
+        found: list[Record] = []
+        more = True
+        while more:
+            listing = await self.listing(prefix, after=after)
+            found += listing.records
+            after, more = listing.last, listing.more
+        return found
+
+
+def _no_bucket(name: str) -> NotConfigured:
+    return NotConfigured(f"no such bucket: {name}")
+
+
+def _checked_public(public: bool | None) -> bool | None:
+    if public is not None and type(public) is not bool:
+        raise TypeError(f"public: expected a bool or None, not {type(public).__name__}")
+    return public
+
+
+def _checked_quota(quota_bytes: int) -> int:
+    if type(quota_bytes) is not int or not 0 <= quota_bytes <= _QUOTA_MAX_BYTES:
+        raise BadRequest(f"a quota must be a whole number of bytes, or 0 for none, got {quota_bytes!r}")
+    return quota_bytes
+
+
+def _bucket_text(public: bool | None, quota_bytes: int | None) -> str:
+    parts = [] if public is None else ["public" if public else "private"]
+    if quota_bytes is not None:
+        parts.append(f"quota {quota_bytes:,} bytes" if quota_bytes else "no quota")
+    return ", ".join(parts)

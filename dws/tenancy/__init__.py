@@ -1,0 +1,1 @@
+"""The configuration that a cluster stores about its customers: buckets, access keys and domains."""

@@ -1,0 +1,48 @@
+"""The audit log, which records who changed a bucket, access key, domain or release.
+
+An entry is an empty page that is committed in the same batch as the change. Its name starts with the time, so
+that a listing returns entries in order, and its user metadata holds the rest.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.messages import Record
+from dws.names import AUDIT_PREFIX
+
+#: How long an entry is kept.
+KEEP_S: Final = 400 * 86_400
+#: Three fields of this length fit in a page's user metadata, even at four bytes per character.
+_FIELD_MAX_CHARS: Final = 320
+
+
+class AuditEntry(Struct, frozen=True):
+    """One change: at the Unix time `at`, `by` did `action`, such as "bucket create", to `target`."""
+
+    at: float
+    by: str
+    action: str
+    target: str
+    detail: str = ""
+
+    def page(self, unique: str) -> str:
+        """Return a page name for this entry. `unique` distinguishes entries of the same microsecond."""
+        return f"{first_page_at(self.at)}-{unique}"
+
+    @property
+    def extra(self) -> dict[str, str]:
+        fields = {"by": self.by, "action": self.action, "target": self.target, "detail": self.detail}
+        return {name: text[:_FIELD_MAX_CHARS] for name, text in fields.items()}
+
+
+def first_page_at(at: float) -> str:
+    """Return a name that sorts just before the entries from the Unix time `at` on."""
+    return f"{AUDIT_PREFIX}{int(max(at, 0.0) * 1e6):017d}"
+
+
+def entry_of(record: Record) -> AuditEntry:
+    fields = record.extra
+    return AuditEntry(
+        record.modified, *(fields.get(name, "") for name in ("by", "action", "target", "detail"))
+    )

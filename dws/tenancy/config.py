@@ -1,0 +1,73 @@
+"""A snapshot of the cluster's configuration: where each host name leads, and who may read a page."""
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from dws.messages import Record
+from dws.names import is_below
+from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, checksum_of, setting_of
+
+_DEFAULTS: Final = Bucket(ROOT)
+
+
+def top_folder(name: str) -> str:
+    """Return the first segment of a page name or prefix: `shop` for `/shop/a.html`, `/shop/` and `/shop`."""
+    return name[1:].partition("/")[0]
+
+
+def is_public(buckets: Mapping[str, Bucket], folder: str) -> bool:
+    """Return True if the settings of a top-level folder, or else those of `/`, let anyone read it."""
+    own = buckets.get(folder, _DEFAULTS).public
+    return own if own is not None else buckets.get(ROOT, _DEFAULTS).public is not False
+
+
+def quota_of(buckets: Mapping[str, Bucket], folder: str) -> int:
+    """Return the size limit of a top-level folder in bytes, or 0 if it has none."""
+    return buckets.get(folder, _DEFAULTS).quota_bytes or buckets.get(ROOT, _DEFAULTS).quota_bytes
+
+
+class ClusterConfig:
+    """The buckets, access keys and domains of a cluster. Treat it as immutable.
+
+    Args:
+        records: The pages below CONFIG_PREFIX.
+        private: The prefixes of the balancer's `private` setting.
+    """
+
+    def __init__(self, records: Iterable[Record] = (), private: Iterable[str] = ()) -> None:
+        self.private = tuple(private)
+        self.checksum = 0
+        self.buckets: dict[str, Bucket] = {}
+        self.keys: dict[str, AccessKey] = {}
+        """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
+        self.domains: dict[str, Domain] = {}
+        for record in records:
+            self.checksum ^= checksum_of(record.name, record.version)
+            setting = setting_of(record)
+            if isinstance(setting, Bucket):
+                self.buckets[setting.name] = setting
+            elif isinstance(setting, AccessKey) and not (setting.revoked_at and setting.id in self.keys):
+                self.keys[setting.id] = setting
+            elif isinstance(setting, Domain) and not setting.removed_at:
+                self.domains[setting.host] = setting
+        self.has_private = bool(self.private) or any(it.public is False for it in self.buckets.values())
+
+    def domain_of(self, host: str) -> Domain | None:
+        """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
+        return self.domains.get(host) or self.domains.get(f"*.{host.partition('.')[2]}")
+
+    def needs_token(self, name: str, host: str = "") -> bool:
+        """Return True if reading a page or folder over HTTP takes a credential when `host` is requested.
+
+        A domain opens its own prefix, but neither the `private` setting nor, if it serves `/`, a private
+        bucket.
+        """
+        if self.private and any(is_below(name, prefix) for prefix in self.private):
+            return True
+        folder = top_folder(name)
+        if is_public(self.buckets, folder):
+            return False
+        domain = self.domain_of(host) if host else None
+        if domain is None or not domain.prefix:
+            return True
+        return folder in self.buckets if domain.prefix == ROOT else not is_below(name, domain.prefix)

@@ -1,0 +1,176 @@
+"""The stored form of buckets, access keys and domains.
+
+Each is an empty page below CONFIG_PREFIX whose user metadata holds a JSON document. It is therefore
+replicated, backed up and rebuilt like any page, and the balancer can read it without fetching any content.
+Revoked keys and removed domains stay as records, so that an older copy can never take their place.
+"""
+
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from dws.messages import Record
+from dws.names import CONFIG_PREFIX, is_below, page_key, record_hash
+from dws.releases import DEPLOY
+
+#: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
+ROOT: Final = "/"
+BUCKETS: Final = f"{CONFIG_PREFIX}buckets/"
+KEYS: Final = f"{CONFIG_PREFIX}keys/"
+DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
+_ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
+#: The start of an access key's bearer token. It also lets secret scanners recognize one.
+TOKEN_PREFIX: Final = "dwskey:"
+_DOCUMENT: Final = "config"
+
+
+class BadToken(Exception):
+    """A credential is invalid. The message is a predicate, such as "has expired", without a subject."""
+
+
+class Grant(Struct, frozen=True):
+    """A credential's permissions and expiry (`until`, a Unix timestamp). Write access implies read access."""
+
+    write: tuple[str, ...]
+    read: tuple[str, ...]
+    until: float
+
+    def may_write(self, name: str) -> bool:
+        return any(is_below(name, prefix) for prefix in self.write)
+
+    def may_read(self, name: str) -> bool:
+        return self.may_write(name) or any(is_below(name, prefix) for prefix in self.read)
+
+
+class Bucket(Struct, frozen=True, omit_defaults=True):
+    """The settings of a top-level folder.
+
+    Attributes:
+        public: True if anyone may read it over HTTP. None takes the setting of `/`, or else means public.
+        quota_bytes: The size limit. 0 takes the quota of `/`, or else means no limit.
+    """
+
+    name: str
+    public: bool | None = None
+    quota_bytes: Annotated[int, Meta(ge=0)] = 0
+    created_at: float = 0.0
+
+
+class AccessKey(Struct, frozen=True, omit_defaults=True):
+    """A named credential for S3, HTTP and deploys. Times are Unix timestamps, and 0 means never.
+
+    Attributes:
+        id: The public half of the credential, which S3 clients call the access key id.
+        sealed_secret: The secret half, encrypted so that only the cluster's key file can read it.
+        sealed_for: The public key of that key file.
+        read: The prefixes that the key may read, each with a trailing slash. Likewise `write` and `deploy`.
+        admin: True if the key may do everything that S3 and HTTP allow.
+    """
+
+    name: str
+    id: str
+    sealed_secret: bytes = b""
+    sealed_for: str = ""
+    read: tuple[str, ...] = ()
+    write: tuple[str, ...] = ()
+    deploy: tuple[str, ...] = ()
+    admin: bool = False
+    created_at: float = 0.0
+    expires_at: float = 0.0
+    revoked_at: float = 0.0
+
+    @property
+    def grant(self) -> Grant:
+        write = (ROOT,) if self.admin else (*self.write, *(DEPLOY + prefix for prefix in self.deploy))
+        return Grant(write, self.read, self.expires_at or float("inf"))
+
+    @property
+    def grants_text(self) -> str:
+        """The grants for display, such as `write /shop/, read /logos/`."""
+        grants = (("write", self.write), ("deploy", self.deploy), ("read", self.read))
+        return ", ".join(
+            ["admin"] * self.admin + [f"{verb} {each}" for verb, all_ in grants for each in all_]
+        )
+
+    def why_invalid(self, now: float) -> str:
+        """Return "was revoked" or "has expired", or "" if the key is valid."""
+        if self.revoked_at:
+            return "was revoked"
+        return "has expired" if 0 < self.expires_at <= now else ""
+
+
+class Domain(Struct, frozen=True, omit_defaults=True):
+    """A host name that serves the pages below `prefix`, or else redirects to the URL `redirect_to`.
+
+    Attributes:
+        host: The name in lower-case ASCII. A leading `*.` stands for any one label.
+        prefix: A page name prefix with a trailing slash, or "" for a redirect.
+    """
+
+    host: str
+    prefix: str = ""
+    redirect_to: str = ""
+    created_at: float = 0.0
+    removed_at: float = 0.0
+
+    @property
+    def target(self) -> str:
+        return self.prefix or self.redirect_to
+
+
+Setting = Bucket | AccessKey | Domain
+_Setting = TypeVar("_Setting", Bucket, AccessKey, Domain)
+
+
+def token_of(key_id: str, secret: str) -> str:
+    """Return the bearer token of an access key."""
+    return f"{TOKEN_PREFIX}{key_id}:{secret}"
+
+
+def bucket_page(name: str) -> str:
+    return _ROOT_PAGE if name == ROOT else BUCKETS + name
+
+
+def page_of(setting: Setting) -> str:
+    """Return the name of the page that stores a bucket, access key or domain."""
+    if isinstance(setting, Bucket):
+        return bucket_page(setting.name)
+    return KEYS + setting.name if isinstance(setting, AccessKey) else DOMAINS + setting.host
+
+
+def extra_of(setting: Setting) -> dict[str, str]:
+    """Return the user metadata of the page that stores a bucket, access key or domain."""
+    return {_DOCUMENT: msgspec.json.encode(setting).decode()}
+
+
+def bucket_named_by(page: str) -> str | None:
+    """Return the name of the bucket whose settings this page stores, or None for any other page."""
+    if page == _ROOT_PAGE:
+        return ROOT
+    return page.removeprefix(BUCKETS) if page.startswith(BUCKETS) else None
+
+
+def setting_of(record: Record) -> Setting | None:
+    """Decode a page below CONFIG_PREFIX, or return None if it is unreadable or of an unknown kind.
+
+    An unreadable bucket counts as private, so that damage never publishes anything.
+    """
+    if (bucket := bucket_named_by(record.name)) is not None:
+        return _decoded(record, Bucket) or Bucket(bucket, public=False)
+    if record.name.startswith(KEYS):
+        return _decoded(record, AccessKey)
+    return _decoded(record, Domain) if record.name.startswith(DOMAINS) else None
+
+
+def _decoded(record: Record, kind: type[_Setting]) -> _Setting | None:
+    try:
+        setting = msgspec.json.decode(record.extra.get(_DOCUMENT, ""), type=kind)
+    except msgspec.DecodeError:
+        return None
+    return setting if page_of(setting) == record.name else None
+
+
+def checksum_of(page: str, version: int) -> int:
+    """Return one page's share of the configuration's checksum, which is the XOR of all shares."""
+    return record_hash(page_key(page), version)

@@ -1,0 +1,118 @@
+"""Normalization of the names and values that people give to buckets, access keys and domains.
+
+Every function raises BadName or BadRequest with the reason.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import Final
+from urllib.parse import quote, urlsplit
+
+import idna
+
+from dws.errors import BadName, BadRequest
+from dws.names import normalize_prefix, site_name_error
+from dws.tenancy.records import ROOT
+
+NEW_BUCKET_RULE: Final = "3 to 63 lowercase letters and digits, with hyphens or single dots between them"
+_NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+_BUCKET_MAX_BYTES: Final = 255
+_KEY_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
+#: An id must not contain the separators of an S3 signature or of a bearer token.
+_KEY_ID: Final = re.compile(r"[A-Za-z0-9._@+-]{3,128}")
+_SECRET: Final = re.compile(r"[!-~]{8,128}")
+_URL_MAX_CHARS: Final = 2_000
+
+
+def is_bucket(name: str) -> bool:
+    """Return True if dws accepts this bucket name: any top-level folder name, even if AWS would reject it."""
+    is_folder = "/" not in name and not site_name_error(f"/{name}")
+    return is_folder and len(name.encode()) <= _BUCKET_MAX_BYTES
+
+
+def is_dns_bucket(name: str) -> bool:
+    """Return True if a bucket name follows AWS's naming rules, so that clients may put it in a host name."""
+    return _NEW_BUCKET.fullmatch(name) is not None
+
+
+def checked_bucket(text: str) -> str:
+    """Return the bucket that `shop`, `/shop/` or `s3://shop` names, or ROOT for `/`."""
+    if text.strip() == ROOT:
+        return ROOT
+    name = text.strip().removeprefix("s3://").strip("/")
+    if not is_bucket(name):
+        raise BadName(f"invalid bucket name {text[:80]!r}: expected the name of a top-level folder, or /")
+    return name
+
+
+def checked_key_name(text: str) -> str:
+    if not _KEY_NAME.fullmatch(name := text.strip()):
+        rule = "1 to 64 ASCII letters, digits and the characters . _ @ -, starting with a letter or digit"
+        raise BadName(f"invalid access key name {text[:80]!r}: it must have {rule}")
+    return name
+
+
+def check_credentials(key_id: str, secret: str) -> None:
+    """Validate an access key id and secret from another system. The errors never quote the secret."""
+    if not _KEY_ID.fullmatch(key_id):
+        raise BadRequest("an access key id must have 3 to 128 ASCII letters, digits and characters . _ @ + -")
+    if not _SECRET.fullmatch(secret):
+        raise BadRequest("a secret access key must have 8 to 128 printable ASCII characters and no spaces")
+
+
+def checked_prefixes(texts: Iterable[str]) -> tuple[str, ...]:
+    """Normalize page name prefixes to the form `/shop/`, and drop repetitions."""
+    if isinstance(texts, str):
+        raise TypeError(f"expected a list of prefixes, such as [{texts[:80]!r}], not a str")
+    texts = list(texts)
+    if url := next((text for text in texts if "://" in text), None):
+        raise BadName(f"{url[:80]!r} is a URL; expected a prefix such as /shop/")
+    try:
+        return tuple(dict.fromkeys(map(normalize_prefix, texts)))
+    except ValueError as error:
+        raise BadName(str(error)) from None
+
+
+def could_be_domain(host: str) -> bool:
+    """Return False for an IP address or a name of one label, by which a node must always stay reachable."""
+    return "." in host and ":" not in host and not host.rpartition(".")[2].isdigit()
+
+
+def checked_host(text: str) -> str:
+    """Return a domain's host name as browsers send it: in lower case, with Unicode labels in Punycode."""
+    given = text.strip()
+    if "/" in given or ":" in given:
+        raise BadName(f"invalid host name {text[:80]!r}: give the name alone, without scheme, port or path")
+    wildcard = "*." if given.startswith("*.") else ""
+    host = wildcard + _ascii_host(given.removeprefix(wildcard))
+    if not could_be_domain(host):
+        raise BadName(f"invalid host name {text[:80]!r}: expected a DNS name such as shop.example.org")
+    return host
+
+
+def unicode_host(host: str) -> str:
+    """Return a domain's host name for display, with its Punycode labels decoded."""
+    return ".".join(idna.decode(label) if label.startswith("xn--") else label for label in host.split("."))
+
+
+def _ascii_host(name: str) -> str:
+    try:
+        return idna.encode(name, uts46=True).decode().removesuffix(".")
+    except UnicodeError as error:
+        raise BadName(f"invalid host name {name[:80]!r}: {error}") from None
+
+
+def checked_redirect(text: str) -> str:
+    """Normalize the target of a redirecting domain. It has no trailing slash, as paths are appended to it."""
+    problem = f"invalid redirect target {text[:80]!r}: expected a URL such as https://example.org"
+    try:
+        url = urlsplit(text.strip())
+        port = f":{url.port}" if url.port else ""
+    except ValueError:
+        raise BadRequest(problem) from None
+    if url.scheme not in ("http", "https") or not url.hostname or len(text) > _URL_MAX_CHARS:
+        raise BadRequest(problem)
+    if url.query or url.fragment or url.username is not None:
+        raise BadRequest(f"{problem}, without a query, fragment or user name")
+    host = f"[{url.hostname}]" if ":" in url.hostname else _ascii_host(url.hostname)
+    return f"{url.scheme}://{host}{port}{quote(url.path, safe='/%~').rstrip('/')}"

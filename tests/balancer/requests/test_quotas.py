@@ -1,0 +1,184 @@
+"""Bucket quotas, and the other rules with which the balancer guards the cluster's configuration."""
+
+from itertools import count
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from dws.balancer.metadata.tenants import charged_folder
+from dws.client.lease import Lease
+from dws.client.lookup import Lookup
+from dws.errors import Full, Refused
+from dws.limits import LEVEL, PRIVATE_MAX
+from dws.messages import Abort, BalancerStatus, Error, FolderUsage, Locate, Reserve, Reserved, Usage
+from dws.names import CONFIG_PREFIX
+from dws.tenancy.records import Bucket
+from tests.balancer.desk import Desk, batch_id, page, record
+from tests.tenancy.test_config import stored
+
+PART = "/_dws/s3/parts/shop/upload/00001"
+
+
+class Shop:
+    """A balancer with one web server, and a bucket `shop` that may hold 100 bytes."""
+
+    def __init__(self) -> None:
+        self.desk = Desk()
+        self.server = self.desk.join("web-1")
+        self.desk.hello(self.server, level=LEVEL)
+        self.numbers = count(1)
+        self.configure(Bucket("shop", quota_bytes=100))
+
+    def configure(self, bucket: Bucket) -> Any:
+        made = stored(bucket)
+        put = replace(page(made.name, b""), packed_extra=made.packed_extra)
+        reserved = self.desk.reserve(next(self.numbers), put, copies=1)
+        if isinstance(reserved, Reserved):
+            self.desk.store_on(self.server, replace(made, version=reserved.version))
+            self.desk.fsync()
+        return reserved
+
+    def reserve(self, name: str, size: int, **fields: Any) -> tuple[int, Any]:
+        number = next(self.numbers)
+        put = page(name, bytes([number % 256]) * size, known=size >= 0)
+        return number, self.desk.get(Reserve(batch_id(number), self.desk.epoch, [put], 1, 30.0, **fields))
+
+    def upload(self, name: str, size: int, reserved: Reserved, number: int) -> None:
+        self.desk.store_on(self.server, record(name, reserved.version, bytes([number % 256]) * size))
+
+    def put(self, name: str, size: int, **fields: Any) -> bool:
+        number, reserved = self.reserve(name, size, **fields)
+        if isinstance(reserved, Error):
+            assert reserved.code == Full.code and "quota" in reserved.text and "'shop'" in reserved.text
+            return False
+        self.upload(name, size, reserved, number)
+        self.desk.fsync()
+        return self.desk.version(name) == reserved.version
+
+    def usage(self) -> FolderUsage:
+        return self.desk.get(Usage(["shop"])).folders[0]
+
+
+@pytest.fixture
+def shop() -> Shop:
+    return Shop()
+
+
+@pytest.mark.parametrize(
+    ("name", "folder"),
+    [
+        ("/shop/a/b", "shop"),
+        ("/shop/_dws-releases/blobs/00", "shop"),
+        (PART, "shop"),
+        ("/shop", "/"),
+        ("/_dws-releases/blobs/00", "/"),
+        ("/shop/_dws-releases/state", None),
+        ("/shop/_dws-releases/fence", None),
+        ("/_dws/audit/1", None),
+    ],
+)
+def test_which_quota_a_page_counts_towards(name: str, folder: str | None) -> None:
+    assert charged_folder(name) == folder
+
+
+def test_a_bucket_fills_up_exactly_and_others_are_not_affected(shop: Shop) -> None:
+    assert shop.put("/shop/a", 60) and not shop.put("/shop/b", 41) and shop.put("/shop/b", 40)
+    assert shop.put("/shop/a", 60) and not shop.put("/shop/a", 61)
+    assert shop.put("/shopping/a", 500)
+    assert shop.usage() == FolderUsage(100, 2, 0)
+
+
+def test_a_bucket_above_its_quota_can_still_shrink(shop: Shop) -> None:
+    assert shop.put("/shop/a", 90)
+    shop.configure(Bucket("shop", quota_bytes=10))
+    assert shop.put("/shop/a", 80) and not shop.put("/shop/b", 1)
+
+
+def test_an_unfinished_upload_claims_its_size_until_it_ends(shop: Shop) -> None:
+    number, _ = shop.reserve("/shop/a", 70)
+    assert not shop.put("/shop/b", 31)
+    shop.desk.ask(Abort(batch_id(number)))
+    assert shop.put("/shop/b", 100)
+
+
+def test_parts_count_except_against_the_page_that_replaces_them(shop: Shop) -> None:
+    assert shop.put(PART, 90)
+    assert not shop.put("/shop/a", 90) and shop.put("/shop/a", 90, completes_upload=True)
+    assert not shop.put("/shop/b", 90, completes_upload=True)
+
+
+@pytest.mark.parametrize("polls_first", [True, False])
+def test_a_stream_learns_its_room_and_is_refused_by_its_real_size(shop: Shop, polls_first: bool) -> None:
+    assert shop.put("/shop/a", 30)
+    number, reserved = shop.reserve("/shop/b", -1)
+    assert reserved.room_bytes == 70
+    token = shop.desk.await_(number, seen=99) if polls_first else 0
+    shop.upload("/shop/b", 71, reserved, number)
+    token = token or shop.desk.await_(number, seen=99)
+    assert shop.desk.answers[token].code == Full.code
+    assert shop.desk.outcome(number).state == "never" and shop.put("/shop/b", 70)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_racing_writers_never_exceed_the_quota(shop: Shop, seed: int) -> None:
+    rng, uploading, fullest = Random(seed), [], 0
+    for _ in range(150):
+        step, name = rng.random(), f"/shop/{rng.randrange(8)}"
+        if step < 0.4 and len(uploading) < 16:
+            size = rng.randrange(1, 45)
+            number, reserved = shop.reserve(name, rng.choice([size, -1]))
+            if isinstance(reserved, Reserved):
+                uploading.append((name, size, reserved, number))
+        elif step < 0.75 and uploading:
+            *upload, number = uploading.pop(rng.randrange(len(uploading)))
+            shop.upload(*upload, number)
+            shop.desk.await_(number, seen=99, asked=-1)
+        elif step < 0.8:
+            shop.desk.remove(next(shop.numbers), name, decision=shop.desk.balancer.decisions.handed)
+        else:
+            shop.desk.fsync(1)
+        fullest = max(fullest, shop.usage().size_bytes)
+    assert 40 < fullest <= 100
+    shop.desk.balancer.catalog.check()
+
+
+def test_old_nodes_are_named_and_nothing_is_configured(shop: Shop) -> None:
+    shop.desk.join("old-web")
+    shop.desk.balancer.standing = lambda: ([BalancerStatus("old-balancer", "", "following")], "")
+    refusal = shop.configure(Bucket("new", public=False))
+    assert refusal.code == Refused.code and refusal.text.endswith("upgrade old-web, old-balancer")
+
+
+def test_old_gateways_are_given_the_private_buckets_or_else_everything(shop: Shop) -> None:
+    before = shop.desk.get(Locate([]))
+    shop.configure(Bucket("shop", public=False))
+    after = shop.desk.get(Locate([], before.table))
+    assert (before.private, after.private, after.private_setting) == ([], ["/shop/"], [])
+    assert after.config != before.config
+    for number in range(PRIVATE_MAX):
+        shop.configure(Bucket(f"b{number}", public=False))
+    assert shop.desk.get(Locate([], after.table)).private == ["/"]
+
+
+def test_only_configuration_changes_wait_for_a_lease_on_the_configuration(shop: Shop) -> None:
+    desk, lease = shop.desk, Lease(b"h" * 16, only_config=True)
+    lease.covers([], desk.now)
+    lease.answered(desk.get(lease.poll(desk.now)), desk.now)
+    token = desk.ask(lease.poll(desk.now))
+    located = desk.get(Locate([CONFIG_PREFIX]))
+    known = [Lookup((CONFIG_PREFIX,), {}, located.shown)]
+
+    assert shop.put("/shop/a", 1) and token not in desk.answers
+    desk.wait(0.3)
+    lease.answered(desk.answers[token], desk.now)
+    token = desk.ask(lease.poll(desk.now))
+    assert lease.covers(known, desk.now)
+
+    shop.configure(Bucket("shop", public=False))
+    assert desk.get(Locate([])).config == located.config
+    lease.answered(desk.answers[token], desk.now)
+    assert not lease.covers(known, desk.now)
+    desk.ask(lease.poll(desk.now))
+    assert desk.get(Locate([])).config != located.config
