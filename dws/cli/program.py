@@ -27,6 +27,10 @@ COMMANDS: Final = {
     "releases": ("releases", "List the releases of a site."),
     "release": ("releases", "Activate a preview or another release of a site."),
     "rollback": ("releases", "Roll a site back to an earlier release."),
+    "bucket": ("buckets", "Create, show, change and remove buckets."),
+    "access-key": ("access_keys", "Create, list and revoke access keys for S3, HTTP and deploys."),
+    "domain": ("domains", "Add, list and remove the domains of sites."),
+    "audit": ("audit", "Show who changed buckets, access keys, domains and releases."),
     "backup": ("backup", "Back up every page of a running cluster."),
     "restore": ("restore", "Restore pages from a backup."),
     "why": ("cluster", "Show which server would serve a page, and why."),
@@ -71,7 +75,7 @@ class Program(click.Group):
         if cmd_name not in COMMANDS:
             return None
         module, _ = COMMANDS[cmd_name]
-        command: click.Command = getattr(import_module(f"dws.cli.{module}"), cmd_name)
+        command: click.Command = getattr(import_module(f"dws.cli.{module}"), cmd_name.replace("-", "_"))
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

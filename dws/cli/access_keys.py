@@ -1,0 +1,159 @@
+"""The `dws access-key` commands, which create, list and revoke named credentials."""
+
+import shlex
+import time
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from dws.cli import output
+from dws.cli.credential_files import read_credentials
+from dws.cli.prefixes import Prefixes, prefix_option
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.times import keep_seconds
+from dws.errors import NotFound
+from dws.tenancy.config import top_folder
+from dws.tenancy.validation import is_bucket
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+    from dws.tenancy.records import AccessKey
+
+
+@click.group(
+    "access-key",
+    epilog="""\b
+Examples:
+  dws access-key create shop-ci --deploy /shop/ --for 90d
+  dws access-key ls
+  dws access-key revoke shop-ci
+""",
+)
+def access_key() -> None:
+    """Create, list and revoke access keys for S3, HTTP and deploys.
+
+    The cluster must have keys, and changes need its admin key.
+    """
+
+
+@access_key.command(
+    epilog="""\b
+Examples:
+  dws access-key create shop-ci --deploy /shop/ --for 90d
+  dws access-key create backups --write /backups/ > backups.env
+  dws access-key create old-app --write /media/ --import credentials.json
+"""
+)
+@click.argument("name")
+@prefix_option("--read", "Allow reading under PREFIX")
+@prefix_option("--write", "Allow writing, removing and reading under PREFIX")
+@prefix_option("--deploy", "Allow deploying, releasing and rolling back sites at or under PREFIX")
+@click.option("--admin", is_flag=True, help="Allow everything that S3 and HTTP offer, in all buckets.")
+@click.option(
+    "--for", "valid_s", metavar="TIME", callback=keep_seconds,
+    help="Let the key expire after this time, such as 12h or 90d. By default, it does not expire.",
+)  # fmt: skip
+@click.option(
+    "--import", "imported", metavar="FILE", type=click.File("rb"),
+    help="Use the id and secret in this environment, INI, JSON or CSV file (- for standard input).",
+)  # fmt: skip
+@json_option
+@client_options
+@pass_session
+def create(
+    session: Session, /, name: str, read: Prefixes, write: Prefixes, deploy: Prefixes, admin: bool,
+    valid_s: float | None, imported: BinaryIO | None,
+) -> None:  # fmt: skip
+    """Create an access key, and print its secret once.
+
+    S3 clients use AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. `dws deploy` and HTTP clients use DWS_TOKEN.
+    """
+    if not (read or write or deploy or admin):
+        raise click.UsageError("no access given; pass --read, --write or --deploy with a prefix, or --admin")
+    credentials = read_credentials(imported) if imported else None
+    with session.client() as client:
+        made = client.create_access_key(
+            name, read=read, write=write, deploy=deploy, admin=admin, valid_s=valid_s, imported=credentials
+        )
+        key = made.key
+        if session.json:
+            output.emit_json(_document(key) | {"secret": made.secret, "token": made.token})
+        else:
+            output.data(f"AWS_ACCESS_KEY_ID={shlex.quote(key.id)}")
+            output.data(f"AWS_SECRET_ACCESS_KEY={shlex.quote(made.secret)}")
+            output.data(f"DWS_TOKEN={shlex.quote(made.token)}")
+        until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"
+        output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
+        output.say("save the secret now; it cannot be shown again")
+        _warn_of_missing_buckets(client, write + deploy)
+
+
+@access_key.command(epilog="\b\nExamples:\n  dws access-key ls\n")
+@json_option
+@client_options
+@pass_session
+def ls(session: Session, /) -> None:
+    """List the access keys with their grants, expiry and last use."""
+    with session.client() as client:
+        infos = client.access_keys()
+    if session.json:
+        output.emit_json_list(_document(it.key) | {"last_used_at": it.last_used_at or None} for it in infos)
+    elif infos:
+        rows = (
+            (
+                it.key.name,
+                it.key.id,
+                _expiry_text(it.key),
+                output.time_text(it.last_used_at),
+                it.key.grants_text,
+            )
+            for it in infos
+        )
+        output.data(output.table(("NAME", "ID", "EXPIRES (UTC)", "LAST USED (UTC)", "GRANTS"), rows))
+    else:
+        output.say("there are no access keys; create one with `dws access-key create`")
+
+
+@access_key.command(epilog="\b\nExamples:\n  dws access-key revoke shop-ci\n")
+@click.argument("name")
+@client_options
+@pass_session
+def revoke(session: Session, /, name: str) -> None:
+    """Revoke an access key, with its token and its presigned URLs."""
+    with session.client() as client:
+        output.say(f"revoked the access key {client.revoke_access_key(name).name}")
+
+
+def _warn_of_missing_buckets(client: "Client", prefixes: Prefixes) -> None:
+    """Warn of each grant whose first upload would create a public folder."""
+    for name in dict.fromkeys(filter(is_bucket, map(top_folder, prefixes))):
+        try:
+            client.bucket(name)
+        except NotFound:
+            if client.bucket("/").public:
+                command = f"dws bucket create {shlex.quote(output.printable(name))}"
+                output.warn(
+                    f"there is no such bucket yet, so uploads over HTTP would be public; run `{command}`"
+                )
+
+
+def _expiry_text(key: "AccessKey") -> str:
+    if key.revoked_at:
+        return "revoked"
+    if key.why_invalid(time.time()):
+        return "expired"
+    return output.time_text(key.expires_at) if key.expires_at else "never"
+
+
+def _document(key: "AccessKey") -> dict[str, object]:
+    return {
+        "name": key.name,
+        "id": key.id,
+        "read": key.read,
+        "write": key.write,
+        "deploy": key.deploy,
+        "admin": key.admin,
+        "created_at": key.created_at,
+        "expires_at": key.expires_at or None,
+        "revoked_at": key.revoked_at or None,
+    }

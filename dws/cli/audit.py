@@ -1,0 +1,31 @@
+"""The `dws audit` command, which shows who changed buckets, access keys, domains and releases."""
+
+import time
+
+import click
+from msgspec.structs import asdict
+
+from dws.cli import output
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.times import keep_seconds
+
+
+@click.command(epilog="\b\nExamples:\n  dws audit\n  dws audit --since 7d --json\n")
+@click.option("--since", "age_s", metavar="TIME", callback=keep_seconds, help="Only this recent, such as 7d.")
+@json_option
+@client_options
+@pass_session
+def audit(session: Session, /, age_s: float | None) -> None:
+    """Show who changed buckets, access keys, domains and releases.
+
+    The oldest change comes first. Entries are kept for 400 days.
+    """
+    with session.client() as client:
+        entries = client.audit_log(time.time() - age_s if age_s else 0.0)
+    if session.json:
+        output.emit_json_list(map(asdict, entries))
+    elif entries:
+        rows = ((output.time_text(it.at), it.by, it.action, it.target, it.detail) for it in entries)
+        output.data(output.table(("TIME (UTC)", "BY", "ACTION", "TARGET", "DETAIL"), rows))
+    else:
+        output.say("no changes are recorded")

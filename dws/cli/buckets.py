@@ -1,0 +1,226 @@
+"""The `dws bucket` commands, which create, show, change and remove buckets."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from dws.cli import output
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.units import parse_size
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+    from dws.sdk.config_calls import BucketInfo
+    from dws.tenancy.records import AccessKey
+
+
+def _quota(_context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    if text.strip().lower() == "none":
+        return 0
+    try:
+        size_bytes = parse_size(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param=parameter) from None
+    if not size_bytes:
+        raise click.BadParameter("a quota must be at least one byte; `none` removes it", param=parameter)
+    return size_bytes
+
+
+_public_option = click.option("--public", is_flag=True, help="Let anyone read it at the gateway's address.")
+_private_option = click.option(
+    "--private", is_flag=True, help="Require a key to read it, except on its own domains."
+)
+_quota_option = click.option(
+    "--quota", "quota_bytes", metavar="SIZE", callback=_quota,
+    help="Limit its size, including releases and unfinished uploads, such as 5GiB or `none`.",
+)  # fmt: skip
+
+
+@click.group(
+    epilog="""\b
+Examples:
+  dws bucket create shop --quota 5GiB    create a private bucket
+  dws bucket set shop --public           let anyone read it
+  dws bucket set / --private             make every folder private that has no setting of its own
+  dws bucket ls
+"""
+)
+def bucket() -> None:
+    """Create, show, change and remove buckets.
+
+    A bucket is a top-level folder with settings. Changes need the admin key, if the cluster has keys.
+    """
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws bucket create shop --quota 5GiB\n")
+@click.argument("name")
+@_public_option
+@_private_option
+@_quota_option
+@json_option
+@client_options
+@pass_session
+def create(session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None) -> None:
+    """Create a bucket.
+
+    A new bucket is private. An existing folder keeps its visibility, unless you pass --public or --private.
+    """
+    visibility = _visibility(public, private)
+    with session.client() as client:
+        made = client.create_bucket(name, public=visibility, quota_bytes=quota_bytes or 0)
+        _report_change(session, client, made.name)
+
+
+@bucket.command("set", epilog="\b\nExamples:\n  dws bucket set shop --private --quota 10GiB\n")
+@click.argument("name")
+@_public_option
+@_private_option
+@_quota_option
+@json_option
+@client_options
+@pass_session
+def set_(session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None) -> None:
+    """Change the visibility or quota of a bucket or top-level folder.
+
+    The settings of / apply to top-level files, and to each top-level folder that has none of its own.
+    """
+    visibility = _visibility(public, private)
+    if visibility is None and quota_bytes is None:
+        raise click.UsageError("nothing to change; pass --public, --private or --quota")
+    with session.client() as client:
+        changed = client.set_bucket(name, public=visibility, quota_bytes=quota_bytes)
+        _report_change(session, client, changed.name)
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws bucket ls\n")
+@json_option
+@client_options
+@pass_session
+def ls(session: Session, /) -> None:
+    """List the buckets and other top-level folders, with their sizes and readers."""
+    with session.client() as client:
+        buckets, keys = client.buckets(), _valid_keys(client)
+    if session.json:
+        output.emit_json_list(_document(each, keys) for each in buckets)
+    elif buckets:
+        rows = (
+            (
+                it.name,
+                output.bytes_text(it.size_bytes),
+                f"{it.pages:,}",
+                _quota_text(it),
+                _readers_text(it, keys),
+            )
+            for it in buckets
+        )
+        output.data(output.table(("BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", "READABLE BY"), rows))
+    else:
+        output.say("there are no buckets; create one with `dws bucket create NAME`")
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws bucket show shop\n")
+@click.argument("name")
+@json_option
+@client_options
+@pass_session
+def show(session: Session, /, name: str) -> None:
+    """Show a bucket's settings, size, domains and access keys."""
+    with session.client() as client:
+        info, keys = client.bucket(name), _valid_keys(client)
+    if session.json:
+        output.emit_json(_document(info, keys))
+        return
+    lines = [
+        ("bucket", info.name),
+        ("created", output.time_text(info.settings.created_at if info.settings else 0.0)),
+        ("size", f"{output.bytes_text(info.size_bytes)} in {output.counted(info.pages, 'object')}"),
+        ("quota", _quota_text(info)),
+        ("readable by", _readers_text(info, keys)),
+        *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
+        *(("access key", f"{key.name}: {key.grants_text}") for key in keys if _has_grant(key, info.name)),
+    ]
+    for label, text in lines:
+        output.data(f"{label:<12} {output.printable(text)}")
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws rm -r /shop/ && dws bucket rm shop\n")
+@click.argument("name")
+@client_options
+@pass_session
+def rm(session: Session, /, name: str) -> None:
+    """Remove a bucket that is empty and has no domains."""
+    with session.client() as client:
+        removed = client.remove_bucket(name)
+        output.say(f"removed the bucket {output.printable(removed.name)}")
+        if writers := [
+            key.name for key in _valid_keys(client) if f"/{removed.name}/" in key.write + key.deploy
+        ]:
+            output.warn(f"these access keys can still write there: {', '.join(writers)}; revoke them")
+
+
+def _visibility(public: bool, private: bool) -> bool | None:
+    if public and private:
+        raise click.UsageError("--public and --private cannot be combined")
+    return public if public or private else None
+
+
+def _report_change(session: Session, client: "Client", name: str) -> None:
+    info = client.bucket(name)
+    if session.json:
+        output.emit_json(_document(info, _valid_keys(client)))
+    quota = f"a quota of {_quota_text(info)}" if info.quota_bytes else "no quota"
+    output.say(
+        f"the bucket {output.printable(name)} is {'public' if info.public else 'private'}, with {quota}"
+    )
+    if not info.public and info.settings is not None and info.settings.public:
+        output.warn("it stays private until you remove it from the balancer's `private` setting")
+    if 0 < info.quota_bytes < info.size_bytes:
+        output.warn(f"it already holds {output.bytes_text(info.size_bytes)}, so it accepts nothing new")
+    if not info.public and session.key is None:
+        output.warn(
+            "the cluster has no keys: gateways refuse to show this bucket, but anyone can still write to it,"
+            " and read it through the balancer; see `dws keys --help`"
+        )
+
+
+def _valid_keys(client: "Client") -> "list[AccessKey]":
+    return [info.key for info in client.access_keys() if info.is_valid]
+
+
+def _has_grant(key: "AccessKey", bucket: str) -> bool:
+    return key.admin or _touches((*key.read, *key.write, *key.deploy), bucket)
+
+
+def _touches(prefixes: tuple[str, ...], bucket: str) -> bool:
+    return any(prefix == "/" or prefix.startswith(f"/{bucket}/") for prefix in prefixes)
+
+
+def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
+    return [key.name for key in keys if key.admin or _touches((*key.read, *key.write), info.name)]
+
+
+def _quota_text(info: "BucketInfo") -> str:
+    return output.bytes_text(info.quota_bytes) if info.quota_bytes else "-"
+
+
+def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
+    if info.public:
+        return "anyone"
+    hosts, names = ", ".join(domain.host for domain in info.domains), ", ".join(_reading_keys(info, keys))
+    parts = [f"visitors of {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
+    return "; ".join(parts) or "nobody yet"
+
+
+def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
+    return {
+        "name": info.name,
+        "public": info.public,
+        "quota_bytes": info.quota_bytes or None,
+        "size_bytes": info.size_bytes,
+        "objects": info.pages,
+        "domains": [domain.host for domain in info.domains],
+        "readers": _reading_keys(info, keys),
+        "created_at": info.settings.created_at if info.settings else None,
+    }

@@ -1,0 +1,279 @@
+"""Several customers on one real cluster: private buckets, access keys, domains and quotas over HTTP."""
+
+import http.client
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from io import BytesIO
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+import pytest
+
+import dws
+from dws.auth.keys import ClusterKeys
+from dws.limits import MIB
+from dws.messages import ABSENT
+from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
+
+pytestmark = pytest.mark.slow
+
+SECRET = b"the secret of customer B"
+
+
+class Reply(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+
+def send(
+    url: str, path: str, host: str = "", token: str = "", method: str = "GET", body: object = None
+) -> Reply:
+    connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=WITHIN_S)
+    try:
+        headers = ({"Host": host} if host else {}) | ({"Authorization": f"Bearer {token}"} if token else {})
+        connection.request(method, path, body, headers)
+        response = connection.getresponse()
+        return Reply(response.status, response.headers, response.read())
+    finally:
+        connection.close()
+
+
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("keys") / "keys"
+    ClusterKeys.new(datetime.now(UTC)).save(path)
+    return path
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Iterator[RealCluster]:
+    """A redirecting gateway and two web servers, with the private buckets `aaa` and `bbb`."""
+    flags = ("--keys", str(keys), "--set", "private=/aaa/internal/", "--listings")
+    with RealCluster(
+        tmp_path_factory.mktemp("customers") / "data", *flags, webservers=2, site=None
+    ) as running:
+        with running.client() as client:
+            for name in ("aaa", "bbb"):
+                client.create_bucket(name)
+            client.add_domain("a.test", to="/aaa")
+            client.put(
+                {
+                    "/aaa/index.html": b"A", "/aaa/health.html": b"our services", "/aaa/internal/x": b"x",
+                    "/aaa/staff/_headers": b"/*\n  Basic-Auth: ann:one\n", "/aaa/staff/x": b"x",
+                    "/aaa/_redirects": b"/up /../bbb/secret.txt 200\n", "/bbb/secret.txt": SECRET,
+                    "/open/x": b"x",
+                }
+            )  # fmt: skip
+        yield running
+
+
+@pytest.fixture
+def client(cluster: RealCluster) -> Iterator[dws.Client]:
+    with cluster.client() as connected:
+        yield connected
+
+
+@pytest.fixture(scope="module")
+def urls(cluster: RealCluster) -> list[str]:
+    """Every process that serves HTTP."""
+    return [cluster.gateway, *cluster.http_endpoints().values()]
+
+
+def statuses(urls: list[str], path: str, host: str = "", token: str = "") -> set[int]:
+    return {send(url, path, host, token).status for url in urls}
+
+
+@pytest.mark.parametrize(
+    ("host", "path", "status"),
+    [
+        ("a.test", "/", 200),
+        ("A.Test.:8080", "/index.html", 200),
+        ("a.test", "/internal/x", 401),
+        ("a.test", "/staff/x", 401),
+        ("a.test", "/open/x", 404),
+        ("a.test", "/bbb/secret.txt", 404),
+        ("a.test", "/../bbb/secret.txt", 404),
+        ("a.test", "/up", 404),
+        ("a.test", "/_dws/", 404),
+        ("a.test", "/_dws/status", 404),
+        ("a.test", "/_dws/why/bbb/secret.txt", 404),
+        ("", "/aaa/index.html", 401),
+        ("", "/aaa/missing", 401),
+        ("", "/bbb/", 401),
+        ("unknown.test", "/bbb/secret.txt", 401),
+        ("", "/_dws/config/buckets/aaa", 404),
+    ],
+)
+def test_a_domain_publishes_its_prefix_and_nothing_else(
+    urls: list[str], host: str, path: str, status: int
+) -> None:
+    assert statuses(urls, path, host) == {status}
+
+
+def test_health_is_the_sites_own_page_and_a_domain_takes_no_writes(
+    cluster: RealCluster, client: dws.Client
+) -> None:
+    assert send(cluster.gateway, "/health", "a.test").body == b"our services"
+    assert json.loads(send(cluster.gateway, "/health").body)["status"] == "healthy"
+    token = client.create_access_key("domain-writer", admin=True).token
+    for method, path in (("PUT", "/x"), ("DELETE", "/index.html"), ("POST", "/_dws/deploy/aaa/")):
+        assert send(cluster.gateway, path, "a.test", token, method, b"").status == 405
+
+
+def test_a_listing_of_the_root_hides_private_buckets(cluster: RealCluster) -> None:
+    listing = send(cluster.gateway, "/").body
+    assert b"open/" in listing and b"bbb" not in listing and b"_dws/" not in listing
+
+
+def test_wildcards_unicode_names_and_redirects(cluster: RealCluster, client: dws.Client) -> None:
+    client.add_domain("*.Bücher.test", to="/aaa")
+    client.add_domain("www.bücher.test", redirect_to="https://a.test/")
+    assert send(cluster.gateway, "/", "any.xn--bcher-kva.test").body == b"A"
+    for method, status in (("GET", 301), ("POST", 308)):
+        reply = send(cluster.gateway, "/a%20b?q=1", "www.xn--bcher-kva.test", method=method)
+        assert (reply.status, reply.headers["location"]) == (status, "https://a.test/a%20b?q=1")
+
+
+def test_each_change_is_in_force_everywhere_at_once_and_disturbs_nobody(
+    urls: list[str], client: dws.Client
+) -> None:
+    client.create_bucket("changing", public=True)
+    client.put({"/changing/x": b"x"})
+    is_done = threading.Event()
+
+    def visit() -> set[int]:
+        seen = set()
+        while not is_done.is_set():
+            seen |= statuses(urls, "/", "a.test")
+        return seen
+
+    with ThreadPoolExecutor(2) as pool:
+        visitors = [pool.submit(visit) for _ in range(2)]
+        try:
+            for _ in range(5):
+                assert statuses(urls, "/changing/x") == {200, 302}
+                client.set_bucket("changing", public=False)
+                assert statuses(urls, "/changing/x") == {401}
+                token = client.create_access_key("reader", read=["/changing"]).token
+                assert statuses(urls, "/changing/x", token=token) == {200}
+                client.revoke_access_key("reader")
+                assert statuses(urls, "/changing/x", token=token) == {401}
+                client.add_domain("changing.test", to="/changing")
+                assert statuses(urls, "/x", "changing.test") == {200}
+                client.remove_domain("changing.test")
+                assert statuses(urls, "/x", "changing.test") == {404}
+                client.set_bucket("changing", public=True)
+        finally:
+            is_done.set()
+    assert [each.result() for each in visitors] == [{200}, {200}]
+
+
+def test_sixteen_writers_fill_a_quota_but_never_exceed_it(urls: list[str], client: dws.Client) -> None:
+    client.create_bucket("race", quota_bytes=50_000)
+    token = client.create_access_key("racer", write=["/race/"]).token
+
+    def fill(writer: int) -> list[Reply]:
+        url = urls[writer % len(urls)]
+        return [send(url, f"/race/{writer}-{n}", "", token, "PUT", os.urandom(1_000)) for n in range(6)]
+
+    with ThreadPoolExecutor(16) as pool:
+        replies = [reply for some in pool.map(fill, range(16)) for reply in some]
+    assert sorted(reply.status for reply in replies) == [201] * 50 + [507] * 46
+    assert all(b"quota" in reply.body for reply in replies if reply.status == 507)
+    assert client.bucket("race").size_bytes == 50_000
+    eventually(
+        lambda: any(it.last_used_at for it in client.access_keys() if it.key.name == "racer"), "last use"
+    )
+
+
+def test_a_stream_is_stopped_soon_after_it_passes_the_quota(client: dws.Client) -> None:
+    client.create_bucket("streams", quota_bytes=2 * MIB)
+    stream = BytesIO(bytes(200 * MIB))
+    with pytest.raises(dws.Full, match="quota exceeded"):
+        client.put({"/streams/x": stream})
+    assert stream.tell() < 50 * MIB
+
+
+def test_only_admins_change_the_configuration(cluster: RealCluster, keys: Path, client: dws.Client) -> None:
+    entry = next(client.list("/_dws/audit/")).name
+    with dws.connect(
+        cluster.endpoint, key=ClusterKeys.load(keys).client("write", datetime.now(UTC))
+    ) as writer:
+        for attempt in (
+            lambda: writer.set_bucket("bbb", public=True),
+            lambda: writer.create_access_key("mine", admin=True),
+            lambda: writer.add_domain("b.test", to="/bbb"),
+            lambda: writer.remove(["/_dws/config/buckets/bbb"]),
+            lambda: writer.remove([entry]),
+            lambda: writer.put({entry: b"x"}),
+        ):
+            with pytest.raises(dws.NotAllowed, match="admin"):
+                attempt()
+        with pytest.raises(dws.Conflict):
+            writer.put({entry: b"x"}, conditions={entry: ABSENT})
+        secret = client.create_access_key("hidden", read=["/"]).secret
+        assert all(secret not in repr(record) for record in writer.list("/_dws/"))
+
+
+def run(cluster: RealCluster, keys: Path, line: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "dws", *line.split(), "-b", cluster.endpoint, "--keys", str(keys)]
+    return subprocess.run(
+        command, cwd=ROOT, input=stdin, capture_output=True, text=True, timeout=WITHIN_S, check=False
+    )
+
+
+def test_the_commands_set_up_a_customer_and_take_it_down(cluster: RealCluster, keys: Path) -> None:
+    def dws_(line: str, stdin: str = "") -> str:
+        result = run(cluster, keys, line, stdin)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    dws_("bucket create shop --quota 5GiB")
+    old_key = "AWS_ACCESS_KEY_ID=minioadmin\nAWS_SECRET_ACCESS_KEY=old-secret\n"
+    printed = dws_("access-key create shop-app --write /shop --for 90d --import -", old_key)
+    assert printed == f"{old_key}DWS_TOKEN=dwskey:minioadmin:old-secret\n"
+    assert send(cluster.gateway, "/shop/x", "", "dwskey:minioadmin:old-secret", "PUT", b"12345").status == 201
+    assert send(cluster.gateway, "/shop/x", "", "dwskey:minioadmin:wrong").status == 401
+    dws_("domain add shop.test --to /shop")
+    [row] = [line for line in dws_("bucket ls").splitlines() if line.startswith("shop ")]
+    assert row.split()[:6] == ["shop", "5", "B", "1", "5.0", "GiB"]
+    assert "visitors of shop.test" in row and "shop-app" in row
+    assert "write /shop/" in dws_("bucket show shop") and "write /shop/" in dws_("access-key ls")
+    assert "serves /shop/" in dws_("domain ls")
+    for line in ("rm /shop/x", "domain rm shop.test", "access-key revoke shop-app", "bucket rm shop"):
+        dws_(line)
+    entries = [it for it in json.loads(dws_("audit --since 1h --json")) if it["target"].startswith("shop")]
+    actions = "bucket create, access-key create, domain add, domain rm, access-key revoke, bucket rm"
+    assert ", ".join(entry["action"] for entry in entries) == actions
+    assert all("@" in entry["by"] for entry in entries)
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "reason"),
+    [
+        ("bucket create My_Shop", 2, "3 to 63 lowercase"),
+        ("bucket create aaa", 1, "already exists"),
+        ("bucket create new --public --private", 2, "cannot be combined"),
+        ("bucket set missing --public", 3, "no such bucket"),
+        ("bucket rm bbb", 1, "not empty"),
+        ("access-key create k", 2, "no access given"),
+        ("access-key create k --read /aaa/../bbb", 2, "'..'"),
+        ("domain add a.test --to /bbb", 1, "already leads to /aaa/"),
+        ("domain add http://b.test --to /bbb", 2, "without scheme"),
+    ],
+)
+def test_bad_input_changes_nothing(
+    cluster: RealCluster, keys: Path, client: dws.Client, line: str, code: int, reason: str
+) -> None:
+    before = client.audit_log()
+    result = run(cluster, keys, line)
+    assert result.returncode == code and reason in result.stderr
+    assert client.audit_log() == before
