@@ -56,8 +56,9 @@ def token(
     """Create an HTTP access token or an S3 access key.
 
     Run this on a host that has the cluster's key file. A token cannot be revoked individually: it is valid
-    until it expires, or until the keys that signed it expire (`dws keys rotate`). In a browser, enter the
-    token as the password, with any user name.
+    until it expires, or until the keys that signed it expire (`dws keys rotate`). For a credential that you
+    can revoke, use `dws access-key create`. In a browser, enter the token as the password, with any user
+    name.
     """
     write += tuple(DEPLOY + prefix for prefix in deploy)
     is_for_s3 = bool(s3 or s3_read)
@@ -102,7 +103,7 @@ def token(
     if secret.used_from > now:
         output.say("the keys were just rotated: hosts reject this token until they get the new key file")
     if s3:
-        output.say("S3 objects are public pages on HTTP gateways, unless the bucket is listed in `private`")
+        output.say("this key creates buckets that are public over HTTP; `dws bucket create` does not")
 
 
 def _token(write: Prefixes, read: Prefixes, until: float, secret: "Secret") -> dict[str, str]:
@@ -116,7 +117,7 @@ def _token(write: Prefixes, read: Prefixes, until: float, secret: "Secret") -> d
 
 
 def _access_key(write: Prefixes, read: Prefixes, until: float, secret: "Secret") -> dict[str, str]:
-    from dws.s3.access_keys import Rights, buckets_of, issue
+    from dws.s3.access_keys import issue
 
-    access_key, secret_key = issue(Rights(buckets_of(write), buckets_of(read), until), secret)
+    access_key, secret_key = issue(Grant(write, read, until), secret)
     return {"access_key": access_key, "secret_key": secret_key}

@@ -57,7 +57,7 @@ async def source_of(storage: Storage, request: S3Request) -> Record:
     except UnicodeError:
         raise S3Error("InvalidArgument", f"{COPY_SOURCE} is not valid UTF-8") from None
     check_bucket(bucket)
-    request.check_read(bucket)
+    request.permissions.check(bucket, key)
     check_version(version)
     record = await storage.require_object(bucket, key)
     check_source(request.headers, record)

@@ -15,13 +15,13 @@ _CODES: Final = {
         IncompleteBody InvalidArgument InvalidBucketName InvalidDigest InvalidPart InvalidPartOrder
         InvalidRequest InvalidURI KeyTooLongError MalformedTrailerError MalformedXML MaxMessageLengthExceeded
         MetadataTooLarge RequestTimeout XAmzContentSHA256Mismatch""",
-    403: "AccessDenied InvalidAccessKeyId RequestTimeTooSkewed SignatureDoesNotMatch",
+    403: "AccessDenied InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch",
     404: """NoSuchBucket NoSuchBucketPolicy NoSuchCORSConfiguration NoSuchKey NoSuchLifecycleConfiguration
         NoSuchPublicAccessBlockConfiguration NoSuchTagSet NoSuchUpload NoSuchVersion
         NoSuchWebsiteConfiguration ObjectLockConfigurationNotFoundError OwnershipControlsNotFoundError
         ReplicationConfigurationNotFoundError ServerSideEncryptionConfigurationNotFoundError""",
     405: "MethodNotAllowed",
-    409: "BucketNotEmpty ConditionalRequestConflict",
+    409: "BucketNotEmpty ConditionalRequestConflict InvalidBucketState",
     411: "MissingContentLength",
     412: "PreconditionFailed",
     416: "InvalidPartNumber InvalidRange",
@@ -62,5 +62,8 @@ class S3Error(Exception):
 
 def s3_error(error: errors.DwsError) -> S3Error:
     """Convert a dws error to the matching S3 error, or to ServiceUnavailable if none matches."""
+    if isinstance(error, errors.Full) and str(error).startswith("quota exceeded"):
+        # Ceph's code and status. Some clients retry every 5xx status, and a retry would not help.
+        return S3Error("QuotaExceeded", str(error))
     # NotAllowed is not AccessDenied: the cluster rejected the gateway's credentials, not the client's.
     return S3Error(_CODE_BY_CLUSTER_ERROR.get(type(error), "ServiceUnavailable"), str(error))

@@ -10,7 +10,6 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from dws.auth.keyring import Keyring
 from dws.errors import DwsError
 from dws.http.auth import csrf
 from dws.http.content.builtin_pages import RETRY_AFTER
@@ -18,9 +17,10 @@ from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ANY_ORIGIN
 from dws.httpd.writer import ClientGone
+from dws.s3.authentication import Authenticator
 from dws.s3.bodies import UploadLimits
 from dws.s3.errors import S3Error, s3_error
-from dws.s3.request import READS, S3Request
+from dws.s3.request import READS, S3Request, target_of
 from dws.s3.xml import DECLARATION
 
 _log = logging.getLogger("dws.s3.door")
@@ -41,15 +41,15 @@ class S3Gateway:
     """The S3 request handler. `own_hosts` are its own host names, used to detect cross-origin writes."""
 
     def __init__(
-        self, operate: Callable[[S3Request], Awaitable[None]], keyring: Keyring | None, limits: UploadLimits,
-        own_hosts: frozenset[str] = frozenset(),
+        self, operate: Callable[[S3Request], Awaitable[None]], authenticator: Authenticator,
+        limits: UploadLimits, own_hosts: frozenset[str] = frozenset(),
     ) -> None:  # fmt: skip
         self._operate = operate
-        self._keyring = keyring
+        self._authenticator = authenticator
         self._limits = limits
         self._own_hosts = own_hosts
         # Sent even without an Origin header: a browser may give a script the cached response of an <img>.
-        self._common_headers = _CORS if keyring is not None else ()
+        self._common_headers = _CORS if authenticator.has_keys else ()
         self._requests = SharedBudget(
             _REQUESTS_MAX, "too many concurrent requests on this S3 gateway; retry later"
         )
@@ -72,8 +72,7 @@ class S3Gateway:
             self._send_error(exchange, S3Error("InternalError", "internal error; see the S3 gateway's log"))
 
     async def _dispatch(self, exchange: Exchange) -> None:
-        secrets = tuple(self._keyring.secrets()) if self._keyring is not None else None
-        if secrets is None and exchange.method not in READS:
+        if not self._authenticator.has_keys and exchange.method not in READS:
             if csrf.csrf_error(exchange.headers, self._own_hosts):
                 raise S3Error(
                     "AccessDenied", "cross-origin writes require a cluster with authentication keys (--keys)"
@@ -81,12 +80,14 @@ class S3Gateway:
         if exchange.method == "OPTIONS":
             exchange.response_empty(200, _PREFLIGHT)
             return
-        request = S3Request(exchange, secrets, time.time(), self._limits, self._common_headers)
-        try:
-            with Claim(self._requests, 1):
+        target = target_of(exchange)
+        with Claim(self._requests, 1):
+            sender = await self._authenticator.authenticate(exchange, target.query)
+            request = S3Request(exchange, target, sender, self._limits, self._common_headers)
+            try:
                 await self._operate(request)
-        finally:
-            request.close()
+            finally:
+                request.close()
 
     def _send_error(self, exchange: Exchange, error: S3Error) -> None:
         """Send an S3 error response, or abort the response if it has already started."""

@@ -41,7 +41,7 @@ class HostCheck:
         if self._is_strict:
             raise _refusal(f"Host {host[:80]!r} is not a configured name of this S3 gateway")
         for bucket in suspected_buckets(host, request.bucket, self._own):
-            if request.may_read(bucket) and await self._storage.has_bucket(bucket):
+            if request.permissions.allows_part_of(bucket) and await self._storage.has_bucket(bucket):
                 raise _refusal(f"Host {host[:80]!r} starts with the name of the bucket {bucket!r}")
 
 

@@ -237,6 +237,8 @@ async def _upload(storage: Storage, request: S3Request) -> Record:
     record = await storage.record(UPLOADS + _path(request))
     if record is None or record.extra.get(_KEY) != request.key:
         raise _no_upload()
+    # An upload without parts outlives `dws bucket rm`, and must not bring the bucket back.
+    await storage.require_bucket(request.bucket)
     return record
 
 

@@ -47,6 +47,7 @@ async def delete_objects(storage: Storage, request: S3Request) -> None:
     names, conditions, deleted, errors = [], {}, [], []
     for key, version, condition in deletions:
         try:
+            request.permissions.check(request.bucket, key, writes=True)
             name = name_of(request.bucket, key)
             check_version(version)
             if (expected := await storage.version_for(name, condition)) != ANY:

@@ -1,14 +1,14 @@
 """Routing of an S3 request to its operation, by method, target and subresource.
 
 A request for an unknown subresource is never treated as a request for the bucket or object itself. The caller
-has already checked the signature and bucket access, and turns exceptions into responses.
+has already checked the signature and the access to an object, and turns exceptions into responses. A request
+for a bucket needs a grant on the whole bucket, unless its operation declares a narrower scope.
 """
 
 from collections.abc import Awaitable, Callable
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from dws.cache import Cache
-from dws.limits import CACHE_BYTES
 from dws.s3 import buckets, copies, listing, multipart, objects
 from dws.s3.arguments import check_version
 from dws.s3.checksums import CHECKSUM_PREFIX
@@ -23,11 +23,15 @@ from dws.s3.request import READS, S3Request
 from dws.s3.storage import Storage
 from dws.s3.unsupported import UNSUPPORTED, respond_unsupported
 from dws.s3.upload_checks import OBJECT_SIZE
-from dws.sdk.async_client import AsyncClient
-from dws.sdk.transport.asyncio_runner import LoopRunner
-from dws.sdk.transport.leader_rpc import LeaderCalls
-from dws.sdk.transport.lease_keeper import LeaseKeeper
-from dws.sdk.transport.lookup_batcher import LookupBatcher
+
+
+class _Scope(Enum):
+    """The part of a bucket that an access key must be granted for an operation on the bucket."""
+
+    WHOLE_BUCKET = auto()
+    LISTED_PREFIX = auto()
+    #: Any grant in the bucket is enough to start. The handler checks whatever else it touches.
+    ANY_PART = auto()
 
 
 class _Operation(NamedTuple):
@@ -36,6 +40,7 @@ class _Operation(NamedTuple):
     handler: Callable[[Storage, S3Request], Awaitable[None]]
     parameters: tuple[str, ...] = ()
     enforced: tuple[str, ...] = ()
+    scope: _Scope = _Scope.WHOLE_BUCKET
 
 
 #: MinIO's clients add `metadata` to ask for optional elements.
@@ -45,22 +50,25 @@ _OPERATIONS: Final = {
     ("GET", "service", ""): _Operation(
         buckets.list_buckets, ("prefix", "max-buckets", "continuation-token", "bucket-region")
     ),
-    ("PUT", "bucket", ""): _Operation(buckets.create_bucket),
-    ("HEAD", "bucket", ""): _Operation(buckets.head_bucket, (ANY_WITH_VALUE,)),
+    ("PUT", "bucket", ""): _Operation(buckets.create_bucket, scope=_Scope.ANY_PART),
+    ("HEAD", "bucket", ""): _Operation(buckets.head_bucket, (ANY_WITH_VALUE,), scope=_Scope.ANY_PART),
     ("DELETE", "bucket", ""): _Operation(buckets.delete_bucket),
     ("GET", "bucket", ""): _Operation(
         listing.list_objects,
         (*_LISTING, "list-type", "marker", "continuation-token", "start-after", "fetch-owner"),
+        scope=_Scope.LISTED_PREFIX,
     ),
     ("GET", "bucket", "versions"): _Operation(
-        listing.list_versions, (*_LISTING, "key-marker", "version-id-marker")
+        listing.list_versions, (*_LISTING, "key-marker", "version-id-marker"), scope=_Scope.LISTED_PREFIX
     ),
-    ("POST", "bucket", "delete"): _Operation(objects.delete_objects),
+    ("POST", "bucket", "delete"): _Operation(objects.delete_objects, scope=_Scope.ANY_PART),
     ("PUT", "object", ""): _Operation(objects.put_object, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX)),
     ("DELETE", "object", ""): _Operation(objects.delete_object, (), DELETE_CONDITIONS),
     ("PUT", "copy", ""): _Operation(copies.copy_object, (), (*WRITE_CONDITIONS, *SOURCE_CONDITIONS)),
     ("GET", "bucket", "uploads"): _Operation(
-        multipart.list_uploads, (*_LISTING, "max-uploads", "key-marker", "upload-id-marker")
+        multipart.list_uploads,
+        (*_LISTING, "max-uploads", "key-marker", "upload-id-marker"),
+        scope=_Scope.LISTED_PREFIX,
     ),
     ("POST", "object", "uploads"): _Operation(multipart.create_upload),
     ("PUT", "object", "uploadId"): _Operation(multipart.upload_part, ("partNumber",), (CHECKSUM_PREFIX,)),
@@ -81,24 +89,12 @@ _NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYL
 
 
 class Operations:
-    """Routes authenticated S3 requests to their handlers, and runs them on the event loop of `runner`.
+    """A router that passes authenticated S3 requests to their handlers."""
 
-    `runner` executes cluster reads and writes, and must use the sockets in `calls`. `balancer` is the
-    balancer's address. `s3_hosts` and `advertise` are the gateway's own host names; see HostCheck.
-    """
-
-    def __init__(
-        self, runner: LoopRunner, calls: LeaderCalls, balancer: str, s3_hosts: tuple[str, ...] = (),
-        advertise: str = "", cache_bytes: int = CACHE_BYTES,
-    ) -> None:  # fmt: skip
-        self._storage = Storage(AsyncClient(runner))
-        self._hosts = HostCheck(self._storage, s3_hosts, advertise)
-        self._lease, lookups = LeaseKeeper(calls, balancer), LookupBatcher(calls, balancer)
-        self._reader = ObjectReader(self._storage, runner, Cache(cache_bytes), self._lease, lookups)
-
-    def ending(self) -> None:
-        """At shutdown, give up the metadata cache, so that the balancer delays no writes to notify it."""
-        self._lease.release()
+    def __init__(self, storage: Storage, reader: ObjectReader, hosts: HostCheck) -> None:
+        self._storage = storage
+        self._reader = reader
+        self._hosts = hosts
 
     async def handle(self, request: S3Request) -> None:
         """Run the operation for a request and respond. Raises S3Error, DwsError or ClientGone."""
@@ -111,11 +107,15 @@ class Operations:
             _check_request(request, _READ_PARAMETERS, READ_CONDITIONS)
             await self._reader.get_object(request)
         elif operation := _OPERATIONS.get((method, target, subresource)):
+            _check_scope(request, operation.scope)
             _check_request(request, (subresource, *operation.parameters), operation.enforced)
             await operation.handler(self._storage, request)
         elif target == "service":
             raise S3Error("MethodNotAllowed", _NO_BUCKET)
         elif subresource not in _SUPPORTED:
+            # Clients ask for a bucket's location before they use any of its objects.
+            is_location = (method, subresource) == ("GET", "location")
+            _check_scope(request, _Scope.ANY_PART if is_location else _Scope.WHOLE_BUCKET)
             check_conditions(request, ())
             await respond_unsupported(self._storage, request, subresource)
         else:
@@ -130,6 +130,13 @@ def _target(request: S3Request) -> str:
 
 def _subresource(request: S3Request) -> str:
     return min(_SUBRESOURCES.intersection(request.query), default="")
+
+
+def _check_scope(request: S3Request, scope: _Scope) -> None:
+    """Raise S3Error if the request is for a bucket, and its access key has no grant on `scope`."""
+    if request.bucket and not request.key and scope is not _Scope.ANY_PART:
+        prefix = request.query.get("prefix", "") if scope is _Scope.LISTED_PREFIX else ""
+        request.permissions.check(request.bucket, prefix, writes=request.method not in READS)
 
 
 def _check_request(request: S3Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:

@@ -13,8 +13,10 @@ from typing import Final
 from msgspec import Struct
 
 from dws.auth.keyring import keyring_of
-from dws.errors import DwsError
+from dws.cache import Cache
+from dws.errors import ConfigError, DwsError
 from dws.http.auth.csrf import own_hosts
+from dws.http.auth.key_use import KeyUseLog
 from dws.http.content.builtin_pages import RETRY_AFTER
 from dws.httpd.access_log import AccessLog, access_log_of
 from dws.httpd.certificates import certificate_of, url_of
@@ -25,13 +27,22 @@ from dws.httpd.workers import run_workers
 from dws.limits import CACHE_BYTES
 from dws.messages import Ping
 from dws.runtime.endpoints import announce, withdraw
+from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.runtime.processes import AccessLogSettings
+from dws.s3.authentication import Authenticator
 from dws.s3.bodies import UploadLimits
 from dws.s3.gateway import S3Gateway
+from dws.s3.hosts import HostCheck
 from dws.s3.operations import Operations
+from dws.s3.reading import ObjectReader
 from dws.s3.request import READS
+from dws.s3.storage import Storage
+from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.leader_rpc import LeaderCalls
+from dws.sdk.transport.lease_keeper import LeaseKeeper
+from dws.sdk.transport.lookup_batcher import LookupBatcher
 
 _log = logging.getLogger(__name__)
 
@@ -75,11 +86,14 @@ class _Application:
         self._calls = LeaderCalls(loop, settings.balancer, secure, place=settings.place)
         self._runner = LoopRunner(self._calls, key=keyring.key if keyring else None)
         advertise = settings.advertise or settings.bind
-        hosts = own_hosts(advertise)
-        self._operations = Operations(
-            self._runner, self._calls, settings.balancer, settings.s3_hosts, advertise, settings.cache_bytes
-        )
-        self._gateway = S3Gateway(self._operations.handle, keyring, self._limits, hosts)
+        lookups = LookupBatcher(self._calls, settings.balancer)
+        self._lease = LeaseKeeper(self._calls, settings.balancer)
+        self._watch = ConfigWatch(self._calls, settings.balancer, lookups)
+        storage = Storage(AsyncClient(self._runner), self._watch)
+        reader = ObjectReader(storage, self._runner, Cache(settings.cache_bytes), self._lease, lookups)
+        operations = Operations(storage, reader, HostCheck(storage, settings.s3_hosts, advertise))
+        authenticator = Authenticator(keyring, storage.current_config, KeyUseLog(storage.client).note)
+        self._gateway = S3Gateway(operations.handle, authenticator, self._limits, own_hosts(advertise))
 
     async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
         if exchange.path not in (_LIVE, _READY) or exchange.method not in READS:
@@ -94,7 +108,9 @@ class _Application:
 
     def ending(self) -> None:
         self._limits.ending()
-        self._operations.ending()
+        # Otherwise the balancer would delay writes until the leases of this process have expired.
+        self._lease.release()
+        self._watch.release()
 
     def __rsgi_del__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._runner.close()
@@ -112,7 +128,9 @@ def serve(settings: S3GatewaySettings) -> int:
             announce(settings.data, _ROLE, settings.name, url)
 
     if keyring_of(settings.keys) is None:
-        _log.info("no cluster keys are configured: any access key may read and write all buckets")
+        _log.info("no cluster keys are configured: any access key may read and write all public buckets")
+    elif not has_tokens():
+        raise ConfigError(how_to_install())
     listeners = listeners_for(settings.workers, settings.bind, settings.port)
     try:
         if settings.workers > 1:

@@ -21,7 +21,7 @@ from dws.s3.metadata import checksums_of, overrides_of
 from dws.s3.names import name_of
 from dws.s3.object_cache import CachedObject, ObjectCache
 from dws.s3.request import S3Request
-from dws.s3.storage import Storage
+from dws.s3.storage import RETRY_PAUSE_S, RETRY_S, Storage
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
@@ -29,9 +29,6 @@ from dws.sdk.transport.page_fetcher import PageFetcher
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16
-#: How long a read is retried, so that it outlasts a restart of the balancer, and the pause in between.
-_RETRY_S: Final = 10.0
-_PAUSE_S: Final = 0.1
 _IN_304: Final = ("etag", "last-modified", "cache-control", "expires")
 
 
@@ -46,7 +43,7 @@ class ObjectReader:
     async def get_object(self, request: S3Request) -> None:
         if request.query.get("partNumber", "1") != "1":
             raise S3Error("InvalidPartNumber", "partNumber must be 1; use a Range header for partial reads")
-        name, deadline, overwrites = name_of(request.bucket, request.key), time.monotonic() + _RETRY_S, 0
+        name, deadline, overwrites = name_of(request.bucket, request.key), time.monotonic() + RETRY_S, 0
         while overwrites < _ATTEMPTS:
             try:
                 return await self._read(request, name)
@@ -59,7 +56,7 @@ class ObjectReader:
                 if isinstance(error, Replaced):
                     overwrites += 1
                 else:
-                    await asyncio.sleep(_PAUSE_S)
+                    await asyncio.sleep(RETRY_PAUSE_S)
         raise S3Error("SlowDown", "the object was repeatedly overwritten during the read; retry later")
 
     async def _read(self, request: S3Request, name: str) -> None:

@@ -1,28 +1,25 @@
 """An authenticated and authorized S3 request.
 
-An S3Request exists only if its signature is valid and its access key may read the bucket (GET and HEAD) or
-write to it (other methods). Anonymous visitors therefore cannot reach private or password-protected pages
-through S3. If the cluster has no authentication keys, every signature is accepted.
+An S3Request exists only if its signature is valid and its access key may read (GET and HEAD) or write (other
+methods) the object that it names. Anonymous visitors therefore cannot reach private or password-protected
+pages through S3. A request for a bucket needs only some grant in that bucket here: the router checks the
+rest, which depends on the operation.
 """
 
-import math
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from dws.auth.keys import Secret
 from dws.httpd.exchange import Exchange, Stream
 from dws.httpd.request_fields import HeaderFields
-from dws.s3 import access_keys
-from dws.s3.access_keys import EVERY_BUCKET, Rights
+from dws.s3.authentication import Authenticated
 from dws.s3.bodies import Body, UploadLimits
 from dws.s3.checksums import BodyCheck
 from dws.s3.errors import S3Error
-from dws.s3.signatures import SignatureChain, joined, signature_of
+from dws.s3.signatures import joined
 
 READS: Final = ("GET", "HEAD")
 
-_WITHOUT_KEYS: Final = Rights((EVERY_BUCKET,), (), math.inf)
 _PARAMETERS_MAX: Final = 200
 #: AWS's JavaScript SDK presigns uploads with the checksum of an empty body, which must be ignored.
 _EMPTY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
@@ -30,44 +27,38 @@ _EMPTY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
 _Headers = Sequence[tuple[str, str]]
 
 
-class S3Request:
-    """A parsed S3 request. The constructor verifies the signature and bucket access, or raises S3Error.
+class Target(NamedTuple):
+    """The parts of a request's URL. `bucket` and `key` are percent-decoded, unvalidated, and may be empty."""
 
-    `secrets` are the cluster secrets that sign access keys, or None if authentication is off. `common` are
-    headers for every response. The attributes `bucket` and `key` are percent-decoded, unvalidated, maybe
-    empty.
+    bucket: str
+    key: str
+    query: dict[str, str]
+
+
+class S3Request:
+    """A parsed S3 request. The constructor checks the sender's access to the target, or raises S3Error.
+
+    `common` are headers for every response.
     """
 
     def __init__(
-        self, exchange: Exchange, secrets: tuple[Secret, ...] | None, now: float, limits: UploadLimits,
+        self, exchange: Exchange, target: Target, sender: Authenticated, limits: UploadLimits,
         common: _Headers = (),
     ) -> None:  # fmt: skip
         self.exchange = exchange
         self.method = exchange.method
-        self.bucket, self.key, self.query = _target(exchange)
-        signature = signature_of(self.query, exchange.headers, now)
-        self._rights, self._chain = _WITHOUT_KEYS, None
-        if secrets is not None:
-            self._rights, secret_key = access_keys.check(signature.access_key, secrets, now)
-            self._chain = SignatureChain(signature, secret_key)
-            self._chain.check_head(self.method, exchange.raw_path, self.query, exchange.headers)
-        if self.method not in READS:
-            if not self._rights.may_write(self.bucket):
-                raise S3Error("AccessDenied", f"the access key may not write to the bucket {self.bucket!r}")
-        elif self.bucket or self.key:
-            self.check_read(self.bucket)
+        self.bucket, self.key, self.query = target
+        self.permissions, self._payload, self._chain = sender
+        writes = self.method not in READS
+        if self.key:
+            self.permissions.check(self.bucket, self.key, writes=writes)
+        elif self.bucket or writes:
+            # A PUT may be a CreateBucket of an existing bucket, which changes nothing.
+            self.permissions.check_part_of(self.bucket, writes=writes and self.method != "PUT")
         self.headers = _effective_headers(exchange.headers, self.query)
-        self._payload = signature.payload
         self._limits = limits
         self._common = common
         self._body: Body | None = None
-
-    def may_read(self, bucket: str) -> bool:
-        return self._rights.may_read(bucket)
-
-    def check_read(self, bucket: str) -> None:
-        if not self._rights.may_read(bucket):
-            raise S3Error("AccessDenied", f"the access key may not read the bucket {bucket!r}")
 
     @property
     def body(self) -> Body:
@@ -88,11 +79,12 @@ class S3Request:
             self._body.close()
 
 
-def _target(exchange: Exchange) -> tuple[str, str, dict[str, str]]:
+def target_of(exchange: Exchange) -> Target:
+    """Parse the URL of an S3 request. Raises S3Error."""
     try:
         bucket, _, key = unquote(exchange.raw_path, errors="strict")[1:].partition("/")
         if not exchange.query_string:
-            return bucket, key, {}
+            return Target(bucket, key, {})
         pairs = parse_qsl(
             exchange.query_string, keep_blank_values=True, errors="strict", max_num_fields=_PARAMETERS_MAX
         )
@@ -102,7 +94,7 @@ def _target(exchange: Exchange) -> tuple[str, str, dict[str, str]]:
         raise S3Error("InvalidURI", f"too many query parameters (limit: {_PARAMETERS_MAX})") from None
     if len(query := dict(pairs)) < len(pairs):
         raise S3Error("InvalidArgument", "the query string contains a duplicate parameter")
-    return bucket, key, query
+    return Target(bucket, key, query)
 
 
 def _effective_headers(fields: HeaderFields, query: dict[str, str]) -> HeaderFields:

@@ -106,7 +106,7 @@ def signature_of(query: Mapping[str, str], fields: HeaderFields, now: float) -> 
         raise S3Error("InvalidRequest", text + hint)
     raise S3Error(
         "AccessDenied",
-        "the request is not signed. Create an access key with `dws token --s3`; a cluster without"
+        "the request is not signed. Create an access key with `dws access-key create`; a cluster without"
         " authentication keys accepts any access key. For anonymous reads, use the HTTP gateway",
     )
 

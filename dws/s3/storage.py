@@ -1,13 +1,18 @@
 """Cluster access for S3 operations: bucket and object lookups, writes and deletes.
 
-A bucket exists while it contains a page or has a marker: a hidden page that records its creation. Existence
-is cached for a second to save a lookup per upload, so an upload into a just-deleted bucket recreates it.
+A bucket exists while it has settings, a page, or a marker: a hidden page that records its creation. A marker
+is cached for a second to save a lookup per upload, so an upload recreates a just-deleted bucket that had no
+settings. An upload into a bucket with settings fails if the bucket is deleted meanwhile, because the folder
+would come back public.
 """
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
+from dws.errors import TryAgain, Unreachable
 from dws.messages import ANY, Record
 from dws.s3.conditions import DELETE_CONDITIONS, UNCONDITIONAL, WriteCondition, version_to_replace
 from dws.s3.errors import S3Error
@@ -15,8 +20,14 @@ from dws.s3.metadata import ETAG, Metadata
 from dws.s3.names import BUCKETS, name_of
 from dws.s3.request import S3Request
 from dws.sdk.async_client import AsyncClient
+from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.tenancy.config import ClusterConfig
 
+#: How long a read is retried, so that it outlasts a restart of the balancer, and the pause in between.
+RETRY_S: Final = 10.0
+RETRY_PAUSE_S: Final = 0.1
 #: Timeout for a write that makes no progress. Clients wait 60 s, so they still receive the error.
 _WRITE_S: Final = 45.0
 _BUCKET_CACHE_TTL_S: Final = 1.0
@@ -24,10 +35,23 @@ _BUCKET_CACHE_MAX: Final = 4_096
 
 
 class Storage:
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, watch: ConfigWatch) -> None:
         self.client = client
+        self._watch = watch
+        self._generation = watch.generation
         self._marked_until: dict[str, float] = {}
         self._missing_until: dict[str, float] = {}
+
+    async def current_config(self) -> ClusterConfig:
+        """Return the cluster's current buckets, access keys and domains. Raises DwsError."""
+        deadline = time.monotonic() + RETRY_S
+        while True:
+            try:
+                return await self._watch.current()
+            except (Unreachable, TryAgain):
+                if time.monotonic() >= deadline:
+                    raise
+                await asyncio.sleep(RETRY_PAUSE_S)
 
     async def is_marked(self, bucket: str) -> bool:
         self._marked_until.pop(bucket, None)
@@ -52,10 +76,16 @@ class Storage:
 
     async def require_bucket(self, bucket: str, *, for_writing: bool = False) -> None:
         """Raise S3Error if the bucket does not exist."""
+        if bucket in self._watch.config.buckets:
+            return
+        if self._generation != self._watch.generation:
+            # The change may have removed a private bucket together with its marker.
+            self._generation = self._watch.generation
+            self._marked_until.clear()
         if time.monotonic() < self._marked_until.get(bucket, 0.0) or await self.is_marked(bucket):
             return
         if not await self.has_pages(bucket):
-            raise S3Error("NoSuchBucket", f"the bucket {bucket!r} does not exist")
+            raise no_such_bucket(bucket)
         # The marker page keeps the bucket in existence after its last object is deleted.
         if for_writing:
             await self.mark(bucket)
@@ -112,17 +142,20 @@ class Storage:
         known only after the content has been read, such as its MD5."""
         now = time.time()
 
-        async def is_skipped(pairs: dict[str, str]) -> bool:
-            result = await self.client.put(
+        async def write(pairs: dict[str, str]) -> PutResult:
+            return await self.client.put(
                 {name: source}, conditions={name: condition}, content_types={name: metadata.content_type},
                 extras={name: lambda: {**pairs, **late_pairs()}}, modified={name: now},
                 expires={name: expires}, timeout_s=_WRITE_S, is_wanted=request.exchange.is_awaited,
             )  # fmt: skip
-            return bool(result.skipped)
 
-        if await is_skipped(metadata.pairs):
+        if (await write(metadata.pairs)).skipped:
             # An identical page would keep its old time, and `aws s3 sync` would upload the file every time.
-            await is_skipped(metadata.pairs | {"again": repr(now)})
+            await write(metadata.pairs | {"again": repr(now)})
+        if await self._was_deleted(request):
+            # A write cannot be conditional on the bucket's settings, so it can only be undone.
+            await self.client.remove([name], timeout_s=_WRITE_S)
+            raise no_such_bucket(request.bucket)
         return now
 
     async def put_body(
@@ -130,6 +163,7 @@ class Storage:
     ) -> list[tuple[str, str]]:
         """Store the request body as the page `name`, and return the response headers."""
         body = request.body
+        body.last_check = partial(self._check_not_deleted, request)
 
         def sums(quote: str = "") -> dict[str, str]:
             return {ETAG: f"{quote}{body.md5.hex()}{quote}"} | dict([body.checksum] if body.checksum else [])
@@ -137,6 +171,15 @@ class Storage:
         source = await body.source()
         await self.put(request, name, source, metadata, condition=condition, expires=expires, late_pairs=sums)
         return list(sums('"').items())
+
+    async def _was_deleted(self, request: S3Request) -> bool:
+        """Return True if the request's bucket had settings when the request began, and has none now."""
+        had_settings = request.bucket in request.permissions.config.buckets
+        return had_settings and request.bucket not in (await self.current_config()).buckets
+
+    async def _check_not_deleted(self, request: S3Request) -> None:
+        if await self._was_deleted(request):
+            raise no_such_bucket(request.bucket)
 
     async def remove(self, request: S3Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
         is_wanted = request.exchange.is_awaited
@@ -148,6 +191,10 @@ class Storage:
             listing = await self.client.listing(prefix, after=after)
             await self.client.remove([record.name for record in listing.records], timeout_s=_WRITE_S)
             after, more = listing.last, listing.more
+
+
+def no_such_bucket(bucket: str) -> S3Error:
+    return S3Error("NoSuchBucket", f"the bucket {bucket!r} does not exist")
 
 
 def _cache_bucket(cache: dict[str, float], bucket: str) -> None:

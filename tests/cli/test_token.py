@@ -71,9 +71,9 @@ def test_what_it_refuses(arguments: list[str], why: str) -> None:
 def test_for_s3_it_prints_the_variables_of_aws(keys: Path, bucket: str) -> None:
     result = token("--s3", bucket, "--s3-read", "/", "--for", "90d", "--keys", str(keys))
     told = dict(line.split("=") for line in result.stdout.splitlines())
-    rights, secret = access_keys.check(told["AWS_ACCESS_KEY_ID"], ClusterKeys.load(keys).secrets, time.time())
+    grant, secret = access_keys.check(told["AWS_ACCESS_KEY_ID"], ClusterKeys.load(keys).secrets, time.time())
     assert secret == told["AWS_SECRET_ACCESS_KEY"]
-    assert rights.may_write("a,b") and rights.may_read("a") and not rights.may_write("a")
+    assert (grant.write, grant.read) == (("/a,b/",), ("/",))
     assert "may write below /a,b/\n" in result.stderr
 
 

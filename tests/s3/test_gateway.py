@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 from xml.etree import ElementTree
 
 import pytest
@@ -18,18 +19,22 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from dws import errors
+from dws.auth.access_keys import seal
 from dws.auth.keys import ClusterKeys
 from dws.httpd.parser import RequestParser
 from dws.limits import MIB
-from dws.s3.access_keys import Rights, issue
+from dws.s3.access_keys import issue
+from dws.s3.authentication import Authenticator
 from dws.s3.bodies import UploadLimits
 from dws.s3.errors import S3Error, s3_error
 from dws.s3.gateway import S3Gateway
 from dws.s3.request import S3Request
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import AccessKey, Grant
 
 KEYS = ClusterKeys.new(datetime.now(UTC))
-RIGHTS = Rights(("own",), ("seen",), time.time() + 86_400)
-KEY = issue(RIGHTS, KEYS.secrets[0])
+GRANT = Grant(("/own/",), ("/seen/",), time.time() + 86_400)
+KEY = issue(GRANT, KEYS.secrets[0])
 READ_BYTES = MIB // 4
 UNSIGNED = "UNSIGNED-PAYLOAD"
 TRAILER = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
@@ -89,19 +94,26 @@ def signed(
     return on_wire(request, framed + f"{trailer}\r\n\r\n".encode())
 
 
-def presigned(target: str = "/own/a", lasts_s: int = 3600) -> bytes:
+def presigned(target: str = "/own/a", lasts_s: int = 3600, key: tuple[str, str] = KEY) -> bytes:
     request = AWSRequest("PUT", f"http://localhost{target}")
-    S3SigV4QueryAuth(Credentials(*KEY), "s3", "dws", lasts_s).add_auth(request)
+    S3SigV4QueryAuth(Credentials(*key), "s3", "dws", lasts_s).add_auth(request)
     return on_wire(request, DATA)
 
 
 class Visit:
     """One request. code: the error's, or "". got: what its operation was given."""
 
-    def __init__(self, wire: bytes, secrets: Any = KEYS.secrets, limits: UploadLimits | None = None) -> None:
+    def __init__(
+        self, wire: bytes, secrets: Any = KEYS.secrets, limits: UploadLimits | None = None,
+        named: AccessKey | None = None,
+    ) -> None:  # fmt: skip
         self.got, self.answer = bytearray(), bytearray()
-        keyring: Any = secrets and SimpleNamespace(secrets=lambda: secrets)
-        asyncio.run(self._play(S3Gateway(self._operate, keyring, limits or UploadLimits()), wire))
+        self.used_keys: list[AccessKey] = []
+        keyring: Any = secrets and SimpleNamespace(secrets=lambda: secrets, identity=KEYS.identity)
+        config = ClusterConfig()
+        config.keys = {named.id: named} if named else {}
+        authenticator = Authenticator(keyring, AsyncMock(return_value=config), self.used_keys.append)
+        asyncio.run(self._play(S3Gateway(self._operate, authenticator, limits or UploadLimits()), wire))
         document = self.answer.rpartition(b"\r\n\r\n")[2]
         self.code = ElementTree.fromstring(document).findtext("Code") if document else ""
 
@@ -142,6 +154,35 @@ with_signed_trailer = partial(signed, payload=f"{CHUNKS}-TRAILER", trailer=CRC32
 def test_every_kind_of_body_arrives_without_its_framing(make: Callable[[], bytes], secrets: Any) -> None:
     visit = Visit(make(), secrets)
     assert (visit.code, visit.got, visit.request.body.md5) == ("", DATA, CHECKSUMS["content-md5"])
+
+
+def named_key(credentials: tuple[str, str], **fields: Any) -> AccessKey:
+    sealed = seal(credentials[1], KEYS.identity.public)
+    return AccessKey("ci", credentials[0], **{"sealed_secret": sealed, "write": ("/own/",)} | fields)
+
+
+@pytest.mark.parametrize("credentials", [("minioadmin", "minioadmin"), ("a+b@c.d", "/+=:%secret"), KEY])
+@pytest.mark.parametrize("make", [signed, presigned, in_chunks, with_trailer, with_signed_trailer])
+def test_a_named_key_signs_every_kind_of_request_while_it_is_valid(
+    make: Callable[..., bytes], credentials: tuple[str, str]
+) -> None:
+    wire, key = make(key=credentials), named_key(credentials)
+    visit = Visit(wire, named=key)
+    assert (visit.code, visit.got, visit.used_keys) == ("", DATA, [key])
+    visit = Visit(make(key=(credentials[0], "wrong")), named=key)
+    assert (visit.code, visit.used_keys) == ("SignatureDoesNotMatch", [])
+    for change, reason in (
+        ({"revoked_at": 1.0}, b"was revoked"),
+        ({"expires_at": time.time()}, b"has expired"),
+        ({"sealed_secret": bytes(60)}, b"another key file"),
+    ):
+        visit = Visit(wire, named=named_key(credentials, **change))
+        assert (visit.code, visit.used_keys) == ("InvalidAccessKeyId", []) and reason in visit.answer
+
+
+def test_a_quota_error_is_final_and_differs_from_full_disks() -> None:
+    found = [s3_error(errors.Full(text)) for text in ("quota exceeded: the bucket", "no server has space")]
+    assert [(it.code, it.status) for it in found] == [("QuotaExceeded", 403), ("InsufficientStorage", 507)]
 
 
 def test_names_and_fields_are_what_the_client_meant() -> None:
@@ -251,8 +292,8 @@ def test_an_empty_body_gets_its_100_continue() -> None:
 def test_an_access_key_ends_with_its_time_or_its_secret_and_cannot_be_widened() -> None:
     rotated = KEYS.rotated(datetime.now(UTC), timedelta(days=1)).secrets
     assert [Visit(signed(), each).code for each in (rotated, rotated[:1])] == ["", "InvalidAccessKeyId"]
-    assert Visit(signed(key=issue(Rights(("own",), (), 1), KEYS.secrets[0]))).code == "InvalidAccessKeyId"
-    wide, _ = issue(Rights(("own", "other"), (), RIGHTS.until), KEYS.secrets[0])
+    assert Visit(signed(key=issue(Grant(("/own/",), (), 1), KEYS.secrets[0]))).code == "InvalidAccessKeyId"
+    wide, _ = issue(Grant(("/own/", "/other/"), (), GRANT.until), KEYS.secrets[0])
     assert Visit(signed(key=(wide, KEY[1]))).code == "SignatureDoesNotMatch"
 
 

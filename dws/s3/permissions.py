@@ -1,0 +1,69 @@
+"""The rules for which buckets and objects an S3 request may read and write.
+
+A grant covers an object or a listing if `/BUCKET/KEY` starts with the grant's prefix, including its trailing
+slash. This is stricter than over HTTP, where `/shop/a` also names the folder `/shop/a/`: in S3, the key `a`
+is another object than `a/`, and the listing prefix `a` also matches `a-b/`. Deploy grants are below `/_dws/`,
+which is not a valid bucket, so they give no access.
+"""
+
+from msgspec import Struct
+
+from dws.s3.errors import S3Error
+from dws.tenancy.config import ClusterConfig, is_public
+from dws.tenancy.records import AccessKey, Grant
+
+
+class Permissions(Struct, frozen=True):
+    """What the sender of one S3 request may do.
+
+    Attributes:
+        config: The cluster's configuration when the request began.
+        grant: The sender's prefixes. None on a cluster without keys, where all public buckets are open.
+        named_key: The sender's access key, unless it is a stateless one or the cluster has no keys.
+    """
+
+    config: ClusterConfig
+    grant: Grant | None = None
+    named_key: AccessKey | None = None
+
+    def allows_part_of(self, bucket: str, *, writes: bool = False) -> bool:
+        """Return True if the sender may use at least some object keys of the bucket."""
+        if self.grant is None:
+            return is_public(self.config.buckets, bucket)
+        folder = f"/{bucket}/"
+        return any(folder.startswith(it) or it.startswith(folder) for it in _prefixes(self.grant, writes))
+
+    def check_part_of(self, bucket: str, *, writes: bool = False) -> None:
+        """Raise S3Error unless the sender may use at least some object keys of the bucket."""
+        if self.allows_part_of(bucket, writes=writes):
+            return
+        if self.grant is None:
+            raise S3Error(
+                "AccessDenied",
+                f"the bucket {bucket!r} is private, and a cluster without authentication keys cannot verify"
+                " access keys. Start the cluster with --keys, or run `dws bucket set` with --public",
+            )
+        raise S3Error("AccessDenied", f"the access key may not {_verb(writes)} the bucket {bucket!r}")
+
+    def check(self, bucket: str, key: str = "", *, writes: bool = False) -> None:
+        """Raise S3Error unless the sender may use every object key that starts with `key`."""
+        if self.grant is None:
+            self.check_part_of(bucket)
+        elif not f"/{bucket}/{key}".startswith(prefixes := _prefixes(self.grant, writes)):
+            self.check_part_of(bucket, writes=writes)
+            folder = f"/{bucket}/"
+            own = ", ".join(repr(it.removeprefix(folder)) for it in prefixes if it.startswith(folder))
+            wanted = f"{key[:80]!r} in" if key else "all of"
+            raise S3Error(
+                "AccessDenied",
+                f"the access key may not {_verb(writes)} {wanted} the bucket {bucket!r}: the object key or"
+                f" listing prefix must start with {own}",
+            )
+
+
+def _prefixes(grant: Grant, writes: bool) -> tuple[str, ...]:
+    return grant.write if writes else grant.write + grant.read
+
+
+def _verb(writes: bool) -> str:
+    return "write to" if writes else "read"
