@@ -479,3 +479,19 @@ def test_completing_an_upload_checks_size_and_checksums(s3: Any, at: dict[str, s
 def test_last_modified_is_not_in_the_future(s3: Any, pages: dws.Client, bucket: str) -> None:
     pages.put({f"/{bucket}/a": b"a"}, modified={f"/{bucket}/a": time.time() + 3_600})
     assert s3.head_object(Bucket=bucket, Key="a")["LastModified"].timestamp() <= time.time()
+
+
+def test_without_keys_a_private_bucket_is_closed(s3: Any, pages: dws.Client, bucket: str) -> None:
+    pages.create_bucket(private := f"{bucket}-private")
+    pages.put({f"/{private}/a": b"secret"})
+    for call in (s3.head_bucket, s3.create_bucket, s3.delete_bucket, s3.list_objects_v2):
+        with pytest.raises(ClientError, match=r"is private|403"):
+            call(Bucket=private)
+    for call in (s3.get_object, s3.put_object, s3.delete_object):
+        with pytest.raises(ClientError, match="is private, and a cluster without authentication keys"):
+            call(Bucket=private, Key="a")
+    with refused("AccessDenied"):
+        s3.copy_object(Bucket=bucket, Key="a", CopySource=f"{private}/a")
+    assert [it["Name"] for it in s3.list_buckets(Prefix=bucket)["Buckets"]] == [bucket]
+    pages.set_bucket(private, public=True)
+    assert s3.get_object(Bucket=private, Key="a")["Body"].read() == b"secret"

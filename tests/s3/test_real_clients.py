@@ -44,6 +44,8 @@ CALM = [
     (daily_work.javascript, "http"),
 ]
 KILLED = [(daily_work.rclone, "https")]
+#: These clients sign with a key from `dws token --s3`, and the others with a named access key.
+STATELESS = (daily_work.aws_1, daily_work.s3cmd)
 if os.environ.get("DWS_S3_MATRIX"):
     CALM = KILLED = list(product(dict(CALM), ("http", "https")))
 
@@ -76,9 +78,13 @@ class Cluster:
         door, bucket = self._doors[scheme], f"{work.__name__.replace('_', '-')}-{scheme}"
         until(lambda: door.announced() or not door.is_running(), "the door is up")
         assert door.is_running(), door.tail()
-        flags = ["--s3", f"/{bucket}/", "--for", "1h", "--keys", self._keys, "--json"]
-        key = json.loads(_output(sys.executable, "-m", "dws", "token", *flags))
-        return User(home, door.endpoint, self._certificate, bucket, key["access_key"], key["secret_key"])
+        if work in STATELESS:
+            flags = ["--s3", f"/{bucket}/", "--for", "1h", "--keys", self._keys, "--json"]
+            key = json.loads(_output(sys.executable, "-m", "dws", "token", *flags))
+            return User(home, door.endpoint, self._certificate, bucket, key["access_key"], key["secret_key"])
+        with self.nodes.client(timeout_s=WITHIN_S) as admin:
+            made = admin.create_access_key(bucket, write=[bucket])
+        return User(home, door.endpoint, self._certificate, bucket, made.key.id, made.secret)
 
 
 def _output(*command: str | Path) -> bytes:

@@ -1,0 +1,266 @@
+"""Named access keys, prefix grants, private buckets and quotas, through an S3 gateway with two workers."""
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+from urllib.parse import urlencode
+
+import pytest
+
+from dws.limits import KIB, MIB
+from dws.names import KEY_USE_PREFIX
+from dws.s3 import buckets
+from dws.s3.errors import S3Error
+from dws.s3.metadata import Metadata
+from dws.s3.operations import _OPERATIONS
+from dws.s3.permissions import Permissions
+from dws.s3.storage import Storage
+from dws.s3.unsupported import UNSUPPORTED
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import AccessKey, Bucket
+from tests.s3.keyed_cluster import (
+    KeyedCluster,
+    Response,
+    Sender,
+    deletions_xml,
+    keyed_cluster,
+    new_name,
+    parts_xml,
+)
+from tests.waiting import until
+
+Route = tuple[str, str, str]
+
+READS = ("GET", "HEAD")
+#: Every (method, target, subresource) that the router serves, apart from ListBuckets.
+ROUTES: list[Route] = [
+    *(route for route in _OPERATIONS if route[1] != "service"),
+    *product(READS, ["object"], [""]),
+    *product((*READS, "PUT", "POST", "DELETE"), ("bucket", "object"), sorted(UNSUPPORTED)),
+]
+#: CreateBucket of an existing bucket, HeadBucket and GetBucketLocation need only some grant in the bucket.
+FOR_ANY_GRANT = {("PUT", "bucket", ""), ("HEAD", "bucket", ""), ("GET", "bucket", "location")}
+COPY = "x-amz-copy-source"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
+    with keyed_cluster(tmp_path_factory.mktemp("customers")) as cluster:
+        yield cluster
+
+
+class Data:
+    """An object in a bucket, and an unfinished upload of the same key."""
+
+    def __init__(self, owner: Sender, bucket: str, key: str) -> None:
+        self.bucket, self.key, self.path = bucket, key, f"/{bucket}/{key}"
+        assert owner(f"PUT {self.path}", b"secret").status == 200
+        self.upload = owner.start_upload(self.path)
+        self.etag = owner(f"PUT {self.upload}&partNumber=1", b"part").etag
+
+    def send(self, sender: Sender, route: Route, source: str) -> Response:
+        """Send a valid request for this data by a route. A copy reads the object `source`."""
+        method, target, subresource = route
+        url, body = f"/{self.bucket}" if target == "bucket" else self.path, b""
+        if subresource == "uploadId":
+            url = self.upload + ("&partNumber=1" if method == "PUT" else "")
+            body = parts_xml(self.etag) if method == "POST" else b""
+        else:
+            query = {subresource: ""} if subresource else {}
+            if route in _OPERATIONS and "prefix" in _OPERATIONS[route].parameters:
+                query["prefix"] = self.key
+            url += f"?{urlencode(query)}"
+            body = deletions_xml(self.key) if subresource == "delete" else b""
+        return sender(f"{method} {url}", body, {COPY: source} if target == "copy" else None)
+
+
+def is_denied(response: Response) -> bool:
+    """Return True for AccessDenied. HEAD has no body, and DeleteObjects reports it for each object."""
+    return response.status == 403 if not response.body else b"<Code>AccessDenied<" in response.body
+
+
+def stored(cluster: KeyedCluster) -> dict[str, int]:
+    return {it.name: it.version for it in cluster.admin.list("/") if not it.name.startswith(KEY_USE_PREFIX)}
+
+
+@pytest.mark.parametrize(
+    ("kind", "grants", "key", "allowed"),
+    [
+        ("named", {"write": ["/{}-a/"]}, "x", set()),
+        ("stateless", {"write": ["/{}-a/"]}, "x", set()),
+        ("named", {"deploy": ["/{}/", "/"]}, "x", set()),
+        ("named", {"write": ["/{}/uploads/"]}, "uploads", FOR_ANY_GRANT),
+        ("named", {"write": ["/{}/uploads/"]}, "uploads-b/x", FOR_ANY_GRANT),
+        ("named", {"read": ["/{}/"]}, "x", FOR_ANY_GRANT | {it for it in ROUTES if it[0] in READS}),
+        ("stateless", {"read": ["/{}/"]}, "x", {it for it in ROUTES if it[0] in READS}),
+    ],
+    ids=["other customer", "stateless", "deploy", "folder's name", "similar prefix", "read", "old read"],
+)
+def test_no_route_reaches_beyond_a_grant(
+    cluster: KeyedCluster, kind: str, grants: dict[str, list[str]], key: str, allowed: set[Route]
+) -> None:
+    bucket, own = cluster.bucket(), cluster.bucket()
+    data = Data(cluster.named(write=[bucket]), bucket, key)
+    prefixes = {verb: tuple(it.format(bucket) for it in each) for verb, each in grants.items()}
+    sender = getattr(cluster, kind)(**prefixes | {"write": (*prefixes.get("write", ()), f"/{own}/")})
+    mine, before = Data(sender, own, "mine"), stored(cluster)
+    assert {route for route in ROUTES if not is_denied(data.send(sender, route, mine.path))} == allowed
+    assert stored(cluster) == before
+    for route in (route for route in ROUTES if route[1] == "copy"):
+        assert is_denied(mine.send(sender, route, data.path)) == ("read" not in grants), route
+    assert set(sender("GET /").texts("Name")) == ({own, bucket} if allowed else {own})
+
+
+def test_a_prefix_grant_allows_every_operation_within_it(cluster: KeyedCluster) -> None:
+    bucket = cluster.bucket()
+    Data(cluster.named(admin=True), bucket, "uploads-b/hidden")
+    sender = cluster.named(write=[f"/{bucket}/uploads/"])
+    source = Data(sender, bucket, "uploads/").path
+    for route in ROUTES:
+        if route[2] not in UNSUPPORTED and route != ("DELETE", "bucket", ""):
+            response = Data(sender, bucket, "uploads/x").send(sender, route, source)
+            assert response.status < 300 and not is_denied(response), route
+    for listing in ("list-type=2", "versions", "uploads"):
+        assert sender(f"GET /{bucket}?{listing}").code == "AccessDenied"
+        keys = sender(f"GET /{bucket}?{listing}&prefix=uploads%2F").texts("Key")
+        assert set(keys) == {"uploads/", "uploads/x"}
+    assert sender(f"GET /{bucket}/uploads/../uploads-b/hidden").code == "InvalidArgument"
+    response = sender(f"POST /{bucket}?delete", deletions_xml("uploads/x", "uploads-b/hidden"))
+    assert response.texts("Code") == ["AccessDenied"]
+    assert [it.name for it in cluster.admin.list(f"/{bucket}/")] == [
+        f"/{bucket}/{key}" for key in ("uploads-b/hidden", "uploads/ ")
+    ]
+
+
+def test_an_upload_id_does_not_open_the_upload_of_another_key(cluster: KeyedCluster) -> None:
+    bucket = cluster.bucket()
+    data = Data(cluster.named(admin=True), bucket, "other")
+    sender = cluster.named(write=[f"/{bucket}/uploads/"])
+    mine = Data(sender, bucket, "uploads/x")
+    mine.upload, mine.etag = data.upload.replace("/other", "/uploads/x"), data.etag
+    codes = {mine.send(sender, route, mine.path).code for route in ROUTES if route[2] == "uploadId"}
+    assert codes == {"NoSuchUpload"}
+
+
+def test_a_revocation_ends_presigned_urls_at_every_worker(cluster: KeyedCluster) -> None:
+    bucket = cluster.bucket()
+    sender = cluster.named(write=[bucket], imported=("minioadmin", "minioadmin"))
+    assert sender.unsigned(sender.presign(f"PUT /{bucket}/a"), b"a").status == 200
+    url = sender.presign(f"GET /{bucket}/a")
+    assert {sender.unsigned(url).body for _ in range(30)} == {b"a"}
+    cluster.admin.revoke_access_key(sender.name)
+    assert {sender.unsigned(url).code for _ in range(30)} == {"InvalidAccessKeyId"}
+    until(
+        lambda: any(it.last_used_at for it in cluster.admin.access_keys() if it.key.name == sender.name),
+        "the key's use is recorded",
+    )
+
+
+def test_only_a_named_key_creates_private_buckets(cluster: KeyedCluster) -> None:
+    named, new, old, folder = cluster.named(write=["/"]), new_name(), new_name(), new_name()
+    cluster.admin.put({f"/{folder}/a": b"a"})
+    assert cluster.stateless(write=("/",))(f"PUT /{old}").status == 200
+    assert cluster.named(write=[f"/{new}/part/"])(f"PUT /{new}").code == "AccessDenied"
+    with ThreadPoolExecutor(6) as pool:
+        responses = pool.map(named, [f"PUT /{it}" for it in (*[new] * 4, old, folder)])
+    assert {it.status for it in responses} == {200}
+    assert [cluster.admin.bucket(it).public for it in (new, old, folder)] == [False, True, True]
+    entries = [(it.by, it.action) for it in cluster.admin.audit_log() if it.target == new]
+    assert entries == [(f"access key {named.name}", "bucket create")]
+    assert named("PUT /Not_Valid").code == "InvalidBucketName"
+
+
+def test_deleting_a_bucket_sheds_no_settings(cluster: KeyedCluster) -> None:
+    plain, limited, published = cluster.bucket(), cluster.bucket(quota_bytes=MIB), cluster.bucket()
+    cluster.admin.add_domain(host := f"{published}.example.org", to=f"/{published}/www")
+    writer, admin = cluster.named(write=["/"]), cluster.named(admin=True)
+    uploads = [Data(writer, it, "a").upload for it in (plain, limited, published)]
+    assert admin(f"DELETE /{plain}").code == "BucketNotEmpty"
+    cluster.admin.remove([f"/{it}/a" for it in (plain, limited, published)])
+    for sender, bucket, code in (
+        (cluster.stateless(("/",)), plain, "AccessDenied"),
+        (writer, limited, "AccessDenied"),
+        (writer, published, "AccessDenied"),
+        (admin, published, "InvalidBucketState"),
+    ):
+        assert sender(f"DELETE /{bucket}").code == code
+    assert [writer(f"GET {it}").status for it in uploads] == [200] * 3
+    cluster.admin.remove_domain(host)
+    for sender, bucket in ((writer, plain), (admin, limited), (writer, published)):
+        assert sender(f"DELETE /{bucket}").status == 204
+        assert sender(f"PUT /{bucket}/a", b"a").code == "NoSuchBucket"
+
+
+@pytest.mark.parametrize("size", [KIB, 2 * MIB])
+def test_an_upload_does_not_bring_a_deleted_bucket_back(cluster: KeyedCluster, size: int) -> None:
+    bucket, sender = new_name(), cluster.named(write=["/"])
+    cluster.stateless(("/",))(f"PUT /{bucket}")
+    cluster.admin.set_bucket(bucket, public=False)
+    upload = sender.start_upload(f"/{bucket}/a")
+
+    def body() -> Iterator[bytes]:
+        yield bytes(size - 1)
+        cluster.admin.remove_bucket(bucket)
+        yield b"!"
+
+    assert sender(f"PUT /{bucket}/a", body(), {"content-length": str(size)}).code == "NoSuchBucket"
+    assert sender(f"PUT {upload}&partNumber=1", b"a").code == "NoSuchBucket"
+    assert bucket not in [it.name for it in cluster.admin.buckets()]
+
+
+def test_a_write_and_a_deletion_that_overlap_leave_no_public_object() -> None:
+    before, after, client = ClusterConfig(), ClusterConfig(), AsyncMock()
+    before.buckets["shop"] = Bucket("shop", public=False)
+    key = AccessKey("ci", "id", write=("/shop/",))
+    request = Mock(bucket="shop", permissions=Permissions(before, key.grant, key))
+    storage: Any = Storage(client, Mock(config=before, current=AsyncMock(return_value=after)))
+    with pytest.raises(S3Error, match="does not exist"):
+        asyncio.run(storage.put(request, "/shop/a", b"", Metadata("", {})))
+    assert client.remove.call_args.args == (["/shop/a"],)
+    storage.has_pages, storage.remove_below = AsyncMock(side_effect=[False, True]), AsyncMock()
+    with pytest.raises(S3Error, match="still contains objects"):
+        asyncio.run(buckets.delete_bucket(storage, request))
+    assert client.create_bucket.call_args.kwargs["public"] is False
+
+
+def test_every_way_to_write_reports_the_quota(cluster: KeyedCluster) -> None:
+    bucket, other = cluster.bucket(quota_bytes=2 * MIB), cluster.bucket()
+    sender, path = cluster.named(write=[bucket, other]), f"/{bucket}/a"
+    sender(f"PUT /{other}/a", bytes(MIB))
+    upload, half = sender.start_upload(path), bytes(2 * MIB * 45 // 100)
+    parts = parts_xml(*(sender(f"PUT {upload}&partNumber={number}", half).etag for number in (1, 2)))
+    refused = [
+        sender(f"PUT {path}", bytes(MIB // 4)),
+        sender(f"PUT {path}", bytes(3 * MIB)),
+        sender(f"PUT {path}", iter([bytes(MIB)] * 8)),
+        sender(f"PUT {path}", headers={COPY: f"/{other}/a"}),
+        sender(f"PUT {upload}&partNumber=3", half),
+        sender(f"PUT {upload}&partNumber=3", headers={COPY: f"/{other}/a"}),
+    ]
+    cluster.admin.set_bucket(bucket, quota_bytes=MIB)
+    refused.append(sender(f"POST {upload}", parts))
+    assert [(it.status, it.code) for it in refused] == [(403, "QuotaExceeded")] * len(refused)
+    assert all(b"quota exceeded" in it.body and bucket.encode() in it.body for it in refused)
+    cluster.admin.set_bucket(bucket, quota_bytes=2 * MIB)
+    assert sender(f"POST {upload}", parts).status == 200
+    assert cluster.admin.bucket(bucket).size_bytes == 2 * len(half)
+
+
+def test_aborting_an_upload_frees_its_share_of_the_quota(cluster: KeyedCluster) -> None:
+    bucket = cluster.bucket(quota_bytes=10)
+    sender = cluster.named(write=[bucket])
+    upload = Data(sender, bucket, "a").upload
+    assert sender(f"PUT /{bucket}/b", b"1234").code == "QuotaExceeded"
+    assert sender(f"DELETE {upload}").status == 204
+    assert sender(f"PUT /{bucket}/b", b"1234").status == 200
+
+
+def test_a_full_bucket_does_not_fail_the_concurrent_writes_of_others(cluster: KeyedCluster) -> None:
+    full, other, sender = cluster.bucket(quota_bytes=5), cluster.bucket(), cluster.named(admin=True)
+    lines = [f"PUT /{bucket}/{number}" for number in range(16) for bucket in (full, other)]
+    with ThreadPoolExecutor(16) as pool:
+        codes = [it.code for it in pool.map(lambda line: sender(line, b"a"), lines)]
+    assert (sorted(codes[::2]), codes[1::2]) == ([""] * 5 + ["QuotaExceeded"] * 11, [""] * 16)
