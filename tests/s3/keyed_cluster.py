@@ -103,7 +103,7 @@ class KeyedCluster(NamedTuple):
 @contextmanager
 def keyed_cluster(data: Path) -> Iterator[KeyedCluster]:
     options = ClusterOptions(
-        data=data, port=0, webservers=2, s3_port=0, keys=data / "keys", node_settings={"http_workers": 2}
+        data=data, port=0, webservers=2, s3_port=0, keys=data / "keys", node_settings={"workers": 2}
     )
     with Supervisor(options) as nodes, nodes.client(timeout_s=WITHIN_S) as admin:
         gateway = next(node for node in nodes.nodes if node.role == "s3")
