@@ -60,7 +60,7 @@ class TooFewServers(DwsError):
 
 
 class Full(DwsError):
-    """No server has enough free space for the upload. Existing pages remain readable."""
+    """No server has space for the upload, or it would exceed a quota. Existing pages remain readable."""
 
     code = "full"
 

@@ -157,9 +157,9 @@ Examples:
 def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run an S3 gateway. Buckets are top-level folders, and objects are pages.
 
-    Create access keys with `dws token --s3`; a cluster without keys accepts any access key. S3 gateways are
-    stateless, so you can run any number of them. With --data, the gateway writes its URL to node.json in that
-    directory.
+    Create access keys with `dws access-key create`; a cluster without keys accepts any access key. S3
+    gateways are stateless, so you can run any number of them. With --data, the gateway writes its URL to
+    node.json in that directory.
     """
     if not has_s3():
         raise ConfigError(how_to_install())

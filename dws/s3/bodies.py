@@ -5,7 +5,7 @@ The last bytes of a body are withheld until the whole body is verified, so a cor
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from typing import Final
 
 from dws.errors import TryAgain
@@ -55,8 +55,6 @@ class Body:
     def __init__(self, exchange: Exchange, check: BodyCheck, limits: UploadLimits) -> None:
         self.size = check.size
         """The body size without aws-chunked framing, or -1 if the client did not declare it."""
-        self.last_check: Callable[[], Awaitable[None]] | None = None
-        """Awaited once the body has arrived, before its last bytes are returned. It may raise S3Error."""
         self._check = check
         self._limits = limits
         self._fields = exchange.headers
@@ -129,8 +127,6 @@ class Body:
         block = feed(data) if len(data) < _THREAD_BYTES else await asyncio.to_thread(feed, data)
         if reader.is_complete:
             self._check.end()
-            if self.last_check is not None:
-                await self.last_check()
             self._has_ended = True
         return block
 

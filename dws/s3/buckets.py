@@ -21,7 +21,9 @@ async def list_buckets(storage: Storage, request: S3Request) -> None:
     permissions, prefix = request.permissions, request.query.get("prefix", "")
     # A folder that was never written through S3 has no marker page, so its creation time is unknown.
     created = {folder: 0.0 async for folder in storage.folders("/")}
-    created |= {each.name: each.created_at for each in permissions.config.buckets.values()}
+    created |= {
+        each.name: each.created_at for each in permissions.config.buckets.values() if not each.removed_at
+    }
     created |= {each.name.removeprefix(BUCKETS): each.modified async for each in storage.client.list(BUCKETS)}
     buckets = [
         element("Bucket", fields(Name=name, CreationDate=timestamp(at)))
@@ -42,7 +44,7 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
     bucket, permissions = request.bucket, request.permissions
     if permissions.named_key is None:
         permissions.check(bucket, writes=True)
-    if bucket not in permissions.config.buckets and not await storage.is_marked(bucket):
+    if permissions.config.bucket(bucket) is None and not await storage.is_marked(bucket):
         is_new = not await storage.has_pages(bucket)
         if is_new:
             permissions.check(bucket, writes=True)
@@ -59,7 +61,7 @@ async def _create_private(storage: Storage, bucket: str, key: AccessKey) -> None
         await storage.client.create_bucket(bucket, by=_author(key))
     except (Conflict, Refused):
         # Parallel uploads of one client may all try to create the bucket.
-        if bucket not in (await storage.current_config()).buckets:
+        if (await storage.current_config()).bucket(bucket) is None:
             raise
 
 
@@ -72,16 +74,16 @@ async def delete_bucket(storage: Storage, request: S3Request) -> None:
     """Delete an empty bucket and its incomplete multipart uploads."""
     bucket = request.bucket
     await storage.require_bucket(bucket)
-    settings = request.permissions.config.buckets.get(bucket)
+    settings = request.permissions.config.bucket(bucket)
     key = _key_that_may_delete(request, settings) if settings else None
     if await storage.has_pages(bucket):
-        raise _not_empty(bucket)
+        text = f"the bucket {bucket!r} still contains objects, or website releases that S3 listings hide"
+        raise S3Error("BucketNotEmpty", text)
     await storage.remove_below(f"{UPLOADS}{bucket}/")
     await storage.remove_below(f"{PARTS}{bucket}/")
-    if settings and key:
-        await _remove_settings(storage, settings, key)
-    else:
-        await storage.unmark(bucket)
+    if key is not None:
+        await _remove_settings(storage, bucket, key)
+    await storage.unmark(bucket)
     request.respond(204)
 
 
@@ -101,26 +103,15 @@ def _key_that_may_delete(request: S3Request, settings: Bucket) -> AccessKey:
     return key
 
 
-async def _remove_settings(storage: Storage, settings: Bucket, key: AccessKey) -> None:
-    bucket, by = settings.name, _author(key)
+async def _remove_settings(storage: Storage, bucket: str, key: AccessKey) -> None:
     try:
-        await storage.client.remove_bucket(bucket, by=by)
+        await storage.client.remove_bucket(bucket, by=_author(key))
     except NotFound:
         raise no_such_bucket(bucket) from None
     except NotAllowed:
         raise
     except (Conflict, Refused) as error:
         raise S3Error("InvalidBucketState", str(error)) from None
-    if await storage.has_pages(bucket):
-        # An upload committed after the bucket was found empty. Its object must not become public.
-        public, quota_bytes = settings.public, settings.quota_bytes
-        await storage.client.create_bucket(bucket, public=public, quota_bytes=quota_bytes, by=by)
-        raise _not_empty(bucket)
-
-
-def _not_empty(bucket: str) -> S3Error:
-    text = f"the bucket {bucket!r} still contains objects, or website releases that S3 listings hide"
-    return S3Error("BucketNotEmpty", text)
 
 
 def _author(key: AccessKey) -> str:

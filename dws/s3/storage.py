@@ -1,15 +1,12 @@
 """Cluster access for S3 operations: bucket and object lookups, writes and deletes.
 
 A bucket exists while it has settings, a page, or a marker: a hidden page that records its creation. A marker
-is cached for a second to save a lookup per upload, so an upload recreates a just-deleted bucket that had no
-settings. An upload into a bucket with settings fails if the bucket is deleted meanwhile, because the folder
-would come back public.
+is cached for a second to save a lookup per upload, so an upload into a just-deleted bucket recreates it.
 """
 
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from functools import partial
 from typing import Final
 
 from dws.errors import TryAgain, Unreachable
@@ -20,7 +17,6 @@ from dws.s3.metadata import ETAG, Metadata
 from dws.s3.names import BUCKETS, name_of
 from dws.s3.request import S3Request
 from dws.sdk.async_client import AsyncClient
-from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.config import ClusterConfig
@@ -38,7 +34,6 @@ class Storage:
     def __init__(self, client: AsyncClient, watch: ConfigWatch) -> None:
         self.client = client
         self._watch = watch
-        self._generation = watch.generation
         self._marked_until: dict[str, float] = {}
         self._missing_until: dict[str, float] = {}
 
@@ -76,12 +71,8 @@ class Storage:
 
     async def require_bucket(self, bucket: str, *, for_writing: bool = False) -> None:
         """Raise S3Error if the bucket does not exist."""
-        if bucket in self._watch.config.buckets:
+        if self._watch.config.bucket(bucket) is not None:
             return
-        if self._generation != self._watch.generation:
-            # The change may have removed a private bucket together with its marker.
-            self._generation = self._watch.generation
-            self._marked_until.clear()
         if time.monotonic() < self._marked_until.get(bucket, 0.0) or await self.is_marked(bucket):
             return
         if not await self.has_pages(bucket):
@@ -142,20 +133,17 @@ class Storage:
         known only after the content has been read, such as its MD5."""
         now = time.time()
 
-        async def write(pairs: dict[str, str]) -> PutResult:
-            return await self.client.put(
+        async def is_skipped(pairs: dict[str, str]) -> bool:
+            result = await self.client.put(
                 {name: source}, conditions={name: condition}, content_types={name: metadata.content_type},
                 extras={name: lambda: {**pairs, **late_pairs()}}, modified={name: now},
                 expires={name: expires}, timeout_s=_WRITE_S, is_wanted=request.exchange.is_awaited,
             )  # fmt: skip
+            return bool(result.skipped)
 
-        if (await write(metadata.pairs)).skipped:
+        if await is_skipped(metadata.pairs):
             # An identical page would keep its old time, and `aws s3 sync` would upload the file every time.
-            await write(metadata.pairs | {"again": repr(now)})
-        if await self._was_deleted(request):
-            # A write cannot be conditional on the bucket's settings, so it can only be undone.
-            await self.client.remove([name], timeout_s=_WRITE_S)
-            raise no_such_bucket(request.bucket)
+            await is_skipped(metadata.pairs | {"again": repr(now)})
         return now
 
     async def put_body(
@@ -163,7 +151,6 @@ class Storage:
     ) -> list[tuple[str, str]]:
         """Store the request body as the page `name`, and return the response headers."""
         body = request.body
-        body.last_check = partial(self._check_not_deleted, request)
 
         def sums(quote: str = "") -> dict[str, str]:
             return {ETAG: f"{quote}{body.md5.hex()}{quote}"} | dict([body.checksum] if body.checksum else [])
@@ -171,15 +158,6 @@ class Storage:
         source = await body.source()
         await self.put(request, name, source, metadata, condition=condition, expires=expires, late_pairs=sums)
         return list(sums('"').items())
-
-    async def _was_deleted(self, request: S3Request) -> bool:
-        """Return True if the request's bucket had settings when the request began, and has none now."""
-        had_settings = request.bucket in request.permissions.config.buckets
-        return had_settings and request.bucket not in (await self.current_config()).buckets
-
-    async def _check_not_deleted(self, request: S3Request) -> None:
-        if await self._was_deleted(request):
-            raise no_such_bucket(request.bucket)
 
     async def remove(self, request: S3Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
         is_wanted = request.exchange.is_awaited

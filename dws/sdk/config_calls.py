@@ -90,12 +90,14 @@ class ConfigCalls(ClientCalls):
         """Create a bucket. A new one is private by default, and an existing folder keeps its visibility."""
         name = validation.checked_bucket(name)
         existing, version = await self._setting(records.bucket_page(name), Bucket)
-        if existing is not None or name == ROOT:
+        if (existing is not None and not existing.removed_at) or name == ROOT:
             raise Refused(f"the bucket {name!r} already exists; change it with `dws bucket set`")
         if not await self._is_folder(name):
             if not validation.is_dns_bucket(name):
                 raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")
-            public = bool(public)
+            public = False if public is None else public
+        elif public is None and existing is not None:
+            public = existing.public
         bucket = Bucket(name, _checked_public(public), _checked_quota(quota_bytes), time.time())
         await self._change(
             bucket, version, by, "bucket create", name, _bucket_text(public, quota_bytes or None)
@@ -113,9 +115,8 @@ class ConfigCalls(ClientCalls):
         if public is None and quota_bytes is None:
             raise BadRequest("nothing to change: give the bucket's visibility or its quota")
         bucket, version = await self._setting(records.bucket_page(name), Bucket)
-        if bucket is None and name != ROOT and not await self._is_folder(name):
-            raise _no_bucket(name)
-        bucket = bucket or Bucket(name, created_at=time.time())
+        await self._require_bucket(name, bucket)
+        bucket = replace(bucket or Bucket(name, created_at=time.time()), removed_at=0.0)
         if public is not None:
             bucket = replace(bucket, public=_checked_public(public))
         if quota_bytes is not None:
@@ -124,26 +125,36 @@ class ConfigCalls(ClientCalls):
         return bucket
 
     async def remove_bucket(self, name: str, *, by: str = "") -> BucketInfo:
-        """Remove a bucket that has no pages, unfinished uploads or domains. `/` loses only its settings."""
+        """Remove a bucket that has no pages, unfinished uploads or domains. `/` only loses its settings.
+
+        The folder of a private bucket stays private, with its quota, so that a late upload is never public.
+        """
         info = await self.bucket(name)
-        name, page = info.name, records.bucket_page(info.name)
-        if name != ROOT and (info.pages or info.size_bytes or await self._has_pages(name)):
+        name, now = info.name, time.time()
+        if name != ROOT and (info.size_bytes or await self._has_pages(name)):
             held = f"{info.pages:,} pages and {info.size_bytes:,} bytes, with releases and unfinished uploads"
             raise Refused(f"the bucket {name!r} is not empty: it holds {held}")
         if name != ROOT and info.domains:
             raise Refused(
                 f"the bucket {name!r} still has the domain {info.domains[0].host}; remove that first"
             )
-        _, version = await self._setting(page, Bucket)
-        # A batch either stores or removes pages, so the audit entry comes first: no removal goes unrecorded.
-        await put_audited(self, {}, AuditEntry(time.time(), by, "bucket rm", name))
-        await self.remove([page] if name == ROOT else [page, S3_BUCKETS + name], conditions={page: version})
+        bucket, version = await self._setting(records.bucket_page(name), Bucket)
+        if name == ROOT:
+            await self._change(Bucket(ROOT), version, by, "bucket rm", name)
+            return info
+        if bucket is None:
+            await put_audited(self, {}, AuditEntry(now, by, "bucket rm", name))
+        else:
+            removed = replace(bucket, public=False if bucket.public is False else None, removed_at=now)
+            await self._change(removed, version, by, "bucket rm", name)
+        await self.remove([S3_BUCKETS + name])
         return info
 
     async def buckets(self) -> list[BucketInfo]:
         """Return every bucket and every other top-level folder by name, and `/` if it has settings."""
         settings = {it.name: it for it in await self._settings(records.BUCKETS, Bucket)}
-        names = {*settings, *(it.name.removeprefix(S3_BUCKETS) for it in await self._records(S3_BUCKETS))}
+        names = {it.name for it in settings.values() if not it.removed_at}
+        names |= {it.name.removeprefix(S3_BUCKETS) for it in await self._records(S3_BUCKETS)}
         after, more = "", True
         while more:
             listing = await self.listing("/", after=after, delimiter="/")
@@ -151,14 +162,14 @@ class ConfigCalls(ClientCalls):
             after, more = listing.last, listing.more
         if root := (await self._setting(records.bucket_page(ROOT), Bucket))[0]:
             settings[ROOT] = root
-        return await self._bucket_infos(sorted({*names, *settings}), settings)
+            names.add(ROOT)
+        return await self._bucket_infos(sorted(names), settings)
 
     async def bucket(self, name: str) -> BucketInfo:
         """Return one bucket or top-level folder. Raises NotFound."""
         name = validation.checked_bucket(name)
         found = [(await self._setting(records.bucket_page(each), Bucket))[0] for each in (name, ROOT)]
-        if found[0] is None and name != ROOT and not await self._is_folder(name):
-            raise _no_bucket(name)
+        await self._require_bucket(name, found[0])
         return (await self._bucket_infos([name], {it.name: it for it in found if it}))[0]
 
     async def _bucket_infos(self, names: list[str], settings: dict[str, Bucket]) -> list[BucketInfo]:
@@ -182,6 +193,10 @@ class ConfigCalls(ClientCalls):
             )
             for name, used in zip(names, usage, strict=True)
         ]  # fmt: skip
+
+    async def _require_bucket(self, name: str, settings: Bucket | None) -> None:
+        if (settings is None or settings.removed_at) and name != ROOT and not await self._is_folder(name):
+            raise NotConfigured(f"no such bucket: {name}")
 
     async def _is_folder(self, name: str) -> bool:
         return await self._has_pages(name) or (await self.stat([S3_BUCKETS + name]))[0] is not None
@@ -344,10 +359,6 @@ class ConfigCalls(ClientCalls):
             found += listing.records
             after, more = listing.last, listing.more
         return found
-
-
-def _no_bucket(name: str) -> NotConfigured:
-    return NotConfigured(f"no such bucket: {name}")
 
 
 def _checked_public(public: bool | None) -> bool | None:

@@ -52,6 +52,11 @@ class ClusterConfig:
                 self.domains[setting.host] = setting
         self.has_private = bool(self.private) or any(it.public is False for it in self.buckets.values())
 
+    def bucket(self, name: str) -> Bucket | None:
+        """Return the settings of a bucket, or None if it has none or was removed."""
+        bucket = self.buckets.get(name)
+        return None if bucket is None or bucket.removed_at else bucket
+
     def domain_of(self, host: str) -> Domain | None:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
         return self.domains.get(host) or self.domains.get(f"*.{host.partition('.')[2]}")

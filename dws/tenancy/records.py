@@ -2,7 +2,7 @@
 
 Each is an empty page below CONFIG_PREFIX whose user metadata holds a JSON document. It is therefore
 replicated, backed up and rebuilt like any page, and the balancer can read it without fetching any content.
-Revoked keys and removed domains stay as records, so that an older copy can never take their place.
+Revoking or removing one only marks its record, so that an older copy can never take its place.
 """
 
 from typing import Annotated, Final, TypeVar
@@ -49,12 +49,14 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     Attributes:
         public: True if anyone may read it over HTTP. None takes the setting of `/`, or else means public.
         quota_bytes: The size limit. 0 takes the quota of `/`, or else means no limit.
+        removed_at: When it was removed, or 0. Its settings still apply to any later page in the folder.
     """
 
     name: str
     public: bool | None = None
     quota_bytes: Annotated[int, Meta(ge=0)] = 0
     created_at: float = 0.0
+    removed_at: float = 0.0
 
 
 class AccessKey(Struct, frozen=True, omit_defaults=True):
