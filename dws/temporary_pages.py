@@ -1,4 +1,4 @@
-"""Pages that dws itself stores with an expiry: deploy locks, and S3 multipart uploads with their parts.
+"""Pages that dws itself stores with an expiry: deploy locks, audit entries and S3 multipart uploads.
 
 Only the balancer knows a page's current expiry, because a put can change it without contacting a web server.
 So expiries are lost with the balancer's database. These pages have a fixed lifetime, so theirs can be
@@ -10,12 +10,13 @@ from typing import Final
 
 from dws.limits import TIME_MAX
 from dws.messages import Record
-from dws.names import HIDDEN_PREFIX
+from dws.names import AUDIT_PREFIX, HIDDEN_PREFIX
 from dws.releases import LOCKS
 
 MULTIPART_UPLOADS: Final = f"{HIDDEN_PREFIX}uploads/"
 MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
 MULTIPART_KEEP_S: Final = 7 * 86_400
+AUDIT_KEEP_S: Final = 400 * 86_400
 
 #: An expiry in the past. Zero would mean "never".
 _EXPIRED: Final = 1
@@ -30,10 +31,13 @@ def expiry_after_rebuild(record: Record) -> int:
     """Return a page's expiry time when the balancer's lost database is rebuilt from the web servers.
 
     Ordinary pages get 0 (never): the web server's value may be outdated, and could delete a page too early.
-    S3 multipart uploads get their fixed lifetime. Deploy locks expire at once; a running deploy locks again.
+    Audit entries and S3 multipart uploads get their fixed lifetime. Deploy locks expire at once; a running
+    deploy locks again.
     """
-    if not is_temporary(record.name):
+    is_audit_entry = record.name.startswith(AUDIT_PREFIX)
+    if not (is_audit_entry or is_temporary(record.name)):
         return 0
     if record.name.endswith(LOCKS):
         return _EXPIRED
-    return min(max(ceil(record.modified) + MULTIPART_KEEP_S, _EXPIRED), TIME_MAX)
+    keep_s = AUDIT_KEEP_S if is_audit_entry else MULTIPART_KEEP_S
+    return min(max(ceil(record.modified) + keep_s, _EXPIRED), TIME_MAX)

@@ -23,6 +23,7 @@ from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import TryAgain, WrongCluster
 from dws.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP
 from dws.messages import Error, Hello, Locate, Manifest, ManifestPage, Record
+from dws.names import TENANCY_PREFIXES
 from dws.places import full_place
 from dws.stores.interface import KnownServer
 
@@ -37,6 +38,11 @@ _NOT_RECOVERED: Final = (
     "a rebuild cannot recover expiry times: pages that were put with --keep are now permanent. Pages stored"
     " by earlier releases of dws may also have lost their --copies. `dws restore DIR --overwrite` sets both"
     " from a backup"
+)
+_CHECK_CONFIG: Final = (
+    "buckets, access keys and domains are pages too, so a failed change may have taken effect, or a change"
+    " that only unread servers hold may be lost: check `dws bucket ls`, `dws access-key ls` and"
+    " `dws domain ls`"
 )
 
 
@@ -257,6 +263,8 @@ class Rebuild:
         if absent:
             text = f"servers not read: {', '.join(absent)}; their data is kept, but may not be in the catalog"
             effects.append(Log("warning", text))
+        if any(name.startswith(TENANCY_PREFIXES) for name in self._records):
+            effects.append(Log("warning", _CHECK_CONFIG))
         return effects
 
     def _result(self) -> Rebuilt:
