@@ -15,7 +15,7 @@ from dws.cli import output, pages, released
 from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.messages import Record
-from dws.names import RESERVATIONS_PREFIX
+from dws.names import RESERVATIONS_PREFIX, TENANCY_PREFIXES
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.ignore_patterns import IgnorePatterns
 
@@ -107,7 +107,7 @@ def compare(
         for record in released.without_releases(client.list(prefix)):
             if record.name in planned or excluded.covers(record.name.removeprefix(prefix)):
                 kept[record.name] = record
-            elif not record.name.startswith(RESERVATIONS_PREFIX):
+            elif not record.name.startswith((RESERVATIONS_PREFIX, *TENANCY_PREFIXES)):
                 surplus.append(record)
     if surplus and not plan:
         raise DwsError(

@@ -33,7 +33,10 @@ def record_json(record: "Record") -> dict[str, Any]:
 
 
 def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> "Iterator[Record]":
-    """Yield the page named `prefix`, if any, and all pages under it, by default except deployed releases."""
+    """Yield the page named `prefix`, if any, and all pages under it, by default except deployed releases.
+
+    The cluster's configuration and audit log are included only if `prefix` names them.
+    """
     # Imported late, so that `--help` does not load msgspec.
     from dws.cli import released
 
@@ -43,6 +46,8 @@ def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> 
         if page is not None:
             yield page.record
     records = client.list(stem + "/")
+    if not stem:
+        records = (record for record in records if not trees.is_tenancy_name(record.name))
     yield from records if with_releases or is_in_releases(stem) else released.without_releases(records)
 
 
@@ -61,7 +66,10 @@ Examples:
 @client_options
 @pass_session
 def ls(session: Session, /, prefix: str, long: bool) -> None:
-    """List pages, sorted by name."""
+    """List pages, sorted by name.
+
+    The pages that store buckets, access keys and domains are listed only with the prefix /_dws/config.
+    """
     from dws.cli import released
 
     trees.check_name_or_prefix(prefix, is_prefix=True)
@@ -189,6 +197,7 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
 
     Up to 1,000 pages are removed atomically. If a page does not exist, it is reported, the others are still
     removed, and the exit code is 3. Releases created by `dws deploy` are kept unless you pass --releases.
+    Buckets, access keys, domains and the audit log are always kept.
     """
     from dws.cli import released
 
@@ -196,6 +205,7 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
         trees.check_name_or_prefix(name, recursive)
     if with_releases and not recursive:
         raise click.UsageError("--releases requires -r")
+    trees.reject_tenancy_names(names)
     released.reject_release_names(name for name in names if not (with_releases and released.is_folder(name)))
     if recursive and not yes and not has_terminal():
         raise click.UsageError("rm -r needs confirmation, but stdin is not a terminal; pass --yes")

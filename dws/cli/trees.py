@@ -4,12 +4,12 @@ A prefix matches whole segments: /docs covers the page /docs and everything unde
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from dws.cli.output import printable, warn
-from dws.errors import DwsError
-from dws.names import check_name
+from dws.errors import BadName, DwsError
+from dws.names import TENANCY_PREFIXES, check_name
 
 #: A page name, and its path relative to the target directory.
 Target = tuple[str, str]
@@ -19,8 +19,22 @@ def check_name_or_prefix(name: str, is_prefix: bool) -> None:
     """Raise BadName unless `name` is a valid page name. A prefix may also be `/` or end in a slash."""
     if not is_prefix:
         check_name(name)
-    elif name != "/":
+    elif name.removesuffix("/") + "/" not in ("/", *TENANCY_PREFIXES) or not name:
         check_name(name.removesuffix("/"))
+
+
+def is_tenancy_name(name: str) -> bool:
+    """Return True for a page or prefix of the cluster's configuration, its audit log or its key use."""
+    return f"{name}/".startswith(TENANCY_PREFIXES)
+
+
+def reject_tenancy_names(names: Iterable[str]) -> None:
+    """Raise BadName if a command would store or remove a page that only dws itself should change."""
+    if name := next(filter(is_tenancy_name, names), None):
+        raise BadName(
+            f"page name {name[:80]!r}: reserved for the cluster's configuration and audit log; use"
+            " `dws bucket`, `dws access-key` or `dws domain` to change the configuration"
+        )
 
 
 def relative(name: str, prefix: str) -> str:

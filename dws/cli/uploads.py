@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, exposure, mirror, output, password_changes, released, site_checks, times
+from dws.cli import exits, exposure, mirror, output, password_changes, released, site_checks, times, trees
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import DwsError
 from dws.messages import ABSENT
@@ -115,6 +115,7 @@ def put(
         exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
     released.reject_release_names(page.name for page in plan)
+    trees.reject_tenancy_names(page.name for page in plan)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
     may_ask = not (yes or dry_run or session.json)
@@ -223,6 +224,7 @@ def _put_stdin(
         raise click.UsageError("- (standard input) requires a full page name: --to /name")
     check_name(name)
     released.reject_release_names([name])
+    trees.reject_tenancy_names([name])
     if dry_run:
         return output.data(f"- → {name}")
     _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))
