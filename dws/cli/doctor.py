@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from dws.cli import app_findings, exits, output, release_findings, site_checks
+from dws.cli import app_findings, exits, output, release_findings, site_checks, tenancy_findings
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
@@ -52,7 +52,8 @@ def doctor(session: Session, /) -> int:
     """Check the cluster for problems and suggest how to fix them.
 
     Requests the status from the balancer twice, and connects from this host to each web server and its HTTP
-    endpoint. Also checks the `_headers` and `_redirects` files of sites.
+    endpoint. Also checks the `_headers` and `_redirects` files of sites, and buckets, access keys and
+    domains.
     """
     with session.client() as client:
         first = client.status()
@@ -88,20 +89,23 @@ def _hidden_pages(client: "Client", status: ClusterStatus) -> dict[str, str]:
 
 def _site_findings(session: Session, status: ClusterStatus) -> list[Finding]:
     """Return the `dws doctor` findings for invalid `_headers` and `_redirects` files, URL prefixes reserved
-    for absent apps, and deployed sites that lack files. A failed request yields only a notice."""
+    for absent apps, deployed sites that lack files, and the configuration. A failed request yields only a
+    notice."""
     if status.log or not status.pages:
         return []
     sites = session.settings.get("sites")
     with session.client(timeout_s=_SERVER_TIMEOUT_S) as client:
+        found = list(tenancy_findings.check_tenancy(client, status, session.key))
         try:
             return [
+                *found,
                 *site_checks.check_cluster(client, sites),
                 *app_findings.check_reservations(client, status),
                 *release_findings.check_releases(client),
             ]
         except DwsError as error:
             text = f"the _headers and _redirects files of sites could not be checked: {error}"
-            return [notice("rules-unread", "cluster", text, "run `dws doctor` again")]
+            return [*found, notice("rules-unread", "cluster", text, "run `dws doctor` again")]
 
 
 def _probe_servers(session: Session, status: ClusterStatus) -> dict[int, ServerProbe]:

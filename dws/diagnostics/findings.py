@@ -13,8 +13,8 @@ from dws.messages import ClusterStatus
 class Finding(Struct):
     """A problem or notice from `dws doctor`, with its suggested remedy in `next`.
 
-    `where` names a server, balancer, app or page, or two servers joined by "and". It can also be "cluster",
-    "balancer" or "balancers".
+    `where` names a server, balancer, app, page, bucket, access key or domain, or two servers joined by "and".
+    It can also be "cluster", "balancer" or "balancers".
     """
 
     level: Literal["problem", "notice"]
@@ -49,7 +49,7 @@ class Observations(Struct):
     hidden: dict[str, str] = {}  # maps an app's prefix to one page that the app hides
     relay: str = ""  # the balancer that forwarded the requests because the leader was unreachable
     clock_s: float | None = None  # how far the leader's clock is ahead of the local one
-    site_findings: list[Finding] = []  # findings about site rules, releases and app reservations
+    site_findings: list[Finding] = []  # findings about sites, app reservations and the configuration
 
     @property
     def leader(self) -> str:

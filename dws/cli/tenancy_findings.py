@@ -1,0 +1,78 @@
+"""The `dws doctor` checks for buckets, access keys and domains. They need only a read key."""
+
+import shlex
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from dws.diagnostics import doctor_tenancy as rules
+from dws.diagnostics.findings import Finding, notice
+from dws.errors import DwsError
+from dws.messages import ClusterStatus
+from dws.names import CONFIG_PREFIX, RESERVED_PREFIX, S3_BUCKETS
+from dws.releases import state_name
+from dws.tenancy.config import ClusterConfig
+
+if TYPE_CHECKING:
+    from dws.auth.keys import ClientKey
+    from dws.sdk.client import Client
+
+#: Time limit for checking the domains, each of which costs a request or two.
+_DOMAINS_MAX_S: Final = 5.0
+
+
+def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | None") -> Iterator[Finding]:
+    """Yield the findings for buckets, access keys and domains. A failed request yields only a notice."""
+    try:
+        markers = [record.name for record in client.list(S3_BUCKETS)]
+        config = ClusterConfig(
+            client.list(CONFIG_PREFIX), _private_setting(client, markers[0]) if markers else ()
+        )
+        s3_buckets = (name.removeprefix(S3_BUCKETS) for name in markers)
+        yield from rules.public_bucket_findings(config, s3_buckets, is_old=not status.dws_version)
+        if key is None:
+            yield from rules.keyless_findings(config)
+        yield from rules.expiring_key_findings(config.keys.values(), time.time())
+        yield from rules.foreign_key_findings(
+            config.keys.values(), key.server.decode() if key else "", time.time()
+        )
+        if any(bucket.quota_bytes for bucket in config.buckets.values()):
+            yield from rules.quota_findings(config, {it.name: it.size_bytes for it in client.buckets()})
+        yield from _empty_domains(client, status, config)
+    except DwsError as error:
+        yield _unchecked(str(error))
+
+
+def _private_setting(client: "Client", page: str) -> tuple[str, ...]:
+    """Return the balancer's `private` setting, which it sends only with the lookup of a page to read."""
+    client.get(page)
+    return client._directory.private
+
+
+def _empty_domains(client: "Client", status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
+    deadline = time.monotonic() + _DOMAINS_MAX_S
+    for domain in config.domains.values():
+        if time.monotonic() > deadline:
+            yield _unchecked(f"the check stopped at {domain.host} after {_DOMAINS_MAX_S:.0f} s")
+            return
+        prefix = domain.prefix
+        has_app = any(prefix.startswith(app.prefix) or app.prefix.startswith(prefix) for app in status.apps)
+        if prefix and not has_app and not _has_pages(client, prefix):
+            remedy = f"deploy a site there, or remove the domain: dws domain rm {shlex.quote(domain.host)}"
+            yield notice(
+                "domain-empty", domain.host, f"the domain serves {prefix}, which has no pages", remedy
+            )
+
+
+def _has_pages(client: "Client", prefix: str) -> bool:
+    """Return True if there are pages below `prefix`, or if a site deployed above it may have files there."""
+    listing = client.listing(prefix, delimiter="/", limit=2)
+    if listing.records or any(folder != RESERVED_PREFIX for folder in listing.folders):
+        return True
+    parents = [prefix[:index] for index, letter in enumerate(prefix[:-1]) if letter == "/"]
+    return any(client.stat(map(state_name, parents)))
+
+
+def _unchecked(reason: str) -> Finding:
+    text = f"not all buckets, access keys and domains were checked: {reason}"
+    return notice("config-unchecked", "cluster", text, "run `dws doctor` again")

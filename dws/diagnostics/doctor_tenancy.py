@@ -1,0 +1,89 @@
+"""The `dws doctor` rules for buckets, access keys and domains. They perform no I/O.
+
+All their findings are notices. The cluster works as it was configured, and scripts that wait for a healthy
+cluster, as during an update, must not wait for a customer's full bucket.
+"""
+
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import ceil
+from typing import Final
+
+from dws.diagnostics.findings import Finding, notice
+from dws.tenancy.config import ClusterConfig, is_public, quota_of
+from dws.tenancy.records import ROOT, AccessKey
+
+#: The quota that `dws restore` gives a bucket until its pages are stored. No user would choose this number.
+LIFTED_QUOTA_BYTES: Final = (1 << 63) - 2
+_QUOTA_PERCENT: Final = 90
+_EXPIRY_DAYS: Final = 7
+_DAY_S: Final = 86_400
+_NAMES_MAX: Final = 20
+
+
+def public_bucket_findings(
+    config: ClusterConfig, s3_buckets: Iterable[str], is_old: bool
+) -> Iterator[Finding]:
+    """Yield a finding for the S3 buckets that are public by default. `is_old`: the balancer runs 0.1.0."""
+    decided = {name for name, bucket in config.buckets.items() if bucket.public is not None}
+    names = [name for name in s3_buckets if not ({name, ROOT} & decided or config.needs_token(f"/{name}/"))]
+    if names:
+        text = (
+            f"anyone can read these S3 buckets over HTTP, although nobody made them public: {_listed(names)}"
+        )
+        remedy = "for each, run `dws bucket set NAME --private` or `dws bucket set NAME --public`"
+        yield notice(
+            "bucket-public", "cluster", text, f"update all nodes; then, {remedy}" if is_old else remedy
+        )
+
+
+def keyless_findings(config: ClusterConfig) -> Iterator[Finding]:
+    """Yield a finding for the private buckets of a cluster that has no keys."""
+    if names := [name for name in config.buckets if not is_public(config.buckets, name)]:
+        text = (
+            f"has no keys, so anyone who reaches the balancer can read its private buckets: {_listed(names)}"
+        )
+        yield notice("private-without-keys", "cluster", text, "enable authentication: see dws keys --help")
+
+
+def quota_findings(config: ClusterConfig, sizes: Mapping[str, int]) -> Iterator[Finding]:
+    """Yield a finding for each bucket that is nearly full, or whose quota a restore has lifted."""
+    for name, size_bytes in sizes.items():
+        quota_bytes = quota_of(config.buckets, name)
+        if quota_bytes and 100 * size_bytes >= _QUOTA_PERCENT * quota_bytes:
+            percent = 100 * size_bytes // quota_bytes
+            text = f"the bucket uses {percent} % of its quota: {size_bytes:,} of {quota_bytes:,} bytes"
+            remedy = f"remove files, or raise the quota: dws bucket set {shlex.quote(name)} --quota SIZE"
+            yield notice("bucket-full", name, text, remedy)
+    for name, bucket in config.buckets.items():
+        if bucket.quota_bytes == LIFTED_QUOTA_BYTES:
+            text = "the bucket's quota is not in force, because a restore has not finished"
+            yield notice("quota-lifted", name, text, "wait for `dws restore`, or run it again")
+
+
+def expiring_key_findings(keys: Iterable[AccessKey], now: float) -> Iterator[Finding]:
+    """Yield a finding for each valid access key that expires within a week."""
+    for key in keys:
+        if not key.why_invalid(now) and 0 < key.expires_at <= now + _EXPIRY_DAYS * _DAY_S:
+            days = ceil((key.expires_at - now) / _DAY_S)
+            text = f"the access key expires within {'a day' if days == 1 else f'{days} days'}"
+            remedy = "create another with `dws access-key create`, and give it to the key's users"
+            yield notice("access-key-expiring", key.name, text, remedy)
+
+
+def foreign_key_findings(keys: Iterable[AccessKey], public_key: str, now: float) -> Iterator[Finding]:
+    """Yield a finding for each valid access key whose secret the cluster cannot decrypt.
+
+    Args:
+        public_key: The cluster's public key, or "" if the cluster has no keys.
+    """
+    for key in keys:
+        if not key.why_invalid(now) and key.sealed_for != public_key:
+            text = "the access key is unusable, because it was created under another key file"
+            remedy = "give the nodes that key file, or revoke the access key and create it again"
+            yield notice("access-key-unusable", key.name, text, remedy)
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _NAMES_MAX:,} more" if len(names) > _NAMES_MAX else ""
+    return ", ".join(names[:_NAMES_MAX]) + more

@@ -1,0 +1,66 @@
+"""The `dws doctor` rules for buckets and access keys."""
+
+import pytest
+
+from dws.diagnostics import doctor_tenancy as rules
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import AccessKey, Bucket
+
+NOW, DAY = 1e9, 86_400
+
+
+def config_of(*buckets: Bucket, private: tuple[str, ...] = ()) -> ClusterConfig:
+    config = ClusterConfig(private=private)
+    config.buckets = {bucket.name: bucket for bucket in buckets}
+    return config
+
+
+@pytest.mark.parametrize(
+    ("config", "is_reported"),
+    [
+        (config_of(), True),
+        (config_of(Bucket("shop", quota_bytes=1), Bucket("/", quota_bytes=1)), True),
+        (config_of(private=("/shop/inner/", "/sho/")), True),
+        (config_of(private=("/shop/",)), False),
+        (config_of(private=("/",)), False),
+        *((config_of(Bucket(name, public)), False) for name in ("shop", "/") for public in (True, False)),
+    ],
+)
+def test_a_bucket_that_is_public_by_default(config: ClusterConfig, is_reported: bool) -> None:
+    assert len(list(rules.public_bucket_findings(config, ["shop"], is_old=False))) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("bucket", "size_bytes", "codes"),
+    [
+        (Bucket("shop"), 1000, []),
+        (Bucket("shop", quota_bytes=1000), 899, []),
+        (Bucket("shop", quota_bytes=1000), 900, ["bucket-full"]),
+        (Bucket("/", quota_bytes=1000), 2000, ["bucket-full"]),
+        (Bucket("shop", quota_bytes=rules.LIFTED_QUOTA_BYTES), 0, ["quota-lifted"]),
+    ],
+)
+def test_quotas(bucket: Bucket, size_bytes: int, codes: list[str]) -> None:
+    assert [it.code for it in rules.quota_findings(config_of(bucket), {"shop": size_bytes})] == codes
+
+
+@pytest.mark.parametrize(
+    ("key", "codes"),
+    [
+        (AccessKey("ci", "ID", sealed_for="here"), []),
+        (AccessKey("ci", "ID", sealed_for="here", expires_at=NOW + 8 * DAY), []),
+        (AccessKey("ci", "ID", sealed_for="here", expires_at=NOW + 7 * DAY), ["access-key-expiring"]),
+        (AccessKey("ci", "ID", sealed_for="there"), ["access-key-unusable"]),
+        (AccessKey("ci", "ID", sealed_for="there", expires_at=NOW - 1), []),
+        (AccessKey("ci", "ID", sealed_for="there", expires_at=NOW + 1, revoked_at=1), []),
+    ],
+)
+def test_access_keys(key: AccessKey, codes: list[str]) -> None:
+    found = [*rules.expiring_key_findings([key], NOW), *rules.foreign_key_findings([key], "here", NOW)]
+    assert [it.code for it in found] == codes
+
+
+def test_private_buckets_without_keys() -> None:
+    assert not list(rules.keyless_findings(config_of(Bucket("blog", True))))
+    [finding] = rules.keyless_findings(config_of(Bucket("blog", True), Bucket("shop", False)))
+    assert finding.text.endswith(": shop")
