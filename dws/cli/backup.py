@@ -23,10 +23,11 @@ from dws.deploy.missing_blobs import SiteBlobs, check_backup
 from dws.errors import DwsError, IntegrityError, NotFound, Refused
 from dws.limits import BATCH_MAX_PAGES
 from dws.messages import Record
-from dws.names import format_version
+from dws.names import CONFIG_PREFIX, format_version
 from dws.releases import LOCKS, blob_name, read_state
 from dws.stores.backup_archive import BackupEntry, BackupFooter, WritableArchive, writable
 from dws.stores.backup_baseline import baseline_for, describe_loss
+from dws.tenancy.records import bucket_named_by
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -56,7 +57,7 @@ Examples:
 @client_options
 @pass_session
 def backup(session: Session, /, directory: Path, keep: int | None, force_prune: bool, verify: bool) -> int:
-    """Back up every page of a running cluster.
+    """Back up every page of a running cluster, with its buckets, access keys, domains and audit log.
 
     Backups are incremental: content that DIR already has is not downloaded again. `dws restore` restores
     pages with their modification times and content types. An interrupted backup does not affect earlier
@@ -151,13 +152,24 @@ def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, Bac
 
 def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[BackupEntry]:
     """Save every page's content to the backup directory, and yield the page's index entry."""
-    records = (record for record in client.list("/") if not record.name.endswith(LOCKS))
+    # A bucket that is created or removed meanwhile must not leave private pages without their settings, so
+    # the configuration is listed both before and after the pages.
+    buckets = {it.name: it for it in client.list(CONFIG_PREFIX) if bucket_named_by(it.name) and not it.size}
+    records = (
+        it for it in client.list("/") if not (it.name.endswith(LOCKS) or it.name.startswith(CONFIG_PREFIX))
+    )
     blobs = SiteBlobs()
     for entry in _save_pages(client, archive, records, bar):
         if blobs.add(entry):
             yield from _rest_of_site(client, archive, blobs, entry, bar)
         else:
             yield entry
+    if buckets:
+        archive.add(
+            b""
+        )  # the content of a bucket's page, which can no longer be downloaded once it is removed
+    config = buckets | {record.name: record for record in client.list(CONFIG_PREFIX)}
+    yield from _save_pages(client, archive, config.values(), bar)
 
 
 def _rest_of_site(

@@ -6,25 +6,38 @@ is never switched from its current release to an incomplete one.
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from itertools import chain, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
-from msgspec import Struct, structs
+from msgspec import structs
 
 from dws.cli import exits, output, released, trees
 from dws.cli.batching import grouped_by_size
+from dws.cli.restore_config import ConfigRestore
+from dws.cli.restore_plan import (
+    DAMAGED,
+    DIFFERS,
+    EXPIRE,
+    EXPIRED,
+    KEPT,
+    REFUSED,
+    SAME,
+    STORE,
+    WITHHELD,
+    PlannedRestore,
+)
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.deploy.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.extras import pack_extra
 from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
 from dws.messages import ABSENT, Record, Span
-from dws.names import epoch_of, is_below, site_of
-from dws.releases import SiteState, pack_state, read_state
+from dws.names import TENANCY_PREFIXES, epoch_of, is_below, site_of
+from dws.releases import pack_state, read_state
 from dws.sdk.write_order import storing_stages
 from dws.stores.backup_archive import Archive, BackupEntry
 from dws.stores.backup_baseline import describe_loss
@@ -34,26 +47,6 @@ if TYPE_CHECKING:
 
 #: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
 _TRIES_MAX: Final = 5
-
-STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", "expired"
-#: The page gets back an expiry that a rebuild lost and that has passed, so the balancer removes the page.
-EXPIRE = "expire"
-
-
-class PlannedRestore(Struct):
-    """A page in the backup, and the action that the restore takes for it.
-
-    Attributes:
-        version: The version that the page must have in the cluster to be replaced.
-        state: Only for a page that holds a site's release list: the list to store instead of the backup's.
-        has_other_settings: The cluster has the same content with another expiry, copy count or content type.
-    """
-
-    entry: BackupEntry
-    action: str
-    version: int = ABSENT
-    state: SiteState | None = None
-    has_other_settings: bool = False
 
 
 @click.command(
@@ -70,6 +63,7 @@ Examples:
 @click.option("--at", metavar="TIME", help="Use the newest backup made at or before this date or time (UTC).")
 @click.option("--overwrite", is_flag=True, help="Replace pages whose bytes, expiry, copies or type differ.")
 @click.option("--permanent", is_flag=True, help="Restore pages without an expiry, including expired pages.")
+@click.option("--allow-public", is_flag=True, help="Restore private pages even if they become public.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 @click.option("--list", "lists", is_flag=True, help="List the backups.")
 @json_option
@@ -77,7 +71,7 @@ Examples:
 @pass_session
 def restore(
     session: Session, /, directory: Path, prefixes: tuple[str, ...], at: str | None, overwrite: bool,
-    permanent: bool, dry_run: bool, lists: bool,
+    permanent: bool, allow_public: bool, dry_run: bool, lists: bool,
 ) -> int:  # fmt: skip
     """Restore pages from a backup.
 
@@ -91,7 +85,12 @@ def restore(
     releases. Pages with unchanged content also get back their expiry, number of copies and content type,
     which can be lost when the balancer is started with --rebuild.
 
-    The exit code is also 5 if a deployed site lacks files, in the backup or after the restore.
+    Missing buckets, access keys, domains and audit entries are restored too, which requires the admin key.
+    Existing ones are never replaced, even with --overwrite. A PREFIX restores only its bucket's settings with
+    its pages. Pages of a private bucket are skipped if they would be public in the cluster.
+
+    The exit code is also 5 if such pages or records are left out, or if a deployed site lacks files, in the
+    backup or after the restore.
     """
     archive = Archive(directory)
     if lists:
@@ -104,12 +103,15 @@ def restore(
     is_wanted = partial(_is_within, prefixes)
     incomplete = _warn_of_sites(check_backup(archive, backup, is_wanted), f"backup {backup}")
     stages = storing_stages(lambda: archive.entries(backup), lambda entry: entry.name)
-    entries = (entry for entry in chain(*stages) if is_wanted(entry.name))
+    entries = (it for it in chain(*stages) if is_wanted(it.name) and not it.name.startswith(TENANCY_PREFIXES))
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
     with session.client() as client, output.ProgressBar("restore") as bar:
-        restorer = _Restorer(session, client, archive, overwrite, dry_run)
-        done = restorer.run(entries, archive.end(backup).pages, bar)
+        config = ConfigRestore(session, client, archive, backup, is_wanted, dry_run)
+        withholds = (lambda name: False) if allow_public else config.withholds
+        restorer = _Restorer(session, client, archive, overwrite, dry_run, withholds)
+        pages = restorer.run(entries, archive.end(backup).pages, bar)
+        done = chain(config.before_pages(), pages, config.after_pages())
         if dry_run:
             counts = _show(session, done)
         else:
@@ -119,13 +121,14 @@ def restore(
         output.say(f"dws: error: backup {backup} has no pages under {', '.join(prefixes)}")
         return exits.NOT_FOUND
     if not dry_run:
-        _report(session, backup, counts, sorted(incomplete))
+        _report(session, backup, counts, sorted(incomplete), config.unusable_keys)
     if restorer.other_settings:
         output.say(
             f"the expiry, number of copies or type of {output.pages_text(restorer.other_settings)} differs"
             " from the backup; --overwrite restores it"
         )
-    return exits.CONFLICT if counts[DIFFERS] or counts[DAMAGED] or incomplete else exits.OK
+    is_partial = any(counts[action] for action in (DIFFERS, DAMAGED, REFUSED, WITHHELD))
+    return exits.CONFLICT if is_partial or incomplete else exits.OK
 
 
 def _is_within(prefixes: Sequence[str], name: str) -> bool:
@@ -164,11 +167,13 @@ def _warn_of_sites(sites: Iterable[IncompleteSite], where: str) -> set[str]:
 
 
 class _Restorer:
-    """Restores the pages of a backup batch by batch."""
+    """Restores the pages of a backup batch by batch, except those for which `withholds` returns True."""
 
     def __init__(
-        self, session: Session, client: "Client", archive: Archive, overwrite: bool, dry_run: bool
-    ) -> None:
+        self, session: Session, client: "Client", archive: Archive, overwrite: bool, dry_run: bool,
+        withholds: Callable[[str], bool],
+    ) -> None:  # fmt: skip
+        self._withholds = withholds
         self._timeout_options = session.timeout_options()
         self._client = client
         self._archive = archive
@@ -213,6 +218,13 @@ class _Restorer:
                 plan.append(PlannedRestore(entry, DAMAGED))
             else:
                 plan.append(PlannedRestore(entry, STORE, ABSENT if page is None else page.record.version))
+        for planned in plan:
+            if (
+                planned.action == STORE
+                and not planned.has_other_settings
+                and self._withholds(planned.entry.name)
+            ):
+                planned.action = WITHHELD
         return plan
 
     def _plan_settings(self, entry: BackupEntry, record: Record) -> PlannedRestore:
@@ -356,10 +368,13 @@ def _show(session: Session, plan: Iterator[PlannedRestore]) -> Counter[str]:
     return counts
 
 
-def _report(session: Session, backup: str, counts: Counter[str], incomplete: list[str]) -> None:
+def _report(
+    session: Session, backup: str, counts: Counter[str], incomplete: list[str], unusable_keys: list[str]
+) -> None:
     if session.json:
-        rest = {action: counts[action] for action in (SAME, DIFFERS, DAMAGED, EXPIRED, EXPIRE)}
-        output.emit_json({"backup": backup, "stored": counts[STORE], **rest, "incomplete_sites": incomplete})
+        rest = {it: counts[it] for it in (SAME, DIFFERS, DAMAGED, EXPIRED, EXPIRE, KEPT, REFUSED, WITHHELD)}
+        names = {"incomplete_sites": incomplete, "unusable_keys": unusable_keys}
+        output.emit_json({"backup": backup, "stored": counts[STORE], **rest, **names})
     else:
         output.data(f"restored {output.pages_text(counts[STORE])} from {backup}{_rest(counts)}")
         if counts[DIFFERS]:
@@ -373,5 +388,8 @@ def _rest(counts: Counter[str]) -> str:
         DAMAGED: "damaged in the backup",
         EXPIRED: "expired (use --permanent to restore them)",
         EXPIRE: "removed because they have expired (use --permanent to restore them)",
+        KEPT: "skipped because the cluster has its own configuration",
+        REFUSED: "of the configuration refused",
+        WITHHELD: "skipped because they would become public",
     }
     return "".join(f"; {counts[action]:,} {text}" for action, text in texts.items() if counts[action])

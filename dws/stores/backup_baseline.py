@@ -7,7 +7,7 @@ pages is not accepted, so later runs are still compared with the good backup, no
 import time
 from collections.abc import Iterable
 
-from dws.names import RELEASES_FOLDER, page_key
+from dws.names import RELEASES_FOLDER, TENANCY_PREFIXES, page_key
 from dws.releases import state_name
 from dws.stores.backup_archive import Archive, BackupEntry
 from dws.temporary_pages import is_temporary
@@ -36,13 +36,14 @@ def describe_loss(archive: Archive, baseline: str, backup: str) -> str:
 def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: float) -> tuple[int, int]:
     """Return how many page names of the `old` backup are missing from `new`, and how many were compared.
 
-    Expired and temporary pages are left out. Deploying a website normally deletes files of its old releases,
-    so a missing file of a deployed site counts as lost only if the whole site is gone.
+    Expired and temporary pages are left out. So are the configuration and the audit log, which outlast the
+    removal of all pages and would hide it. Deploying a website normally deletes files of its old releases, so
+    a missing file of a deployed site counts as lost only if the whole site is gone.
     """
     names = {page_key(entry.name) for entry in new}
     lost = total = 0
     for entry in old:
-        if 0 < entry.expires <= now or is_temporary(entry.name):
+        if 0 < entry.expires <= now or is_temporary(entry.name) or entry.name.startswith(TENANCY_PREFIXES):
             continue
         site, folder, _ = entry.name.partition(RELEASES_FOLDER)
         total += 1

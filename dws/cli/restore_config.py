@@ -1,0 +1,278 @@
+"""The part of `dws restore` that restores buckets, access keys, domains, the audit log and key use.
+
+Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets come
+before all pages, so that no private page is ever public. Their quotas come after the pages, because a bucket
+may hold more than its quota. So do access keys and domains, which give access to the pages.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.cli import output
+from dws.cli.restore_plan import DAMAGED, EXPIRED, KEPT, REFUSED, SAME, STORE, PlannedRestore
+from dws.cli.session import Session
+from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
+from dws.errors import IntegrityError, Refused
+from dws.extras import pack_extra
+from dws.messages import ABSENT, Record
+from dws.names import (
+    AUDIT_PREFIX,
+    CONFIG_PREFIX,
+    KEY_USE_PREFIX,
+    RELEASES_FOLDER,
+    RESERVED_PREFIX,
+    S3_BUCKETS,
+)
+from dws.roles import WRITE
+from dws.sdk.audited import OLD_BALANCER, put_audited
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+from dws.stores.backup_archive import Archive, BackupEntry
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.config import ClusterConfig, is_public, top_folder
+from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, bucket_page, extra_of, page_of, setting_of
+from dws.tenancy.validation import is_bucket
+
+#: This many records fit in one put, even with the largest user metadata.
+_BATCH_PAGES: Final = 100
+_NEEDS_ADMIN: Final = "that requires the admin role, but your key is for write"
+
+
+class ConfigRestore:
+    """A restore of one backup's configuration. Run `before_pages`, restore the pages, then run `after_pages`.
+
+    Args:
+        is_wanted: Returns True for the names that the user has asked to restore.
+    """
+
+    def __init__(
+        self, session: Session, client: Client, archive: Archive, backup: str,
+        is_wanted: Callable[[str], bool], dry_run: bool,
+    ) -> None:  # fmt: skip
+        self._key = session.key
+        self._client = client
+        self._archive = archive
+        self._backup = backup
+        self._is_wanted = is_wanted
+        self._dry_run = dry_run
+        self._entries = {it.name: it for it in archive.entries(backup) if it.name.startswith(CONFIG_PREFIX)}
+        self._saved = ClusterConfig(map(_record_of, self._entries.values())).buckets
+        self._wanted_buckets: list[str] = []
+        self._buckets: dict[str, Bucket] = {}
+        """The cluster's buckets after `before_pages`."""
+        self._warnings: set[str] = set()
+        self.unusable_keys: list[str] = []
+        """The names of the restored access keys whose secrets this cluster cannot decrypt."""
+
+    def before_pages(self) -> Iterator[PlannedRestore]:
+        """Store the missing settings of the wanted buckets, and of those that have wanted pages."""
+        if not self._saved:
+            return
+        names = filter(self._is_wanted, (entry.name for entry in self._archive.entries(self._backup)))
+        folders = set(filter(None, map(self._folder_of, names))) - {ROOT}
+        self._wanted_buckets = [
+            name
+            for name in self._saved
+            if name in folders or self._is_wanted(bucket_page(name)) or self._is_wanted(f"/{name}/")
+        ]
+        self._buckets = ClusterConfig(self._client.list(CONFIG_PREFIX)).buckets
+        actions = {name: self._bucket_action(self._saved[name]) for name in self._wanted_buckets}
+        new = {name: _lifted(self._saved[name]) for name, action in actions.items() if action == STORE}
+        # A folder that was private through the backup's `/` needs a setting of its own if `/` is public here.
+        planned = self._buckets | new
+        for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
+            if is_public(planned, name) and not is_public(self._saved, name):
+                new[name] = replace(new.get(name) or Bucket(name, created_at=time.time()), public=False)
+        refused = self._store_config({page_of(bucket): extra_of(bucket) for bucket in new.values()})
+        self._buckets |= {name: bucket for name, bucket in new.items() if page_of(bucket) not in refused}
+        for name, action in actions.items():
+            yield self._outcome(bucket_page(name), action, refused)
+
+    def withholds(self, name: str) -> bool:
+        """Return True, with one warning per bucket, if a page that was private would be public here."""
+        folders = [self._folder_of(name)]
+        if name.startswith(RELEASES_FOLDER):  # a site at `/` can have files in every bucket
+            folders += self._saved.keys() - self._buckets.keys()
+        for folder in filter(None, folders):
+            if is_public(self._buckets, folder) and not is_public(self._saved, folder):
+                self._warn_once(
+                    f"the pages of the bucket {folder!r} are not restored, because they were private in the"
+                    " backup and would be public here; use --allow-public to restore them anyway"
+                )
+                return True
+        return False
+
+    def after_pages(self) -> Iterator[PlannedRestore]:
+        """Put the quotas in force, and store the missing access keys, domains, audit entries and key use."""
+        if self._entries:
+            current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
+            self._apply_quotas(current)
+            yield from self._keys_and_domains(current)
+        for prefix in (AUDIT_PREFIX, KEY_USE_PREFIX):
+            entries = self._archive.entries(self._backup)
+            wanted = (it for it in entries if it.name.startswith(prefix) and self._is_wanted(it.name))
+            while batch := list(islice(wanted, _BATCH_PAGES)):
+                yield from self._store_log(batch, needs_admin=prefix != AUDIT_PREFIX)
+
+    def _folder_of(self, name: str) -> str:
+        """Return the top-level folder, or ROOT, whose settings protect a page. An internal page has none."""
+        if name.startswith(RESERVED_PREFIX):
+            return name.removeprefix(S3_BUCKETS) if name.startswith(S3_BUCKETS) else ""
+        folder = top_folder(name)
+        is_in_folder = name.count("/") > 1 and not name.startswith(RELEASES_FOLDER)
+        return folder if is_in_folder or folder in self._saved else ROOT
+
+    def _bucket_action(self, saved: Bucket) -> str:
+        if saved.name in self._buckets:
+            return SAME if self._buckets[saved.name] in (saved, _lifted(saved)) else KEPT
+        # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
+        would_publish = saved.public and not is_public(self._buckets, saved.name)
+        return KEPT if would_publish and self._client.listing(f"/{saved.name}/", limit=1).records else STORE
+
+    def _apply_quotas(self, current: Mapping[str, Record]) -> None:
+        """Replace the lifted quotas with those of the backup, also if an interrupted restore left them."""
+        buckets = ClusterConfig(current.values()).buckets
+        extras = {
+            bucket_page(name): extra_of(replace(buckets[name], quota_bytes=self._saved[name].quota_bytes))
+            for name in self._wanted_buckets
+            if name in buckets and buckets[name].quota_bytes == LIFTED_QUOTA_BYTES
+        }
+        self._store_config(extras, {page: current[page].version for page in extras}, "quota of ")
+
+    def _keys_and_domains(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
+        buckets = set(map(bucket_page, self._saved))
+        wanted = {
+            name: it for name, it in self._entries.items() if self._is_wanted(name) and name not in buckets
+        }
+        same = {
+            name for name, it in self._entries.items() if name in current and current[name].extra == it.extra
+        }
+        # The same credential may have been imported, and even revoked, under another name.
+        taken_ids = ClusterConfig(record for name, record in current.items() if name not in same).keys
+        actions, keys = {}, {}
+        for name, entry in wanted.items():
+            setting = setting_of(_record_of(entry))
+            if isinstance(setting, AccessKey):
+                keys[name] = setting
+            is_taken = name in current or (name in keys and keys[name].id in taken_ids)
+            actions[name] = SAME if name in same else KEPT if is_taken else STORE
+        refused = self._store_config({name: wanted[name].extra for name in wanted if actions[name] == STORE})
+        for name, action in actions.items():
+            yield self._outcome(name, action, refused)
+        restored = [key for name, key in keys.items() if actions[name] != KEPT and name not in refused]
+        for finding in foreign_key_findings(
+            restored, self._key.server.decode() if self._key else "", time.time()
+        ):
+            self.unusable_keys.append(finding.where)
+            output.warn(output.printable(f"{finding.where}: {finding.text}; {finding.next}"))
+
+    def _outcome(self, page: str, action: str, refused: Iterable[str]) -> PlannedRestore:
+        if action == KEPT:
+            output.say(f"dws: keeping the cluster's {_description(self._entries[page])}, not the backup's")
+        return PlannedRestore(self._entries[page], REFUSED if page in refused else action)
+
+    def _store_config(
+        self,
+        extras: Mapping[str, Mapping[str, str]],
+        versions: Mapping[str, int] | None = None,
+        what: str = "",
+    ) -> set[str]:
+        """Store configuration pages with an audit entry, and return the names of those that were refused.
+
+        A page must have its version in `versions`, or else must not exist. Otherwise this raises Conflict.
+        """
+
+        def put(pages: Sequence[str]) -> None:
+            detail = what + ", ".join(page.removeprefix(CONFIG_PREFIX) for page in pages)
+            complete(
+                put_audited(
+                    calls_of(self._client), dict.fromkeys(pages, b""),
+                    AuditEntry(time.time(), "", "restore", f"backup {self._backup}", detail),
+                    conditions={page: (versions or {}).get(page, ABSENT) for page in pages},
+                    extras={page: extras[page] for page in pages},
+                )
+            )  # fmt: skip
+
+        refused: set[str] = set()
+        for pages in output.grouped(list(extras), _BATCH_PAGES):
+            if not self._try(put, pages, needs_admin=True):
+                refused.update(pages)
+        return refused
+
+    def _store_log(self, entries: Sequence[BackupEntry], needs_admin: bool) -> list[PlannedRestore]:
+        """Store the missing ones among these audit entries, or among these records of a key's last use."""
+        plan, sources = {}, {}
+        for entry, page in zip(entries, self._client.stat([it.name for it in entries]), strict=True):
+            action = SAME if page else EXPIRED if 0 < entry.expires <= time.time() else STORE
+            try:
+                if action == STORE:
+                    sources[entry.name] = self._archive.read(entry.digest) if entry.size else b""
+            except IntegrityError as error:
+                action = DAMAGED
+                output.warn(f"{output.printable(entry.name)}: {error}")
+            plan[entry.name] = PlannedRestore(entry, action)
+
+        def put(names: Sequence[str]) -> None:
+            self._client.put(
+                sources,
+                conditions=dict.fromkeys(names, ABSENT),
+                modified={name: plan[name].entry.modified for name in names},
+                expires={name: plan[name].entry.expires for name in names},
+                extras={name: plan[name].entry.extra for name in names},
+            )
+
+        if sources and not self._try(put, list(sources), needs_admin):
+            for name in sources:
+                plan[name].action = REFUSED
+        # An audit entry past its retention is not worth reporting, and --permanent does not bring it back.
+        return [page for page in plan.values() if page.action != EXPIRED]
+
+    def _try(self, put: Callable[[Sequence[str]], None], names: Sequence[str], needs_admin: bool) -> bool:
+        """Call `put` unless this is a dry run. Return False, with a warning, if the pages are refused."""
+        try:
+            if self._is_balancer_old:
+                raise Refused(OLD_BALANCER)
+            if needs_admin and self._key and self._key.role == WRITE:
+                raise Refused(_NEEDS_ADMIN)
+            if not self._dry_run:
+                put(names)
+        except Refused as error:
+            self._warn_once(f"cannot restore the configuration: {error}")
+            return False
+        return True
+
+    @cached_property
+    def _is_balancer_old(self) -> bool:
+        return not self._client.status().dws_version
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            output.warn(output.printable(text))
+
+
+def _lifted(bucket: Bucket) -> Bucket:
+    return replace(bucket, quota_bytes=LIFTED_QUOTA_BYTES) if bucket.quota_bytes else bucket
+
+
+def _record_of(entry: BackupEntry) -> Record:
+    """Return the part of a page's metadata from which its bucket, access key or domain is decoded."""
+    return Record(
+        entry.name, 0, b"", entry.size, b"", b"", "", entry.modified, 0, packed_extra=pack_extra(entry.extra)
+    )
+
+
+def _description(entry: BackupEntry) -> str:
+    match setting_of(_record_of(entry)):
+        case Bucket(name):
+            return f"settings for the bucket {name!r}"
+        case AccessKey(name):
+            return f"record of the access key {name!r}"
+        case Domain(host):
+            return f"record of the domain {host!r}"
+    return output.printable(entry.name)

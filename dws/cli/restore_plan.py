@@ -1,0 +1,33 @@
+"""What `dws restore` does with each page of a backup. The actions appear in its output."""
+
+from msgspec import Struct
+
+from dws.messages import ABSENT
+from dws.releases import SiteState
+from dws.stores.backup_archive import BackupEntry
+
+STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", "expired"
+#: The page gets back an expiry that a rebuild lost and that has passed, so the balancer removes the page.
+EXPIRE = "expire"
+#: The cluster's own bucket, access key or domain takes precedence over the one in the backup.
+KEPT = "kept"
+#: The client's key, or the cluster's release, does not allow storing this configuration or audit record.
+REFUSED = "refused"
+#: The page was private in the backup, and would be public in the cluster.
+WITHHELD = "withheld"
+
+
+class PlannedRestore(Struct):
+    """A page in the backup, and the action that the restore takes for it.
+
+    Attributes:
+        version: The version that the page must have in the cluster to be replaced.
+        state: Only for a page that holds a site's release list: the list to store instead of the backup's.
+        has_other_settings: The cluster has the same content with another expiry, copy count or content type.
+    """
+
+    entry: BackupEntry
+    action: str
+    version: int = ABSENT
+    state: SiteState | None = None
+    has_other_settings: bool = False

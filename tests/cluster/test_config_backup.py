@@ -1,0 +1,259 @@
+"""Buckets, access keys and domains in `dws backup`, `restore`, `doctor` and the commands for pages."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from dws.cli import backup as backup_command
+from dws.cli.program import program
+from dws.errors import Full, TimedOut
+from dws.names import AUDIT_PREFIX, CONFIG_PREFIX, KEY_USE_PREFIX, S3_BUCKETS
+from dws.roles import ADMIN, READ, WRITE
+from dws.sdk.client import Client
+from dws.tenancy.records import AccessKey, extra_of, page_of
+from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.cluster.test_keys import new_keys
+
+PAGES = {"/shop/a": b"a" * 600, "/shop/b": b"b" * 600, "/blog/a": b"blog"}
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    directory = tmp_path_factory.mktemp("cluster")
+    with running_cluster(directory, keys=new_keys(directory / "keys"), private="/closed/") as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(running: ClusterUnderTest) -> Iterator[Client]:
+    """Return an admin's client of a cluster with a public folder, and a private bucket above its quota."""
+    with running.client() as client:
+        wipe(client)
+        client.create_bucket("shop")
+        client.put(PAGES)
+        client.set_bucket("shop", quota_bytes=1000)
+        yield client
+
+
+def wipe(client: Client) -> None:
+    client.remove([record.name for record in client.list()])
+
+
+def names(client: Client, prefix: str = "/") -> list[str]:
+    return [record.name for record in client.list(prefix)]
+
+
+def dws(running: ClusterUnderTest, *arguments: str | Path, role: str = ADMIN) -> Result:
+    key = running.key(role)
+    env = {"DWS_CONFIG": "", "DWS_KEY": key.line() if key else None}
+    return CliRunner().invoke(program, ["-b", running.endpoint, *map(str, arguments)], env=env)
+
+
+def dws_json(running: ClusterUnderTest, *arguments: str | Path, role: str = ADMIN) -> tuple[int, Any]:
+    result = dws(running, *arguments, "--json", role=role)
+    assert result.stdout, (result.stderr, result.exception)
+    return result.exit_code, json.loads(result.stdout)
+
+
+def back_up(running: ClusterUnderTest, directory: Path) -> None:
+    assert dws_json(running, "backup", directory, role=READ)[0] == 0
+
+
+def test_everything_is_restored_even_above_the_quota(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    back_up(running, tmp_path)
+    credentials = client.create_access_key("ci", write=["/shop"])
+    client.put({KEY_USE_PREFIX + credentials.key.id: b"1"})
+    client.add_domain("shop.example", to="/shop")
+    before = client.buckets(), client.access_keys(), client.domains()
+    audit = {record.name: (record.expires, record.extra) for record in client.list(AUDIT_PREFIX)}
+    back_up(running, tmp_path)
+    for path in filter(Path.is_file, tmp_path.rglob("*")):
+        assert credentials.secret.encode() not in path.read_bytes()
+    wipe(client)
+
+    assert {page["action"] for page in dws_json(running, "restore", tmp_path, "--dry-run")[1]} == {"store"}
+    assert not names(client)
+    assert dws_json(running, "restore", tmp_path, "--permanent")[0] == 0
+    assert (client.buckets(), client.access_keys(), client.domains()) == before
+    versions = {record.name: record.version for record in client.list()}
+    first_audit = min(version for name, version in versions.items() if name.startswith(AUDIT_PREFIX))
+    assert first_audit < min(versions[name] for name in PAGES), "the bucket was stored before the pages"
+    restored = {record.name: (record.expires, record.extra) for record in client.list(AUDIT_PREFIX)}
+    assert {name: restored[name] for name in audit} == audit
+    assert {entry.action for entry in client.audit_log()[len(audit) :]} == {"restore"}
+
+    code, result = dws_json(running, "restore", tmp_path, role=WRITE)
+    assert (code, result["stored"], result["kept"]) == (0, 0, 0)
+    assert len(client.audit_log()) == len(restored)
+
+
+def test_later_changes_survive_a_restore(running: ClusterUnderTest, client: Client, tmp_path: Path) -> None:
+    client.set_bucket("blog", public=True)
+    client.create_access_key("ci", write=["/shop"])
+    client.add_domain("shop.example", to="/shop")
+    back_up(running, tmp_path)
+    client.set_bucket("blog", public=False)
+    client.revoke_access_key("ci")
+    client.remove_domain("shop.example")
+    before = list(client.list("/_dws/"))
+
+    result = dws(running, "restore", tmp_path, "--overwrite")
+    assert result.exit_code == 0
+    assert list(client.list("/_dws/")) == before
+    for kept in ("the bucket 'blog'", "the access key 'ci'", "the domain 'shop.example'"):
+        assert kept in result.stderr
+
+
+def test_a_missing_record_does_not_undo_what_the_cluster_has_closed(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    imported = ("AKIAIOSFODNN7EXAMPLE", "s" * 40)
+    client.set_bucket("blog", public=True)
+    client.create_access_key("ci", write=["/shop"], imported=imported)
+    back_up(running, tmp_path)
+    client.remove(names(client, CONFIG_PREFIX))
+    client.set_bucket("/", public=False)
+    client.create_access_key("renamed", write=["/shop"], imported=imported)
+    client.revoke_access_key("renamed")
+
+    assert dws_json(running, "restore", tmp_path)[1]["kept"] == 2
+    assert not client.bucket("blog").public
+    assert [info.key.name for info in client.access_keys()] == ["renamed"]
+
+
+@pytest.mark.parametrize(("prefix", "bucket"), [("/shop/a", "shop"), ("/blog", "blog")])
+def test_a_prefix_stays_private(
+    running: ClusterUnderTest, client: Client, tmp_path: Path, prefix: str, bucket: str
+) -> None:
+    client.set_bucket("/", public=False)
+    client.add_domain("shop.example", to="/shop")
+    back_up(running, tmp_path)
+    wipe(client)
+
+    assert dws_json(running, "restore", tmp_path, prefix)[0] == 0
+    assert names(client, f"/{bucket}/") == [f"/{bucket}/a"]
+    assert names(client, CONFIG_PREFIX) == [f"{CONFIG_PREFIX}buckets/{bucket}"]
+    assert not client.bucket(bucket).public
+
+
+@pytest.mark.parametrize("role", [WRITE, ADMIN])
+def test_private_pages_are_withheld_if_they_would_be_public(
+    running: ClusterUnderTest, client: Client, tmp_path: Path, role: str
+) -> None:
+    back_up(running, tmp_path)
+    wipe(client)
+    if role == ADMIN:
+        client.create_bucket("shop", public=True)
+
+    code, result = dws_json(running, "restore", tmp_path, role=role)
+    assert (code, result["withheld"], result["refused"]) == (5, 2, role == WRITE)
+    assert (names(client, "/shop/"), names(client, "/blog/")) == ([], ["/blog/a"])
+    assert dws_json(running, "restore", tmp_path, "--allow-public", role=role)[1]["stored"] == 2
+
+
+def test_an_interrupted_restore_stays_private_and_can_be_finished(
+    running: ClusterUnderTest, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(*_: object, **__: object) -> None:
+        raise TimedOut("interrupted")
+
+    back_up(running, tmp_path)
+    wipe(client)
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "put", time_out)
+        assert isinstance(dws(running, "restore", tmp_path).exception, TimedOut | SystemExit)
+    assert not client.bucket("shop").public and not names(client, "/shop/")
+
+    assert dws_json(running, "restore", tmp_path)[0] == 0
+    assert client.get_many(list(PAGES)) == PAGES
+    with pytest.raises(Full):
+        client.put({"/shop/c": b"c"})
+
+
+def test_a_backup_has_the_buckets_that_come_and_go_meanwhile(
+    running: ClusterUnderTest, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save = backup_command._save_pages
+
+    def save_and_change(*arguments: Any) -> Iterator[Any]:
+        yield from save(*arguments)
+        if names(client, "/shop/"):
+            client.remove(names(client, "/shop/"))
+            client.remove_bucket("shop")
+            client.set_bucket("blog", public=False)
+
+    monkeypatch.setattr(backup_command, "_ROUNDS_MAX", 1)
+    monkeypatch.setattr(backup_command, "_save_pages", save_and_change)
+    back_up(running, tmp_path)
+    wipe(client)
+    assert dws_json(running, "restore", tmp_path)[0] == 0
+    assert [(it.name, it.public, it.pages) for it in client.buckets()] == [
+        ("blog", False, 1),
+        ("shop", False, 2),
+    ]
+
+
+def test_the_audit_log_does_not_hide_the_loss_of_all_pages(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.add_domain("shop.example", to="/shop")
+    back_up(running, tmp_path)
+    client.remove(list(PAGES))
+    assert dws_json(running, "backup", tmp_path, "--keep", "1")[1]["prune_refused"]
+
+
+def test_commands_for_pages_leave_the_configuration_alone(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.put({f"{KEY_USE_PREFIX}ID": b"1"})
+    before = list(client.list("/_dws/"))
+    assert dws(running, "ls").stdout.split() == sorted(PAGES)
+    assert dws(running, "ls", "/_dws/config").stdout.split() == [f"{CONFIG_PREFIX}buckets/shop"]
+    assert dws(running, "get", "-r", "/", "-o", tmp_path).exit_code == 0
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["blog", "shop"]
+    assert (
+        dws_json(running, "put", tmp_path / "blog", "--to", "/", "--delete", "-y", role=WRITE)[1]["removed"]
+        == 3
+    )
+    assert dws_json(running, "rm", "-r", "-y", "--releases", "/", role=WRITE) == (
+        0,
+        {"removed": 1, "missing": []},
+    )
+    for refused in (
+        ("rm", "-r", "-y", "/_dws/config"),
+        ("rm", f"{CONFIG_PREFIX}buckets/shop"),
+        ("put", tmp_path / "blog", "--to", f"{CONFIG_PREFIX}buckets"),
+        ("put", "-", "--to", f"{CONFIG_PREFIX}buckets/shop"),
+    ):
+        result = dws(running, *refused)
+        assert result.exit_code and "reserved for the cluster's" in f"{result.stderr}{result.exception}"
+    assert list(client.list()) == before
+
+
+def test_doctor_and_restore_report_what_needs_attention(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.put({S3_BUCKETS + name: b"" for name in ("blog", "closed", "shop", "state")})
+    client.create_access_key("short", read=["/shop"], valid_s=3600)
+    foreign = AccessKey("foreign", "ID", b"sealed", "another key file", admin=True)
+    client.put({page_of(foreign): b""}, extras={page_of(foreign): extra_of(foreign)})
+    for host, prefix in {"shop.example": "/shop", "root.example": "/", "typo.example": "/shpo"}.items():
+        client.add_domain(host, to=prefix)
+
+    notices = {it["code"]: it for it in dws_json(running, "doctor", role=READ)[1]["notices"]}
+    assert notices["bucket-public"]["text"].endswith(": blog, state")
+    expected = {
+        "bucket-full": "shop", "access-key-expiring": "short", "access-key-unusable": "foreign",
+        "domain-empty": "typo.example",
+    }  # fmt: skip
+    assert {code: notices[code]["where"] for code in expected} == expected
+
+    back_up(running, tmp_path)
+    wipe(client)
+    assert dws_json(running, "restore", tmp_path, "/_dws/config")[1]["unusable_keys"] == ["foreign"]

@@ -1,0 +1,139 @@
+"""Customers' buckets, access keys and domains at the HTTP gateway, after each operation on the cluster."""
+
+import shutil
+from collections.abc import Callable
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from dws.names import AUDIT_PREFIX
+from dws.sdk.client import Client
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
+from tests.cluster.conftest import WITHIN_S, ClusterUnderTest
+from tests.cluster.test_config_backup import dws_json
+from tests.cluster.test_key_rotation import rotate, serve
+from tests.cluster.test_keys import new_keys
+from tests.cluster.test_several_balancers import needs_etcd
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+class Customers:
+    """A private bucket with a domain, a private bucket above its quota, and a public bucket."""
+
+    def __init__(self, client: Client) -> None:
+        client.create_bucket("shop", quota_bytes=10_000)
+        client.create_bucket("vault")
+        client.create_bucket("blog", public=True)
+        client.put({"/shop/a.txt": b"shop", "/vault/a.txt": bytes(2000), "/blog/a.txt": b"blog"})
+        client.set_bucket("vault", quota_bytes=1000)
+        self.token = client.create_access_key("valid", write=["/vault"]).token
+        self.revoked = client.create_access_key("leaked", write=["/vault"]).token
+        client.revoke_access_key("leaked")
+        client.add_domain("shop.example", to="/shop")
+        client.add_domain("old.example", to="/vault")
+        client.remove_domain("old.example")
+        self._buckets = client.buckets()
+        self._audit = {record.name: record.expires for record in client.list(AUDIT_PREFIX)}
+
+    def check(self, client: Client, gateway: str, *, has_same_keys: bool = True) -> None:
+        """Assert that the gateway treats the customers as it did at first. Only a 503 may precede that."""
+
+        def status(path: str, host: str = "", token: str = "", body: bytes | None = None) -> int | None:
+            headers = ({"Host": host} if host else {}) | (
+                {"Authorization": f"Bearer {token}"} if token else {}
+            )
+            with closing(HTTPConnection(urlsplit(gateway).netloc, timeout=WITHIN_S)) as http:
+                http.request("GET" if body is None else "PUT", path, body, headers)
+                code = http.getresponse().status
+            return None if code == 503 else code
+
+        for request, expected in (
+            (("/vault/a.txt",), 401),
+            (("/shop/a.txt",), 401),
+            (("/blog/a.txt",), 200),
+            (("/a.txt", "shop.example"), 200),
+            (("/vault/a.txt", "shop.example"), 404),
+            (("/a.txt", "old.example"), 404),
+            (("/vault/a.txt", "", self.revoked), 401),
+            (("/vault/a.txt", "", self.token), 200 if has_same_keys else 401),
+            (("/vault/b.txt", "", self.token, b"more"), 507 if has_same_keys else 401),
+        ):
+            assert until(lambda it=request: status(*it), f"an answer to {request[:2]}") == expected, request[
+                :2
+            ]
+        assert client.buckets() == self._buckets
+        audit = {record.name: record.expires for record in client.list(AUDIT_PREFIX)}
+        assert all(self._audit.values()) and self._audit.items() <= audit.items()
+
+
+def start_gateway(running: ClusterUnderTest) -> str:
+    serve(running, "gateway", "--mode", "proxy")
+    until(running.nodes["gateway"].announced, "the gateway listens")
+    return running.nodes["gateway"].endpoint
+
+
+def test_restart_rotation_rebuild_and_restore(
+    cluster: Callable[..., ClusterUnderTest], tmp_path: Path
+) -> None:
+    keys = new_keys(tmp_path / "keys")
+    running = cluster(keys=keys, rebuild_quiet_s=2.0)
+    gateway = start_gateway(running)
+    with running.client() as client:
+        customers = Customers(client)
+
+    def check() -> None:
+        running.wait_alive()
+        with running.client() as client:
+            customers.check(client, gateway)
+
+    check()
+    running.kill(*running.nodes)
+    running.start("balancer", *running.webservers)
+    gateway = start_gateway(running)
+    check()
+
+    assert dws_json(running, "backup", tmp_path / "backup")[0] == 0
+    rotate(running)
+    check()
+
+    running.stop("balancer")
+    shutil.rmtree(running.data("balancer"))
+    running.nodes["balancer"].arguments.append("--rebuild")
+    running.start("balancer")
+    check()
+    assert "check `dws bucket ls`" in running.log("balancer")
+    running.close()
+
+    for key_file, unusable in ((keys, []), (new_keys(tmp_path / "other-keys"), ["valid"])):
+        new = cluster(keys=key_file)
+        gateway = start_gateway(new)
+        code, result = dws_json(new, "restore", tmp_path / "backup")
+        assert (code, result["unusable_keys"]) == (0, unusable)
+        with new.client() as client:
+            customers.check(client, gateway, has_same_keys=not unusable)
+        new.close()
+
+
+@needs_etcd
+def test_failover(tmp_path: Path) -> None:
+    options = ClusterOptions(
+        data=tmp_path / "data", port=0, webservers=2, balancers=3, http_port=0, http_mode="proxy",
+        keys=new_keys(tmp_path / "keys"),
+    )  # fmt: skip
+    with Supervisor(options) as cluster, cluster.client(timeout_s=60.0) as client:
+        customers, gateway = Customers(client), cluster.node("gateway").endpoint
+        customers.check(client, gateway)
+        for _ in range(2):
+            token = client.create_access_key("temporary", write=["/vault"]).token
+            cluster.kill(next(it.name for it in client.status().balancers if it.state == "leading"))
+            # A change made through the new leader must reach the gateway that held the old leader's lease.
+            client.revoke_access_key("temporary")
+            customers.revoked = token
+            customers.check(client, gateway)
+            cluster.wait_until_alive(60.0)
