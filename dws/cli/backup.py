@@ -57,7 +57,9 @@ Examples:
 @client_options
 @pass_session
 def backup(session: Session, /, directory: Path, keep: int | None, force_prune: bool, verify: bool) -> int:
-    """Back up every page of a running cluster, with its buckets, access keys, domains and audit log.
+    """Back up every page of a running cluster.
+
+    The backup includes buckets, access keys (with encrypted secrets), domains and the audit log.
 
     Backups are incremental: content that DIR already has is not downloaded again. `dws restore` restores
     pages with their modification times and content types. An interrupted backup does not affect earlier

@@ -32,6 +32,7 @@ from dws.roles import WRITE
 from dws.sdk.audited import OLD_BALANCER, put_audited
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
+from dws.sdk.write_order import is_headers_file
 from dws.stores.backup_archive import Archive, BackupEntry
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, is_public, top_folder
@@ -95,6 +96,8 @@ class ConfigRestore:
 
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per bucket, if a page that was private would be public here."""
+        if is_headers_file(name):  # it is never served, and its passwords may protect pages of other buckets
+            return False
         folders = [self._folder_of(name)]
         if name.startswith(RELEASES_FOLDER):  # a site at `/` can have files in every bucket
             folders += self._saved.keys() - self._buckets.keys()

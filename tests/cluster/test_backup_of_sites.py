@@ -74,6 +74,8 @@ def test_a_backup_during_deploys_restores_a_complete_site(
 
     def list_during_deploys(self: Client, prefix: str = "/") -> Iterator[Record]:
         records = list(listing(self, prefix))
+        if prefix != "/":
+            return iter(records)
         for _ in range(2):
             deploy(client, b"%d" % next(numbers), **settings)
         if moment == "before the state is listed":

@@ -157,6 +157,16 @@ def test_private_pages_are_withheld_if_they_would_be_public(
     assert dws_json(running, "restore", tmp_path, "--allow-public", role=role)[1]["stored"] == 2
 
 
+def test_passwords_are_never_withheld(running: ClusterUnderTest, client: Client, tmp_path: Path) -> None:
+    client.put({"/_headers": b"/blog/*\n  Basic-Auth: user:password\n", "/index.html": b"private"})
+    client.set_bucket("/", public=False)
+    client.set_bucket("blog", public=True)
+    back_up(running, tmp_path)
+    wipe(client)
+    assert dws_json(running, "restore", tmp_path, role=WRITE)[0] == 5
+    assert dws(running, "ls").stdout.split() == ["/_headers", "/blog/a"]
+
+
 def test_an_interrupted_restore_stays_private_and_can_be_finished(
     running: ClusterUnderTest, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,7 +177,7 @@ def test_an_interrupted_restore_stays_private_and_can_be_finished(
     wipe(client)
     with monkeypatch.context() as patch:
         patch.setattr(Client, "put", time_out)
-        assert isinstance(dws(running, "restore", tmp_path).exception, TimedOut | SystemExit)
+        assert dws(running, "restore", tmp_path).exit_code == 4
     assert not client.bucket("shop").public and not names(client, "/shop/")
 
     assert dws_json(running, "restore", tmp_path)[0] == 0
@@ -232,7 +242,7 @@ def test_commands_for_pages_leave_the_configuration_alone(
         ("put", "-", "--to", f"{CONFIG_PREFIX}buckets/shop"),
     ):
         result = dws(running, *refused)
-        assert result.exit_code and "reserved for the cluster's" in f"{result.stderr}{result.exception}"
+        assert result.exit_code == 2 and "reserved for the cluster's" in result.stderr
     assert list(client.list()) == before
 
 
