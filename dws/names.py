@@ -33,7 +33,8 @@ S3_BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
 CONFIG_PREFIX: Final = f"{RESERVED_PREFIX}config/"
 AUDIT_PREFIX: Final = f"{RESERVED_PREFIX}audit/"
 KEY_USE_PREFIX: Final = f"{RESERVED_PREFIX}key-use/"
-TENANCY_PREFIXES: Final = (CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
+LOG_PREFIXES: Final = (AUDIT_PREFIX, KEY_USE_PREFIX)
+TENANCY_PREFIXES: Final = (CONFIG_PREFIX, *LOG_PREFIXES)
 INTERNAL_PREFIXES: Final = (HIDDEN_PREFIX, RESERVATIONS_PREFIX, *TENANCY_PREFIXES)
 #: The subfolder, allowed in any folder, that stores the pages of that site's releases.
 RELEASES_FOLDER: Final = "/_dws-releases/"

@@ -46,7 +46,7 @@ from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair, SecondLook
 from dws.balancer.replication.under_replicated import HotPages
 from dws.balancer.requests.batches import Batches
-from dws.balancer.requests.config_gate import config_refusal
+from dws.balancer.requests.config_gate import admit_config
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.leases import Leases
 from dws.balancer.requests.lookup import Lookup
@@ -211,11 +211,10 @@ class Balancer:
         match message:
             case Reserve():
                 servers = self.members.by_id.values()
-                if refusal := config_refusal(
-                    message.pages, self.catalog, servers, lambda: self.standing()[0]
-                ):
-                    return [Answer(token, refusal)]
-                return self.batches.reserve(token, message, now)
+                admitted = admit_config(message, self.catalog, servers, lambda: self.standing()[0])
+                if isinstance(admitted, Error):
+                    return [Answer(token, admitted)]
+                return self.batches.reserve(token, admitted, now)
             case Await():
                 return self.batches.await_(token, message, now)
             case Abort():

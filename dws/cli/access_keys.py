@@ -2,7 +2,7 @@
 
 import shlex
 import time
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING
 
 import click
 
@@ -54,7 +54,7 @@ Examples:
     help="Let the key expire after this time, such as 12h or 90d. By default, it does not expire.",
 )  # fmt: skip
 @click.option(
-    "--import", "imported", metavar="FILE", type=click.File("rb"),
+    "--import", "imported", metavar="FILE", type=click.Path(dir_okay=False, allow_dash=True),
     help="Use the id and secret in this environment, INI, JSON or CSV file (- for standard input).",
 )  # fmt: skip
 @json_option
@@ -62,7 +62,7 @@ Examples:
 @pass_session
 def create(
     session: Session, /, name: str, read: Prefixes, write: Prefixes, deploy: Prefixes, admin: bool,
-    valid_s: float | None, imported: BinaryIO | None,
+    valid_s: float | None, imported: str | None,
 ) -> None:  # fmt: skip
     """Create an access key, and print its secret once.
 
@@ -70,7 +70,10 @@ def create(
     """
     if not (read or write or deploy or admin):
         raise click.UsageError("no access given; pass --read, --write or --deploy with a prefix, or --admin")
-    credentials = read_credentials(imported) if imported else None
+    credentials = None
+    if imported is not None:
+        with click.open_file(imported, "rb") as file:
+            credentials = read_credentials(file)
     with session.client() as client:
         made = client.create_access_key(
             name, read=read, write=write, deploy=deploy, admin=admin, valid_s=valid_s, imported=credentials

@@ -23,11 +23,10 @@ from dws.deploy.missing_blobs import SiteBlobs, check_backup
 from dws.errors import DwsError, IntegrityError, NotFound, Refused
 from dws.limits import BATCH_MAX_PAGES
 from dws.messages import Record
-from dws.names import CONFIG_PREFIX, format_version
+from dws.names import CONFIG_PREFIX, TENANCY_PREFIXES, format_version
 from dws.releases import LOCKS, blob_name, read_state
 from dws.stores.backup_archive import BackupEntry, BackupFooter, WritableArchive, writable
 from dws.stores.backup_baseline import baseline_for, describe_loss
-from dws.tenancy.records import bucket_named_by
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -154,9 +153,6 @@ def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, Bac
 
 def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[BackupEntry]:
     """Save every page's content to the backup directory, and yield the page's index entry."""
-    # A bucket that is created or removed meanwhile must not leave private pages without their settings, so
-    # the configuration is listed both before and after the pages.
-    buckets = {it.name: it for it in client.list(CONFIG_PREFIX) if bucket_named_by(it.name) and not it.size}
     records = (
         it for it in client.list("/") if not (it.name.endswith(LOCKS) or it.name.startswith(CONFIG_PREFIX))
     )
@@ -166,12 +162,9 @@ def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar
             yield from _rest_of_site(client, archive, blobs, entry, bar)
         else:
             yield entry
-    if buckets:
-        archive.add(
-            b""
-        )  # the content of a bucket's page, which can no longer be downloaded once it is removed
-    config = buckets | {record.name: record for record in client.list(CONFIG_PREFIX)}
-    yield from _save_pages(client, archive, config.values(), bar)
+    # The configuration comes last, so that a bucket that is created meanwhile has its settings in the backup.
+    for prefix in TENANCY_PREFIXES:
+        yield from _save_pages(client, archive, client.list(prefix), bar)
 
 
 def _rest_of_site(

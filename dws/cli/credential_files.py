@@ -3,7 +3,7 @@
 import codecs
 import csv
 import re
-from typing import BinaryIO, Final
+from typing import IO, Final
 
 from dws.errors import ConfigError
 from dws.limits import KIB
@@ -20,7 +20,7 @@ _ASSIGNMENT: Final = re.compile(
 _JSON_FIELD: Final = re.compile(r'"(\w+)"\s*:\s*"((?:[^"\\]|\\/)*)"')
 
 
-def read_credentials(file: BinaryIO) -> tuple[str, str]:
+def read_credentials(file: IO[bytes]) -> tuple[str, str]:
     """Return the id and secret in an environment, INI, JSON or CSV file. No error quotes the file."""
     data = file.read(_FILE_MAX_BYTES + 1)
     if len(data) > _FILE_MAX_BYTES:

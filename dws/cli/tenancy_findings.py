@@ -25,9 +25,7 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
     """Yield the findings for buckets, access keys and domains. A failed request yields only a notice."""
     try:
         markers = [record.name for record in client.list(S3_BUCKETS)]
-        config = ClusterConfig(
-            client.list(CONFIG_PREFIX), _private_setting(client, markers[0]) if markers else ()
-        )
+        config = ClusterConfig(client.list(CONFIG_PREFIX), client.private_prefixes())
         s3_buckets = (name.removeprefix(S3_BUCKETS) for name in markers)
         yield from rules.public_bucket_findings(config, s3_buckets, is_old=not status.dws_version)
         if key is None:
@@ -41,12 +39,6 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
-
-
-def _private_setting(client: "Client", page: str) -> tuple[str, ...]:
-    """Return the balancer's `private` setting, which it sends only with the lookup of a page to read."""
-    client.get(page)
-    return client._directory.private
 
 
 def _empty_domains(client: "Client", status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:

@@ -115,7 +115,6 @@ def put(
         exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
     released.reject_release_names(page.name for page in plan)
-    trees.reject_tenancy_names(page.name for page in plan)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
     may_ask = not (yes or dry_run or session.json)

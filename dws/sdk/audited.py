@@ -13,7 +13,8 @@ from dws.errors import BadName, Refused
 from dws.messages import ABSENT
 from dws.names import RESERVED_PREFIX
 from dws.sdk.calls import ClientCalls, IsWanted
-from dws.tenancy.audit import KEEP_S, AuditEntry
+from dws.temporary_pages import AUDIT_KEEP_S
+from dws.tenancy.audit import AuditEntry
 
 OLD_BALANCER: Final = (
     "buckets, access keys and domains need dws 0.2.0 or later on every node; first upgrade the balancer"
@@ -43,7 +44,7 @@ async def put_audited(
     try:
         await client.put(
             {**pages, name: b""}, conditions={**(conditions or {}), name: ABSENT}, modified={name: entry.at},
-            extras={**(extras or {}), name: entry.extra}, expires={name: entry.at + KEEP_S},
+            extras={**(extras or {}), name: entry.extra}, expires={name: entry.at + AUDIT_KEEP_S},
             is_wanted=is_wanted,
         )  # fmt: skip
     except BadName as error:

@@ -148,6 +148,7 @@ class Client(ClientState):
     remove_bucket = _blocking(ConfigCalls.remove_bucket)
     buckets = _blocking(ConfigCalls.buckets)
     bucket = _blocking(ConfigCalls.bucket)
+    private_prefixes = _blocking(ConfigCalls.private_prefixes)
     create_access_key = _blocking(ConfigCalls.create_access_key)
     revoke_access_key = _blocking(ConfigCalls.revoke_access_key)
     access_keys = _blocking(ConfigCalls.access_keys)

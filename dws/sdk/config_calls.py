@@ -172,6 +172,12 @@ class ConfigCalls(ClientCalls):
         await self._require_bucket(name, found[0])
         return (await self._bucket_infos([name], {it.name: it for it in found if it}))[0]
 
+    async def private_prefixes(self) -> tuple[str, ...]:
+        """Return the balancer's `private` setting, whose prefixes stay closed whatever their buckets say."""
+        # The balancer reports the setting in the reply to any lookup.
+        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
+        return self._directory.private
+
     async def _bucket_infos(self, names: list[str], settings: dict[str, Bucket]) -> list[BucketInfo]:
         usage: list[FolderUsage] = []
         for start in range(0, len(names), LOCATE_MAX_NAMES):
@@ -179,9 +185,7 @@ class ConfigCalls(ClientCalls):
                 usage += (await self._call(Usage(names[start : start + LOCATE_MAX_NAMES]))).folders
             except BadRequest:
                 raise Refused(OLD_BALANCER) from None
-        # Any lookup makes the balancer report its `private` setting.
-        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
-        closed = {prefix.strip("/") or ROOT for prefix in self._directory.private}
+        closed = {prefix.strip("/") or ROOT for prefix in await self.private_prefixes()}
         domains: dict[str, list[Domain]] = {}
         for domain in await self.domains():
             if domain.prefix:

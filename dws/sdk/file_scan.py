@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from dws.errors import BadName, DwsError
 from dws.limits import GIB, PAGE_MAX_BYTES
-from dws.names import check_name, name_error
+from dws.names import TENANCY_PREFIXES, check_name, name_error
 from dws.sdk.ignore_patterns import IgnorePatterns
 
 
@@ -132,6 +132,8 @@ def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
         return f"is too large: {info.st_size:,} bytes (page size limit: {PAGE_MAX_BYTES // GIB} GiB)"
     if not os.access(file, os.R_OK):
         return "is not readable: permission denied"
+    if name.startswith(TENANCY_PREFIXES):
+        return "invalid page name: it is reserved for the cluster's configuration"
     error_text = name_error(name)
     return f"invalid page name: {error_text}" if error_text else None
 

@@ -11,8 +11,6 @@ from msgspec import Struct
 from dws.messages import Record
 from dws.names import AUDIT_PREFIX
 
-#: How long an entry is kept.
-KEEP_S: Final = 400 * 86_400
 #: Three fields of this length fit in a page's user metadata, even at four bytes per character.
 _FIELD_MAX_CHARS: Final = 320
 

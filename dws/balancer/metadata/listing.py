@@ -3,15 +3,23 @@
 Lookups have priority, so listings run in steps, one per Tick, and request the next Tick immediately. A lookup
 waits for at most one step or one reply's records. A reply without a delimiter is a consistent snapshot. A
 reply with a delimiter may take several steps, between which pages can change.
+
+The audit log and the last uses of access keys are listed only under their own prefixes. Every deploy adds to
+the log, and programs that copy or remove all pages must not trip over it.
 """
 
+from bisect import bisect_left
 from collections import deque
 from math import inf
+from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
 from dws.effects import Answer, Effects
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List, Listing
+from dws.names import LOG_PREFIXES
+
+_LAST_CHARACTER: Final = "\U0010ffff"
 
 
 class Listings:
@@ -55,7 +63,7 @@ class Listings:
         """Add the next page names to a list reply. Return True if the reply is complete."""
         prefix, delimiter = message.prefix, message.delimiter
         left = message.limit - len(listing.records) - len(listing.folders)
-        names, listing.more = self._catalog.names_from(prefix, listing.last or message.after, left, delimiter)
+        names, listing.more = self._names(prefix, listing.last or message.after, left, delimiter)
         self._listed += len(names)
         for name in names:
             if delimiter and name.endswith(delimiter, len(prefix)):
@@ -63,3 +71,13 @@ class Listings:
             else:
                 listing.records.append(self._catalog.pages[name].record(name))
         return len(names) == left or not listing.more
+
+    def _names(self, prefix: str, after: str, limit: int, delimiter: str) -> tuple[list[str], bool]:
+        """Return the next names and whether there are more, skipping the logs that `prefix` does not name."""
+        names, more = self._catalog.names_from(prefix, after, limit, delimiter)
+        for log in LOG_PREFIXES:
+            first = bisect_left(names, log)
+            if first < len(names) and names[first].startswith(log) and not prefix.startswith(log):
+                rest, more = self._names(prefix, log + _LAST_CHARACTER, limit - first, delimiter)
+                return names[:first] + rest, more
+        return names, more

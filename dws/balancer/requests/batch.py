@@ -7,11 +7,11 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from dws.errors import BadName, BadRequest, OverBound
+from dws.errors import BadName, BadRequest, OverBound, Refused
 from dws.extras import is_extra
 from dws.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
 from dws.messages import ANY, Error, PutPage, Record, Remove, Reserve
-from dws.names import format_version, is_content_type, name_error
+from dws.names import CONFIG_PREFIX, format_version, is_content_type, name_error
 from patterns.errors import LocalError
 
 OPEN: Final = "open"
@@ -128,11 +128,18 @@ def validate_names(names: list[str]) -> Error | None:
 
 
 def validate_removal(request: Remove) -> Error | None:
-    """Return an error if a delete request has an invalid name or two different conditions for one page."""
+    """Return an error if a delete request has an invalid name, or lacks or mixes a page's conditions."""
     conditions: dict[str, int] = {}
     for page in request.pages:
         if page.condition != ANY and conditions.setdefault(page.name, page.condition) != page.condition:
             return Error(BadRequest.code, f"page {page.name[:80]!r} is listed with two different conditions")
+    for page in request.pages:
+        # Otherwise a program that removes every page would also make all buckets public.
+        if page.name.startswith(CONFIG_PREFIX) and page.condition == ANY:
+            text = (
+                f"{page.name[:80]} is part of the cluster's configuration, and can be removed only by version"
+            )
+            return Error(Refused.code, text)
     return validate_names([page.name for page in request.pages])
 
 

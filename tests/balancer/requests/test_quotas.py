@@ -12,7 +12,18 @@ from dws.client.lease import Lease
 from dws.client.lookup import Lookup
 from dws.errors import Full, Refused
 from dws.limits import LEVEL, PRIVATE_MAX
-from dws.messages import Abort, BalancerStatus, Error, FolderUsage, Locate, Reserve, Reserved, Usage
+from dws.messages import (
+    Abort,
+    BalancerStatus,
+    Error,
+    FolderUsage,
+    List,
+    Listing,
+    Locate,
+    Reserve,
+    Reserved,
+    Usage,
+)
 from dws.names import CONFIG_PREFIX
 from dws.tenancy.records import Bucket
 from tests.balancer.desk import Desk, batch_id, page, record
@@ -149,6 +160,35 @@ def test_old_nodes_are_named_and_nothing_is_configured(shop: Shop) -> None:
     shop.desk.balancer.standing = lambda: ([BalancerStatus("old-balancer", "", "following")], "")
     refusal = shop.configure(Bucket("new", public=False))
     assert refusal.code == Refused.code and refusal.text.endswith("upgrade old-web, old-balancer")
+
+
+def test_an_old_server_does_not_prevent_a_change_of_an_existing_record(shop: Shop) -> None:
+    shop.desk.join("old-web")
+    assert shop.configure(Bucket("shop", public=False)).primary.name == "web-1"
+
+
+def test_the_configuration_is_not_removed_along_with_other_pages(shop: Shop) -> None:
+    token = shop.desk.remove(next(shop.numbers), "/a", f"{CONFIG_PREFIX}buckets/shop")
+    assert shop.desk.answers[token].code == Refused.code
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3, 1_000])
+def test_logs_are_listed_only_under_their_own_prefix(shop: Shop, limit: int) -> None:
+    logs = [f"/_dws/{log}/{number}" for log in ("audit", "key-use") for number in range(3)]
+    for name in ("/A", "/_dws/apps/a", "/z", *logs):
+        assert shop.put(name, 1)
+
+    def listed(prefix: str) -> list[str]:
+        names, listing = [], Listing([], True)
+        while listing.more:
+            token = shop.desk.ask(List(prefix, listing.last, limit))
+            shop.desk.wait(0.2)
+            listing = shop.desk.answers[token]
+            names += [each.name for each in listing.records]
+        return names
+
+    assert listed("/") == ["/A", "/_dws/apps/a", "/_dws/config/buckets/shop", "/z"]
+    assert listed("/_dws/audit/") + listed("/_dws/key-use/") == logs
 
 
 def test_old_gateways_are_given_the_private_buckets_or_else_everything(shop: Shop) -> None:
