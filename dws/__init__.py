@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from types import CodeType, ModuleType
     from typing import Any
 
+    from dws.deploy.site import Site as Site
     from dws.messages import Span as Span
     from dws.sdk.async_client import AsyncClient as AsyncClient
     from dws.sdk.async_client import connect_async as connect_async
@@ -30,6 +31,7 @@ __version__ = "0.2.0"
 _EXPORTS = {
     "AsyncClient": "dws.sdk.async_client",
     "Client": "dws.sdk.client",
+    "Site": "dws.deploy.site",
     "Span": "dws.messages",
     "connect": "dws.sdk.client",
     "connect_async": "dws.sdk.async_client",

@@ -31,6 +31,8 @@ PREVIEW: Final = f"{RELEASES_FOLDER}preview/"
 LOCKS: Final = (f"{RELEASES_FOLDER}turn", f"{RELEASES_FOLDER}next", f"{RELEASES_FOLDER}fence")
 #: The URL prefix at which gateways accept deploys. The site's path follows it.
 DEPLOY: Final = "/_dws/deploy"
+#: The file names that serve a folder's URL, in order of preference.
+INDEXES: Final = ("index.html", "index.htm")
 
 FILES_MAX: Final = 250_000
 #: The maximum size of a manifest, and of each of its parts.
@@ -38,6 +40,7 @@ PART_MAX_BYTES: Final = MIB
 KEEP_MAX: Final = 100
 #: The maximum number of releases kept beyond `keep` for their grace period. The oldest are dropped first.
 RETIRED_MAX: Final = 100
+NAMED_PREVIEWS_MAX: Final = 100
 GRACE_MAX_S: Final = 365 * 86_400
 _PART_FILES: Final = 128
 _PARTS_MAX: Final = 2048
@@ -56,7 +59,7 @@ def blob_name(site: str, digest: bytes) -> str:
 
 
 def preview_path(site: str, release: "Release") -> str:
-    return f"{quote(site)}{PREVIEW}{release.secret}"
+    return f"{quote(site)}{PREVIEW}{release.preview_secret or release.secret}"
 
 
 class File(Struct, frozen=True, array_like=True, gc=False):
@@ -128,6 +131,16 @@ class Release(Struct, frozen=True, omit_defaults=True):
     """The number of the release that this one replaced."""
     is_retired: bool = False
     """True if the release is too old for rollback, and kept only so that open browser tabs can load it."""
+    message: str = ""
+    key_name: str = ""
+    """The name of the access key that deployed the release. A gateway has verified it, unlike `by`."""
+    preview_name: str = ""
+    """The name of the preview, such as a branch. Only the latest release deployed under a name has it."""
+    preview_secret: str = ""
+    """The token in the URL of a named preview. It passes to the next release with that name."""
+
+    def has_secret(self, given: bytes) -> bool:
+        return any(it and compare_digest(it.encode(), given) for it in (self.secret, self.preview_secret))
 
 
 class SiteState(Struct, frozen=True):
@@ -166,7 +179,10 @@ class SiteState(Struct, frozen=True):
 
     def with_secret(self, secret: str) -> Release | None:
         given = secret.encode(errors="replace")
-        return next((each for each in self.releases if compare_digest(each.secret.encode(), given)), None)
+        return next((each for each in self.releases if each.has_secret(given)), None)
+
+    def named(self, preview_name: str) -> Release | None:
+        return next((each for each in self.kept if preview_name and each.preview_name == preview_name), None)
 
     def release(self, number: int) -> Release | None:
         return next((each for each in self.releases if each.number == number), None)
@@ -191,8 +207,28 @@ class SiteState(Struct, frozen=True):
         is_same = not is_preview and self.current is not None and self.current.manifest == release.manifest
         if is_same or self.with_secret(release.secret):
             return self.pruned(now)
-        state = self.adding(release)
+        state = self._adding_named(release) if release.preview_name else self.adding(release)
         return (state if is_preview else state.showing(state.last_number, now)).pruned(now)
+
+    def _adding_named(self, release: Release) -> Self:
+        """Return this release list with a named preview that replaces any of that name and keeps its URL."""
+        old = self.named(release.preview_name)
+        state = self.without_preview(old.number) if old else self
+        if sum(bool(each.preview_name) and not each.shown_at for each in state.kept) >= NAMED_PREVIEWS_MAX:
+            advice = "remove one with `dws releases SITE --remove-preview NAME`"
+            raise Refused(f"too many named previews (limit: {NAMED_PREVIEWS_MAX}); {advice}")
+        # A URL that has passed to a later release must not identify the first one as well.
+        secret = old.preview_secret if old else blake3(b"preview" + release.secret.encode()).hexdigest(16)
+        return state.adding(replace(release, preview_secret=secret))
+
+    def without_preview(self, number: int) -> Self:
+        """Return this release list without a preview. One that was activated only loses its name and URL."""
+        release = self.kept_release(number)
+        if release.shown_at and not release.preview_name:
+            raise Refused(f"cannot remove release {number}: it is not a preview")
+        kept = (each for each in self.releases if each is not release or each.shown_at)
+        unnamed = replace(release, preview_name="", preview_secret="")
+        return replace(self, releases=tuple(unnamed if each is release else each for each in kept))
 
     def adding(self, release: Release) -> Self:
         """Return this release list with `release` appended under the next number, but not yet active."""
@@ -218,16 +254,18 @@ class SiteState(Struct, frozen=True):
         Existing releases are kept, and no release number is reused."""
         if (was := saved.current) is None:
             return self
-        state = self if self.with_secret(was.secret) else self.adding(was)
+        unnamed = replace(was, preview_name="", preview_secret="")  # a later release may have the name
+        state = self if self.with_secret(was.secret) else self.adding(unnamed)
         [release] = (each for each in state.releases if each.secret == was.secret)
         return state._switched(replace(release, previous=self.shown, is_retired=False), now)
 
     def pruned(self, now: float) -> Self:
         """Return this release list without old releases. Keep the last `keep` published ones, the last `keep`
-        unpublished previews, and replaced releases whose files are still served during their grace period."""
+        unnamed previews, all named ones, and replaced releases that are still in their grace period."""
         shown = [each for each in self._latest_first() if each.shown_at and not each.is_retired][: self.keep]
         # Previews are counted separately, so that they never push out a release needed for a rollback.
-        previews = [each for each in self.releases if not each.shown_at][-self.keep :]
+        previews = [each for each in self.releases if not (each.shown_at or each.preview_name)][-self.keep :]
+        previews += [each for each in self.releases if each.preview_name and not each.shown_at]
         retired = [replace(each, is_retired=True) for each in self.in_grace(now) if each not in shown]
         staying = sorted(shown + previews + retired[:RETIRED_MAX], key=lambda each: each.number)
         return replace(self, releases=tuple(staying))

@@ -15,6 +15,7 @@ from dws.errors import DwsError, NotFound
 from dws.http.auth.basic_auth import DEPTH_MAX
 from dws.http.sites.rules import FILE_MAX_BYTES, Rules
 from dws.sdk.file_scan import PlannedFile
+from dws.tenancy.records import Domain
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -41,6 +42,13 @@ def check_files(plan: Iterable[PlannedFile], sites: Mapping[str, str]) -> Iterat
     for name, path, size in plan:
         if is_rules_file(name):
             yield from _check(name, str(path), path.read_bytes() if size <= FILE_MAX_BYTES else None, roots)
+
+
+def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Domain]) -> list[str]:
+    """Return the host names that rules in a site's `_redirects` are limited to, but that do not serve it."""
+    file = next((it for it in plan if it.name == f"{site}/_redirects" and it.size <= FILE_MAX_BYTES), None)
+    hosts, own = Rules.parse(file.path.read_bytes()).hosts if file else set(), {it.host for it in domains}
+    return sorted(host for host in hosts if not {host, f"*.{host.partition('.')[2]}"} & own)
 
 
 def check_cluster(client: "Client", sites: Mapping[str, str]) -> list[Finding]:

@@ -14,7 +14,7 @@ from dws import releases
 from dws.errors import NotFound, OverBound, SourceChanged
 from dws.limits import LOCATE_MAX_NAMES
 from dws.messages import ABSENT, PageStat, Record, Span
-from dws.names import check_path
+from dws.names import RELEASES_FOLDER, check_path, site_name_error
 from dws.releases import File, Release, blob_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.sources import SizedStream
@@ -90,6 +90,15 @@ class ReleaseBlobs:
         unused = [record.name async for record in stored if not unseen.pop(record.name, None)]
         return unused, list(unseen.values())
 
+    async def files(self, manifest: bytes) -> dict[str, File]:
+        """Return the files of a release by path."""
+        return {path: file async for path, file in self._files(await self._parts(manifest))}
+
+    async def has_any(self, manifest: bytes, paths: list[str]) -> bool:
+        """Return True if a release has a file at one of `paths`. Raises NotFound if its file list is lost."""
+        [index] = [releases.read_manifest(data) async for data in self._read([manifest])]
+        return any([path in paths async for path, _ in self._files(set(map(index.part_of, paths)))])
+
     async def _check(self, manifest: bytes, base: Release | None) -> ReleaseCheck:
         if lacking := await self._missing_manifest_blobs({manifest}):
             return ReleaseCheck(lacking)
@@ -159,6 +168,13 @@ async def records(client: ClientCalls, prefix: str, delimiter: str = "") -> Asyn
         if not listing.more:
             return
         after = listing.last
+
+
+async def ordinary_pages(client: ClientCalls, site: str) -> AsyncIterator[Record]:
+    """Yield the pages of a site that were stored without a deploy."""
+    async for record in records(client, f"{site}/", delimiter=RELEASES_FOLDER[1:]):
+        if not site_name_error(record.name):
+            yield record
 
 
 def _is_readable_with_digest(page: PageStat, digest: bytes) -> bool:

@@ -1,6 +1,7 @@
 """Runs a deploy: take the deploy lock, upload missing files, publish the release, delete unused files.
 
-Visitors see no change before the atomic publish step. Files that a failed deploy uploaded are not sent again.
+Visitors see no change before the atomic publish step. Files that a failed deploy uploaded are not sent again,
+unless the cluster refused the deploy, as for lack of space. It then deletes them.
 """
 
 import threading
@@ -27,7 +28,17 @@ from dws.deploy.store import (
     Sweep,
     TakeTurn,
 )
-from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, TimedOut, TryAgain, Unreachable
+from dws.errors import (
+    Conflict,
+    DwsError,
+    Full,
+    NeverStored,
+    OutcomeUnknown,
+    Refused,
+    TimedOut,
+    TryAgain,
+    Unreachable,
+)
 from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES, KIB
 from dws.names import check_path
 from dws.releases import File, SiteState, check_count, pack_manifest
@@ -37,6 +48,7 @@ from dws.sdk.results import Progress
 from dws.sdk.transport.dispatcher import Result
 from dws.sdk.transport.thread_runner import complete
 
+CLEANUP_FAILED: Final = "cleanup failed, so unused files stay until the next deploy"
 _WAIT_MAX_S: Final = 1800.0
 _PAUSE_S: Final = 0.2
 _BATCH_MIN_BYTES: Final = 256 * KIB
@@ -95,39 +107,29 @@ class Contents:
         return [each for each in digests if each in self.sources or each in self.manifest_blobs]
 
 
-class Deploy:
-    """Uploads a site's files and publishes them as a release. `tell` receives messages for the user."""
+class DeployLock:
+    """The lock that queues the deploys of a site. `tell` receives messages for the user."""
 
-    def __init__(
-        self, link: Link, contents: Contents, tell: Callable[[str], None],
-        on_progress: Callable[[Progress], None],
-    ) -> None:  # fmt: skip
-        self.sent_files = 0
-        self.sent_bytes = 0
-        """The number of bytes that the deploy has uploaded, including the release's file list."""
+    def __init__(self, link: Link, tell: Callable[[str], None]) -> None:
         self._link = link
-        self._contents = contents
         self._report = tell
-        self._on_progress = on_progress
 
-    def run(self, publish: PublishRelease) -> tuple[SiteState, SiteState]:
-        """Run the deploy, and return the site's list of releases from before and after it."""
-        turn = TakeTurn(publish.secret, publish.by)
+    @contextmanager
+    def held(self, turn: TakeTurn) -> Iterator[None]:
+        """Wait for the lock, and keep it for the duration of the block."""
         self._acquire_lock(turn)
-        # After a cluster error, the deploy lock is not released but left to expire.
+        # After any other error the cluster may be unreachable, so the lock is left to expire.
         try:
             with self._renewing_lock(turn):
-                before, state = take(self._link, Look()).state, self._publish(publish)
-                with self._not_fatal("cleanup failed, so unused files stay until the next deploy"):
-                    self._send(self._contents.among(take(self._link, Sweep()).lacking))
-        except (KeyboardInterrupt, Conflict):
+                yield
+        except (KeyboardInterrupt, Conflict, Full, Refused):
             self._release_lock(turn)
             raise
         self._release_lock(turn)
-        return before, state
 
     def _release_lock(self, turn: TakeTurn) -> None:
-        with self._not_fatal(f"cannot release the deploy lock; the next deploy waits up to {TURN_S:.0f} s"):
+        consequence = f"cannot release the deploy lock; the next deploy waits up to {TURN_S:.0f} s"
+        with not_fatal(self._report, consequence):
             if waiting := self._link.take(EndTurn(turn.secret)).other:
                 self._report(f"a deploy by {waiting} was waiting for this one and runs next")
 
@@ -147,7 +149,7 @@ class Deploy:
 
         def renew() -> None:
             while not is_over.wait(TURN_S / 4):
-                with self._not_fatal("cannot renew the deploy lock, so another deploy may start early"):
+                with not_fatal(self._report, "cannot renew the deploy lock; another deploy may start early"):
                     take(self._link, turn)
 
         renewer = threading.Thread(target=renew, name="turn", daemon=True)
@@ -158,12 +160,45 @@ class Deploy:
             is_over.set()
         renewer.join()  # skipped after a failure: the thread may be waiting for an unreachable cluster
 
-    @contextmanager
-    def _not_fatal(self, consequence: str) -> Iterator[None]:
-        try:
-            yield
-        except DwsError as error:
-            self._report(f"{consequence}: {error}")
+
+@contextmanager
+def not_fatal(tell: Callable[[str], None], consequence: str) -> Iterator[None]:
+    """Report a DwsError with its consequence, instead of raising it."""
+    try:
+        yield
+    except DwsError as error:
+        tell(f"{consequence}: {error}")
+
+
+class Deploy:
+    """Uploads a site's files and publishes them as a release. `tell` receives messages for the user."""
+
+    def __init__(
+        self, link: Link, contents: Contents, tell: Callable[[str], None],
+        on_progress: Callable[[Progress], None],
+    ) -> None:  # fmt: skip
+        self.sent_files = 0
+        self.sent_bytes = 0
+        """The number of bytes that the deploy has uploaded, including the release's file list."""
+        self.lost_front_page = False
+        self._link = link
+        self._contents = contents
+        self._report = tell
+        self._on_progress = on_progress
+
+    def run(self, publish: PublishRelease) -> tuple[SiteState, SiteState]:
+        """Run the deploy, and return the site's list of releases from before and after it."""
+        with DeployLock(self._link, self._report).held(TakeTurn(publish.secret, publish.by)):
+            try:
+                before, state = take(self._link, Look()).state, self._publish(publish)
+            except (Full, Refused):
+                # The files that were uploaded would leave no space for a smaller deploy.
+                with not_fatal(self._report, CLEANUP_FAILED):
+                    take(self._link, Sweep())
+                raise
+            with not_fatal(self._report, CLEANUP_FAILED):
+                self._send(self._contents.among(take(self._link, Sweep()).lacking))
+        return before, state
 
     def _publish(self, publish: PublishRelease) -> SiteState:
         answer = StepResult(lacking=[publish.manifest])
@@ -171,6 +206,7 @@ class Deploy:
             self._send(self._adopt(answer.lacking) if answer.may_adopt else answer.lacking)
             answer = take(self._link, publish)
             if not answer.lacking:
+                self.lost_front_page = answer.lost_front_page
                 return answer.state
             self._check_unchanged(answer.lacking)
         raise Conflict("uploaded files kept disappearing from the cluster; no release was made, so retry")

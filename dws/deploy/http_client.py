@@ -15,7 +15,7 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from dws.deploy.store import Step, StepResult
-from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, from_code
+from dws.errors import BadRequest, ConfigError, DwsError, GatewayUnreachable, NotAllowed, Refused, from_code
 from dws.limits import MIB
 from dws.releases import DEPLOY
 
@@ -40,7 +40,13 @@ class GatewayLink:
         self._connection = secure if url.startswith("https:") else partial(HTTPConnection)
 
     def take(self, step: Step) -> StepResult:
-        return self._request("POST", "", msgspec.msgpack.encode(step))
+        try:
+            return self._request("POST", "", msgspec.msgpack.encode(step))
+        except BadRequest as error:
+            if not str(error).endswith("`$.type`"):  # the decoder's error for an unknown kind of step
+                raise
+            features = "deploy messages, named previews and removing previews"
+            raise Refused(f"{self._url} is too old: {features} need dws 0.2.0 or later there") from None
 
     def store_large(self, digest: bytes, path: Path) -> None:
         with path.open("rb") as file:

@@ -7,6 +7,8 @@ files are needed, and commits only if no other step has rewritten the fence. So 
 check and its use, however long a process stalls. The deploy lock only queues deploys, and may expire safely.
 """
 
+import logging
+import re
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -18,19 +20,39 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from dws import releases
-from dws.deploy.blobs import ReleaseBlobs, records
-from dws.errors import Conflict, Refused, TryAgain
+from dws.deploy.blobs import ReleaseBlobs, ordinary_pages
+from dws.errors import (
+    BadName,
+    BadRequest,
+    Conflict,
+    IntegrityError,
+    NotAllowed,
+    NotFound,
+    Refused,
+    TryAgain,
+    Unavailable,
+)
 from dws.limits import BATCH_MAX_PAGES, MIB
 from dws.messages import ABSENT, Record
-from dws.names import RELEASES_FOLDER, site_name_error
+from dws.names import RELEASES_FOLDER
 from dws.releases import Digest, Release, SiteState, state_name
-from dws.sdk.calls import ClientCalls, IsWanted
+from dws.sdk.audited import put_audited
+from dws.sdk.calls import IsWanted
+from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.sources import SizedStream
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.records import ROOT, Domain
+
+_log = logging.getLogger("dws.deploy")
 
 #: The deploy lock expires after this long unless it is renewed.
 TURN_S: Final = 10.0
 STORE_MAX_BYTES: Final = 8 * MIB
 BY_MAX_CHARS: Final = 100
+MESSAGE_MAX_CHARS: Final = 1_000
+#: Accepts every branch name that git does. Surrogates stand for bytes that are not valid UTF-8.
+_PREVIEW_NAME: Final = re.compile(r"[^\x00-\x20\x7f\ud800-\udfff]{1,255}")
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 _Secret = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _Grace = Annotated[float, Meta(ge=0, le=releases.GRACE_MAX_S)]
@@ -43,6 +65,8 @@ class _Step(Struct, frozen=True, tag=True):
 
 class Look(_Step, frozen=True):
     """A deploy step that returns a site's releases, and which of them is active."""
+
+    with_domains: bool = False
 
 
 class TakeTurn(_Step, frozen=True):
@@ -74,6 +98,39 @@ class PublishRelease(_Step, frozen=True, tag="Publish"):
     grace_s: _Grace | None = None
 
 
+class PublishLabeled(PublishRelease, frozen=True, tag="PublishLabeled"):
+    """A `PublishRelease` with a message or a preview name. It is a step of its own because a gateway of dws
+    0.1.0 refuses an unknown step, but would ignore unknown fields."""
+
+    message: str = ""
+    preview_name: str = ""
+
+    def __post_init__(self) -> None:
+        if len(self.message) > MESSAGE_MAX_CHARS:
+            size = f"{len(self.message):,} characters (limit: {MESSAGE_MAX_CHARS:,})"
+            raise BadRequest(f"the deploy message is too long: {size}")
+        if _SURROGATE.search(self.message):
+            raise BadRequest("the deploy message is not valid UTF-8")
+        if self.preview_name:
+            checked_preview_name(self.preview_name)
+            if not self.is_preview:
+                raise BadRequest("only a preview can have a preview name")
+
+
+def checked_preview_name(name: str) -> str:
+    if not _PREVIEW_NAME.fullmatch(name):
+        rule = "1 to 255 characters of UTF-8, without spaces or control characters"
+        raise BadName(f"invalid preview name {name[:80]!r}: it must have {rule}")
+    return name
+
+
+class RemovePreview(_Step, frozen=True):
+    """A deploy step that removes a preview from the site's releases. A `Sweep` then frees its files."""
+
+    number: int
+    by: _By
+
+
 class Show(_Step, frozen=True):
     """A deploy step that makes a stored release the active one, which visitors see."""
 
@@ -81,6 +138,7 @@ class Show(_Step, frozen=True):
     is_rollback: bool = False
     # Shortens, this once, how long the files of replaced releases are still served.
     grace_s: _Grace | None = None
+    by: _By = "unknown"
 
 
 class Sweep(_Step, frozen=True):
@@ -91,7 +149,9 @@ class EndTurn(_Step, frozen=True):
     secret: _Secret
 
 
-Step = Look | TakeTurn | Store | Adopt | PublishRelease | Show | Sweep | EndTurn
+Step = (
+    Look | TakeTurn | Store | Adopt | PublishRelease | PublishLabeled | RemovePreview | Show | Sweep | EndTurn
+)
 
 
 class StepResult(Struct, frozen=True):
@@ -100,23 +160,28 @@ class StepResult(Struct, frozen=True):
     `other` names a competing deploy: the holder of the deploy lock or, in reply to an unlock, the deploy that
     waits for the lock. `lacking` has the digests of missing files. `may_adopt` is True if the site has pages
     that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
+    `lost_front_page` is True if a new release has no index page, although visitors got one until then.
     """
 
     state: SiteState = SiteState()
     lacking: list[bytes] = []
     other: str = ""
     may_adopt: bool = False
+    lost_front_page: bool = False
+    domains: list[Domain] = []
 
 
 class ReleaseStore:
     """Runs the deploy requests for one site. `is_wanted` is called before a change to the site's list of
     releases commits. It returns False to abort the change, for example if the HTTP client has disconnected.
+    `key_name` is None unless the requests arrive over HTTP. It then names their access key, or is empty.
     """
 
     def __init__(
-        self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None,
-        is_wanted: IsWanted = None,
+        self, client: ConfigCalls, site: str, known: Mapping[bytes, bytes] | None = None,
+        is_wanted: IsWanted = None, key_name: str | None = None,
     ) -> None:  # fmt: skip
+        self._key_name = key_name
         self._is_wanted = is_wanted
         self._client = client
         self._site = site
@@ -128,13 +193,16 @@ class ReleaseStore:
         try:
             match step:
                 case Look():
-                    return StepResult((await self._state())[0])
+                    domains = await self._domains() if step.with_domains else []
+                    return StepResult((await self._state())[0], domains=domains)
                 case TakeTurn():
                     return StepResult(other=await self._acquire_lock(step))
                 case PublishRelease():
                     return await self._publish(step)
                 case Show():
                     return StepResult(await self._show(step))
+                case RemovePreview():
+                    return StepResult(await self._remove_preview(step))
                 case EndTurn():
                     return StepResult(other=await self._release_lock(step))
                 case Store():
@@ -180,7 +248,11 @@ class ReleaseStore:
             return StepResult(lacking=list(lacking), may_adopt=may_adopt)
         now = time.time()
         new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
+        new = replace(new, key_name=self._key_name or "")
+        if isinstance(step, PublishLabeled):
+            new = replace(new, message=step.message, preview_name=step.preview_name)
         earlier = None if before.shown else await self._ordinary_pages(now)
+        lost_front_page = not await self._has_front_page(new) and await self._has_front_page(before.current)
 
         def published(state: SiteState) -> SiteState:
             state = replace(state, keep=step.keep or state.keep)
@@ -190,7 +262,43 @@ class ReleaseStore:
                 state = state.deployed(earlier, now)
             return state.deployed(new, now, is_preview=step.is_preview)
 
-        return StepResult(await self._change(published, fence))
+        def detail(state: SiteState) -> str:
+            made = state.with_secret(step.secret)
+            if made is None:
+                return f"no new release; keep {state.keep}, grace {state.grace_s:.0f} s"
+            return _release_text(made) + (f": {made.message}" if made.message else "")
+
+        state = await self._change(published, step.by, "deploy", detail, fence)
+        return StepResult(state, lost_front_page=lost_front_page)
+
+    async def _has_front_page(self, release: Release | None) -> bool:
+        """Return True if a release has an index page at its root. None stands for the ordinary pages."""
+        paths = [f"/{name}" for name in releases.INDEXES]
+        if release is None or not release.manifest:
+            return any(await self._client.stat([self._site + path for path in paths]))
+        try:
+            return await self._blobs.has_any(release.manifest, paths)
+        except (NotFound, Unavailable, IntegrityError):
+            return False  # a damaged release must not prevent the deploy that replaces it
+
+    async def _domains(self) -> list[Domain]:
+        """Return the domains that serve the site, those with the longest prefix first."""
+        # A domain for `/` does not open buckets, so it counts only for the site at the root.
+        serving = [
+            it for it in await self._client.domains()
+            if it.prefix and f"{self._site}/".startswith(it.prefix) and (it.prefix != ROOT or not self._site)
+        ]  # fmt: skip
+        return sorted(serving, key=lambda it: (-len(it.prefix), it.created_at))
+
+    async def _remove_preview(self, step: RemovePreview) -> SiteState:
+        release = (await self._state())[0].release(step.number)
+        detail = _release_text(release) if release else ""
+
+        def removed(state: SiteState) -> SiteState:
+            # The preview is already gone if this is a retry.
+            return state.without_preview(step.number) if state.release(step.number) else state
+
+        return await self._change(removed, step.by, "preview rm", lambda _: detail)
 
     async def _show(self, step: Show) -> SiteState:
         release = (await self._state())[0].kept_release(step.number)
@@ -204,7 +312,8 @@ class ReleaseStore:
             state = show(state, step.number, now)
             return state if step.grace_s is None else state.graces_cut(step.grace_s, now)
 
-        return await self._change(shown)
+        action = "rollback" if step.is_rollback else "release"
+        return await self._change(shown, step.by, action, lambda _: f"release {step.number}")
 
     async def _has_pages(self) -> bool:
         """Return True if the site has pages that were stored directly, not as part of a release."""
@@ -214,9 +323,8 @@ class ReleaseStore:
         """Describe the site's pages that were stored without a deploy as a release with no manifest, so that
         a rollback can return to them. Return None if there are no such pages."""
         files = size_bytes = 0
-        async for record in records(self._client, f"{self._site}/", delimiter=RELEASES_FOLDER[1:]):
-            if not site_name_error(record.name):
-                files, size_bytes = files + 1, size_bytes + record.size
+        async for record in ordinary_pages(self._client, self._site):
+            files, size_bytes = files + 1, size_bytes + record.size
         return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
 
     async def _sweep(self) -> list[bytes]:
@@ -246,15 +354,39 @@ class ReleaseStore:
         return releases.read_state(await self._client.get(record.name)), record.version
 
     async def _change(
-        self, change: Callable[[SiteState], SiteState], fence: dict[str, int] | None = None
-    ) -> SiteState:
+        self, change: Callable[[SiteState], SiteState], by: str, action: str,
+        detail: Callable[[SiteState], str], fence: dict[str, int] | None = None,
+    ) -> SiteState:  # fmt: skip
+        """Store a change to the site's releases with its audit entry. `detail` describes the new state."""
         before, version = await self._state()
         state, name, fence = change(before), state_name(self._site), fence or {}
         if state.hides_pages and not before.hides_pages:
             state = replace(state, replaced_version=(fence or await self._new_fence())[self._fence])
         pages = dict.fromkeys(fence, b"") | {name: releases.pack_state(state)}
-        await self._client.put(pages, conditions=fence | {name: version}, is_wanted=self._is_wanted)
+        conditions = fence | {name: version}
+        entry = AuditEntry(time.time(), self._author(by), action, f"{self._site}/", detail(state))
+        if state == before or not await self._put_audited(pages, conditions, entry):
+            await self._client.put(pages, conditions=conditions, is_wanted=self._is_wanted)
         return state
+
+    async def _put_audited(
+        self, pages: dict[str, bytes], conditions: dict[str, int], entry: AuditEntry
+    ) -> bool:
+        """Store pages with an audit entry. Return False, with nothing stored, if a node is too old for it."""
+        try:
+            await put_audited(self._client, pages, entry, conditions=conditions, is_wanted=self._is_wanted)
+        except NotAllowed:
+            raise
+        except Refused as error:
+            _log.info("no audit entry for the %s of %a: %s", entry.action, entry.target, error)
+            return False
+        return True
+
+    def _author(self, claimed: str) -> str:
+        if self._key_name:
+            return f"access key {self._key_name}"
+        # The suffix keeps an HTTP client from passing as an access key.
+        return claimed if self._key_name is None else f"{claimed} (unverified)"
 
     async def _record(self, name: str) -> Record | None:
         [page] = await self._client.stat([name])
@@ -262,6 +394,11 @@ class ReleaseStore:
 
     def _busy(self) -> TryAgain:
         return TryAgain(f"another deploy is changing the releases of {self._site}/; retry later")
+
+
+def _release_text(release: Release) -> str:
+    kind = "release" if release.shown_at else "preview"
+    return f"{kind} {release.number}" + (f" ({release.preview_name})" if release.preview_name else "")
 
 
 def _other_deployer(lock: Record | None, secret: str) -> str:

@@ -14,7 +14,7 @@ import msgspec
 
 from dws.deploy.http_client import ERROR_FIELD
 from dws.deploy.store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
-from dws.errors import BadName, BadRequest, DwsError, IntegrityError, OverBound, Refused
+from dws.errors import BadName, BadRequest, DwsError, Full, IntegrityError, OverBound, Refused
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
@@ -27,7 +27,7 @@ from dws.sdk.sources import SizedStream
 
 _REQUESTS_MAX: Final = 16
 _STEP_MAX_BYTES: Final = STORE_MAX_BYTES + MIB
-_STATUS: Final = {BadName: 400, BadRequest: 400, IntegrityError: 409, Refused: 409, OverBound: 413}
+_STATUS: Final = {BadName: 400, BadRequest: 400, IntegrityError: 409, Refused: 409, OverBound: 413, Full: 507}
 _decoder: Final = msgspec.msgpack.Decoder(Step)
 
 
@@ -46,7 +46,7 @@ class DeployHandler:
         try:
             site = checked_site(path.removeprefix(DEPLOY))
             # A step whose client has disconnected must not undo a release that was made since.
-            store = ReleaseStore(self._client, site, is_wanted=request.is_awaited)
+            store = ReleaseStore(self._client, site, is_wanted=request.is_awaited, key_name=key_name)
             with Claim(self._requests, 1):
                 result = await self._run_step(store, request, reader)
         except BodyFailed as error:

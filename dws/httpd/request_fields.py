@@ -58,6 +58,7 @@ class KnownFields(Struct, gc=False):
     if_match: bytes | None = None
     if_unmodified_since: bytes | None = None
     if_range: bytes | None = None
+    x_forwarded_proto: bytes | None = None
 
 
 NO_FIELDS: Final = KnownFields()

@@ -1,4 +1,4 @@
-"""The address of a visitor whose request has passed through trusted reverse proxies."""
+"""The address and scheme of a visitor whose request has passed through trusted reverse proxies."""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -14,11 +14,12 @@ _FIELD_MAX_CHARS: Final = 1024
 
 
 class TrustedProxies:
-    """The networks of the reverse proxies whose X-Forwarded-For header is trusted."""
+    """The networks of the reverse proxies whose X-Forwarded-For and X-Forwarded-Proto are trusted."""
 
     def __init__(self, networks: Sequence[str] = ()) -> None:
         self._networks = [ip_network(network) for network in networks]
         self._visitor = lru_cache(_CACHE_SIZE)(self._find_visitor)
+        self.trusts = lru_cache(_CACHE_SIZE)(self._trusts)
 
     def __bool__(self) -> bool:
         return bool(self._networks)
@@ -32,6 +33,11 @@ class TrustedProxies:
         forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._networks else ""
         return self._visitor(peer, forwarded[-_FIELD_MAX_CHARS:])
 
+    def _trusts(self, peer: str) -> bool:
+        """Return True if the address `peer` belongs to a trusted proxy."""
+        address = _address(peer)
+        return address is not None and any(address in network for network in self._networks)
+
     def _find_visitor(self, peer: str, forwarded: str) -> str:
         visitor = "-"
         for hop in reversed([*forwarded.split(",")[-_HOPS_MAX:], peer]):
@@ -41,6 +47,11 @@ class TrustedProxies:
             if not any(address in network for network in self._networks):
                 break
         return visitor
+
+
+def says_https(forwarded_proto: bytes) -> bool:
+    """Return True if X-Forwarded-Proto names HTTPS. In a list, the first entry is the client's scheme."""
+    return forwarded_proto.partition(b",")[0].strip().lower() == b"https"
 
 
 def _address(text: str) -> IPv4Address | IPv6Address | None:

@@ -1,10 +1,11 @@
-"""Guesses a page's media type from its name.
+"""Guesses a page's media type from its name or, for an image without a suffix, from its first bytes.
 
 The result does not depend on the host's mime.types. A compressed file gets the type of its compression
 format.
 """
 
 import mimetypes
+import re
 from functools import lru_cache
 from posixpath import splitext
 from typing import Final
@@ -121,6 +122,30 @@ _TYPES: Final = mimetypes.MimeTypes().types_map[True] | {
 _TEXT_TYPES: Final = frozenset(
     {"application/json", "application/xml", "application/javascript", "application/x-javascript"}
 )
+
+#: The signatures of raster images. Formats that can run scripts, such as SVG and HTML, must never be added.
+_IMAGE_SIGNATURES: Final = {
+    "image/png": rb"\x89PNG\r\n\x1a\n",
+    "image/jpeg": rb"\xff\xd8\xff",
+    "image/gif": rb"GIF8[79]a",
+    "image/webp": rb"RIFF.{4}WEBPVP8",
+    "image/avif": rb".{4}ftypavi[fs]",
+    "image/jxl": rb"\x00\x00\x00\x0cJXL \r\n\x87\n",
+    "image/bmp": rb"BM.{4}\x00{4}.{4}[\x0c\x28\x38\x6c\x7c]\x00{3}",
+    "image/vnd.microsoft.icon": rb"\x00\x00\x01\x00[^\x00]\x00.{3}\x00[\x00\x01]\x00",
+}
+#: The number of bytes that `image_type` needs.
+SIGNATURE_BYTES: Final = 32
+
+
+def has_suffix(name: str) -> bool:
+    return bool(splitext(name)[1])
+
+
+def image_type(start: bytes) -> str:
+    """Return the media type of a raster image that begins with these bytes, or UNKNOWN_TYPE."""
+    matching = (kind for kind, pattern in _IMAGE_SIGNATURES.items() if re.match(pattern, start, re.DOTALL))
+    return next(matching, UNKNOWN_TYPE)
 
 
 def content_type(name: str) -> str:

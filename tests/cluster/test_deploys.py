@@ -216,6 +216,15 @@ def test_a_token_deploys_its_site_alone_and_old_files_go(
     assert len(list(client.list(releases.blob_name("/ci", b"")))) == 4  # with the manifest and its part
 
 
+def test_the_release_cookie_is_secure_over_https(dws: Dws, cluster: RealCluster) -> None:
+    write(Path("site"), **{"index.html": b""})
+    dws("deploy site --to /tls --domain tls.test")
+    browser = HTTPSConnection(urlsplit(cluster.gateway).netloc, context=ssl._create_unverified_context())
+    with closing(browser):
+        browser.request("GET", "/", headers={"host": "tls.test"})
+        assert browser.getresponse().headers["set-cookie"].endswith("; Secure")
+
+
 def test_a_deploy_waits_for_its_turn_and_each_is_told(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

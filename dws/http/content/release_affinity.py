@@ -32,18 +32,20 @@ class Visitor(Struct, frozen=True, gc=False):
     """The parts of a request that decide which release (deployed version) of a site it is served from.
 
     `navigates` is True for opening a document, False for loading an asset, and None if that is unknown.
-    `cookies` are the request's release cookies, each as `name=value`.
+    `cookies` are the request's release cookies, each as `name=value`. `is_https` is True if the client
+    used HTTPS, to this process or to a trusted proxy.
     """
 
     navigates: bool | None
     cookies: tuple[bytes, ...]
+    is_https: bool = False
 
 
 #: A browser that opens a page of a site for the first time.
 NEW_VISITOR: Final = Visitor(True, ())
 
 
-def visitor_of(fields: KnownFields) -> Visitor:
+def visitor_of(fields: KnownFields, is_https: bool = False) -> Visitor:
     # Browsers send Sec-Fetch-Dest only over HTTPS and to localhost.
     destination = fields.sec_fetch_dest and fields.sec_fetch_dest.rstrip()
     navigates: bool | None
@@ -59,14 +61,14 @@ def visitor_of(fields: KnownFields) -> Visitor:
     else:
         navigates = False if destination or fields.referer is not None else None
     if fields.cookie and (cookies := _COOKIES.findall(fields.cookie)):
-        return _visitor(navigates, *cookies[:_COOKIES_MAX])
-    return _visitor(navigates)
+        return _visitor(navigates, is_https, *cookies[:_COOKIES_MAX])
+    return _visitor(navigates, is_https)
 
 
 # All visitors of a release share one object, so that the route cache can compare them by identity.
 @lru_cache(1_024)
-def _visitor(navigates: bool | None, *cookies: bytes) -> Visitor:
-    return Visitor(navigates, cookies)
+def _visitor(navigates: bool | None, is_https: bool, *cookies: bytes) -> Visitor:
+    return Visitor(navigates, cookies, is_https)
 
 
 def is_navigation(visitor: Visitor, path: str) -> bool:
@@ -110,18 +112,28 @@ def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Relea
     is_needed = (
         release.shown_at and is_navigation(visitor, path) and _cookie_of(visitor, site) != cookie_value
     )
-    return set_cookie(site, root, cookie_value) if is_needed else ""
+    return set_cookie(site, root, cookie_value, visitor.is_https) if is_needed else ""
 
 
-def set_cookie(site: str, root: str, value: str) -> str:
+def cookie_removal(visitor: Visitor, path: str, site: str, root: str, release: Release) -> str:
+    """Return the Set-Cookie value that unpins a browser from another release, or "" if it is not pinned."""
+    is_outdated = _cookie_of(visitor, site) and cookie_for(visitor, path, site, root, release)
+    return set_cookie(site, root, "", visitor.is_https) if is_outdated else ""
+
+
+def pins_visitors(state: SiteState, now: float) -> bool:
+    """Return True if a cookie can select a replaced release of the site, now or after its next deploy."""
+    return bool(state.grace_s or state.in_grace(now))
+
+
+def set_cookie(site: str, root: str, value: str, is_https: bool = False) -> str:
     """Return a Set-Cookie value that pins a browser to a deployed version of `site` (empty `value`: unpin).
     """
     # `root` is the page name prefix that the requested host maps to, so URLs do not contain it.
     folder = site[len(root) :]
     path = folder if _COOKIE_PATH.fullmatch(folder) else "/"
-    return (
-        f"{_cookie_name(site)}={value}; Path={path}; HttpOnly; SameSite=Lax{'' if value else '; Max-Age=0'}"
-    )
+    attributes = ("; Secure" if is_https else "") + ("" if value else "; Max-Age=0")
+    return f"{_cookie_name(site)}={value}; Path={path}; HttpOnly; SameSite=Lax{attributes}"
 
 
 def _cookie_of(visitor: Visitor, site: str) -> str:

@@ -4,10 +4,10 @@ from typing import Final, NamedTuple
 
 from dws.limits import NAME_MAX_BYTES
 from dws.names import RESERVED_PREFIX, parse_version, site_name_error
+from dws.releases import INDEXES as INDEXES
 from dws.releases import state_name
 
-INDEX: Final = "index.html"
-INDEXES: Final = (INDEX, "index.htm")
+INDEX: Final = INDEXES[0]
 HEADERS: Final = "_headers"
 #: The name suffix of the page that records a site's active release.
 STATE: Final = state_name("")

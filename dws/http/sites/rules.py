@@ -9,6 +9,7 @@ The format follows Netlify and Cloudflare Pages. Where they differ:
   only).
 - Values of one header in one block are joined, and a later block replaces them (as on Netlify; Cloudflare
   joins those too). Cloudflare's `! Name`, which removes a header, is also supported.
+- A redirect rule whose source is a URL applies only to that scheme and domain (Netlify only).
 
 Anyone who can upload a page can write these files. So no rule can make a server fetch a URL, match or target
 a path below `/_dws/`, or inject a header line. Rules are not applied again to a rewritten path, and a rule
@@ -48,8 +49,10 @@ SERVER_HEADERS: Final = frozenset(
         "server", "set-cookie", "te", "trailer", "transfer-encoding", "upgrade",
     }
 )  # fmt: skip
+_UNREMOVABLE: Final = (SERVER_HEADERS | {"vary"}) - {"set-cookie"}
 
 _TARGET: Final = re.compile("/|https?://", re.IGNORECASE)
+_SOURCE_URL: Final = re.compile("(https?://)([^/]*)/?(.*)", re.IGNORECASE)
 _STATUS: Final = re.compile("([0-9]{3})(!?)")
 _HOST: Final = re.compile(r"([\w.-]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.ASCII | re.IGNORECASE)
 _HEADER_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
@@ -100,6 +103,7 @@ class _RedirectRule(NamedTuple):
     target: _Target
     status: int
     forced: bool
+    origin: str  # the scheme and domain that the rule is limited to, or ""
 
     def captures(self, query: dict[str, str]) -> dict[str, str] | None:
         """Match a query against this redirect rule's `name=:value` parameters. Return the values, or None."""
@@ -114,7 +118,7 @@ class _RedirectRule(NamedTuple):
         return found
 
     def outcome(
-        self, path: str, query: str, captures: dict[str, str], page_exists: bool
+        self, path: str, query: str, captures: dict[str, str], page_exists: bool, origin: str
     ) -> Redirect | Rewrite | None:
         """Return the rule's redirect or rewrite, or None if its target is forbidden or it would loop."""
         location_path = _fill(self.target.path, captures)
@@ -125,7 +129,8 @@ class _RedirectRule(NamedTuple):
             return None
         if self.status not in REDIRECTS:
             return Rewrite(self.status, page)
-        if not self.target.origin and self._would_loop(path, page, captures, page_exists):
+        stays_here = self.target.origin.lower() in ("", origin)
+        if stays_here and self._would_loop(path, page, captures, page_exists):
             return None
         location = self.target.origin + location_path
         # The request's query is passed on only if the rule did not match on query parameters.
@@ -171,6 +176,8 @@ class Rules:
         self.has_forced = any(rule.forced for rule in redirects)
         #: True if any rule depends on the request's query parameters.
         self.matches_queries = any(rule.parameters for rule in redirects)
+        #: The host names that some rules are limited to.
+        self.hosts = {rule.origin.partition("://")[2] for rule in redirects if rule.origin}
         #: One message for each skipped line, with its file, line number and reason.
         self.errors = list(errors[:ERRORS_MAX])
         if len(errors) > ERRORS_MAX:
@@ -184,12 +191,19 @@ class Rules:
         file = _HeadersFile(headers, errors)
         return cls(redirections, file.blocks, errors, file.passwords)
 
-    def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
-        """Return the redirect or rewrite of the first matching rule. `query` is the raw query string."""
+    def target(
+        self, path: str, query: str, *, page_exists: bool, origin: str = ""
+    ) -> Redirect | Rewrite | None:
+        """Return the redirect or rewrite of the first matching rule. `query` is the raw query string.
+
+        `origin` is the request's scheme and domain, such as `https://example.org`, or "" if it has no domain.
+        """
         if (page_exists and not self.has_forced) or _forbidden(path):
             return None
         given = dict(reversed(parse_qsl(query, keep_blank_values=True))) if query else {}
         for rule, captures in self._redirects.matching(path):
+            if rule.origin not in ("", origin):
+                continue
             if rule.parameters:
                 more = rule.captures(given)
                 if more is None:
@@ -197,7 +211,7 @@ class Rules:
                 captures |= more
             if page_exists and not rule.forced:
                 return None
-            outcome = rule.outcome(path, query, captures, page_exists)
+            outcome = rule.outcome(path, query, captures, page_exists, origin)
             if outcome is not None:
                 return outcome
         return None
@@ -238,14 +252,17 @@ class FolderRules(Rules):
         self.has_forced = outer.has_forced or inner.has_forced
         self.matches_queries = outer.matches_queries or inner.matches_queries
 
-    def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
+    def target(
+        self, path: str, query: str, *, page_exists: bool, origin: str = ""
+    ) -> Redirect | Rewrite | None:
         """Return the redirect or rewrite for a `path` in the nested site, whose rules are tried first."""
-        target = self._inner.target(path.removeprefix(self._folder), query, page_exists=page_exists)
+        inner_path = path.removeprefix(self._folder)
+        target = self._inner.target(inner_path, query, page_exists=page_exists, origin=origin)
         if isinstance(target, Rewrite):
             return Rewrite(target.status, self._folder + target.path)
         if target is not None and target.location.startswith("/"):
             return Redirect(target.status, quote(self._folder, _IN_PATH) + target.location)
-        return target or self._outer.target(path, query, page_exists=page_exists)
+        return target or self._outer.target(path, query, page_exists=page_exists, origin=origin)
 
     def _block_for(self, path: str) -> _Block:
         merged = self._outer._block_for(path)
@@ -279,6 +296,7 @@ def _parse_redirect(line: str) -> _RedirectRule:
     if _PASSWORD.search(line.partition(" #")[0]):
         raise ValueError("Basic-Auth has no effect in _redirects; move it to _headers")
     source, *words = takewhile(lambda word: not word.startswith("#"), line.split())
+    origin, source = _split_source(source)
     if source.endswith("*") and words and words[0].startswith("200"):
         # serve these pages, and skip later rules
         words.insert(0, "/" + source.removeprefix("/")[:-1] + ":splat")
@@ -306,7 +324,19 @@ def _parse_redirect(line: str) -> _RedirectRule:
     parsed_target = _target(target)
     if parsed_target.origin and code not in REDIRECTS:
         raise ValueError(f"status {code} requires a target on this site; use 301 or 302 for an external URL")
-    return _RedirectRule(pattern, parameters, parsed_target, code, forced=bool(status[2]))
+    return _RedirectRule(pattern, parameters, parsed_target, code, bool(status[2]), origin)
+
+
+def _split_source(text: str) -> tuple[str, str]:
+    """Split a rule's source into its scheme and domain, which are "" for a plain path, and the rest."""
+    url = _SOURCE_URL.fullmatch(text)
+    if url is None:
+        return "", text
+    host = _HOST.fullmatch(url[2])
+    if host is None or host[2]:
+        advice = "write it without a port or wildcard, and non-ASCII names as xn--..."
+        raise ValueError(f"{_quoted(url[2])} is not a valid domain; {advice}")
+    return (url[1] + url[2]).lower().removesuffix("."), "/" + url[3]
 
 
 def _target(text: str) -> _Target:
@@ -404,7 +434,8 @@ def _add_header(block: _Block, text: str) -> None:
     name, value = name.strip().lower(), value.strip().replace("\t", " ")
     if not _HEADER_NAME.fullmatch(name) or removal == bool(colon):
         raise ValueError("the line is neither 'Name: value' nor '! Name'")  # do not quote a possible password
-    if name in SERVER_HEADERS or (removal and name == "vary"):  # without Vary, caches mix up encodings
+    # Without Vary, caches mix up encodings. Removing Set-Cookie turns the release cookie off.
+    if name in (_UNREMOVABLE if removal else SERVER_HEADERS):
         raise ValueError(f"the {name} header is controlled by the server")
     if removal:
         block.removed.add(name)
@@ -423,7 +454,7 @@ def _add_header(block: _Block, text: str) -> None:
 
 def _pattern(text: str, used: Sequence[str] = ()) -> Pattern:
     if _TARGET.match(text) and not text.startswith("/"):
-        raise ValueError(f"{_quoted(text)}: rules apply to every host, so use a path instead of a URL")
+        raise ValueError(f"{_quoted(text)}: header rules apply to every host, so use a path instead of a URL")
     pattern = Pattern(text, used)
     if reason := _forbidden(pattern.folder):
         raise ValueError(reason)

@@ -8,6 +8,7 @@ file of an earlier release requires the current password, or its original passwo
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import starmap
 from math import inf
 from typing import NamedTuple
 
@@ -15,14 +16,22 @@ from msgspec import Struct
 
 from dws.client.lookup import LocatedPage, Lookup
 from dws.http.auth.basic_auth import AuthFiles, auth_rule_for, names_above, states_above
-from dws.http.content.release_affinity import Visitor, choice_expiry, cookie_for, releases_for, set_cookie
+from dws.http.content.release_affinity import (
+    Visitor,
+    choice_expiry,
+    cookie_for,
+    cookie_removal,
+    pins_visitors,
+    releases_for,
+    set_cookie,
+)
 from dws.http.content.urls import HEADERS, STATE, SUFFIXES
 from dws.http.sites.listing import Folder, list_release_folder
 from dws.http.sites.rules import NO_RULES, FolderRules, Rules
 from dws.http.sites.site_files import SiteFiles, rules_files_of
 from dws.httpd.headers import NO_STORE, Headers, url_path
 from dws.names import name_error
-from dws.releases import PREVIEW, Release, state_name
+from dws.releases import PREVIEW, Release, SiteState, state_name
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 
 Pages = Mapping[str, LocatedPage]
@@ -43,11 +52,18 @@ class ReleasedFile(Struct, frozen=True, gc=False):
 
     Attributes:
         cookies: The Set-Cookie values that tie the browser to the chosen releases.
+        cookie_removals: The values to send instead if the site has turned the cookie off. A browser that kept
+            an earlier cookie would load that release's assets into the new page.
+        pins_visitors: True if a cookie can select a replaced release.
+        has_previews: True if a cookie can select a preview.
         precompressed: The storage names of the file's .br, .zst and .gz variants by encoding, or None if the
             page was uploaded directly.
     """
 
     cookies: tuple[str, ...]
+    cookie_removals: tuple[str, ...]
+    pins_visitors: bool
+    has_previews: bool
     precompressed: dict[str, str] | None
 
 
@@ -57,6 +73,7 @@ class _Choice(NamedTuple):
     site: str
     release: Release
     current: Release
+    state: SiteState
 
 
 class SiteView:
@@ -134,7 +151,11 @@ class SiteView:
         if not above:
             return None
         # A page may load assets from the sites that enclose its own.
-        cookies = (cookie_for(self._visitor, self._name, it.site, self._root, it.release) for it in above)
+        pinning = [it for it in above if pins_visitors(it.state, time.time())]
+        visits = [(self._visitor, self._name, it.site, self._root, it.release) for it in pinning]
+        cookies = tuple(filter(None, starmap(cookie_for, visits)))
+        removals = tuple(filter(None, starmap(cookie_removal, visits)))
+        has_previews = any(not release.shown_at for it in above for release in it.state.releases)
         precompressed = None
         if choice := self._choice(name):
             precompressed = {
@@ -142,7 +163,7 @@ class SiteView:
                 for encoding, suffix in SUFFIXES.items()
                 if (blob := await self._files.blob_of(choice.site, choice.release, name + suffix))
             }
-        return ReleasedFile(tuple(filter(None, cookies)), precompressed)
+        return ReleasedFile(cookies, removals, bool(pinning), has_previews, precompressed)
 
     async def folder(self, prefix: str) -> Folder | None:
         """Return the directory listing of `prefix` in a deployed site, or None outside such sites."""
@@ -152,10 +173,14 @@ class SiteView:
         files = await self._files.files_below(choice.site, choice.release, prefix)
         return list_release_folder(files, prefix, choice.release.made_at)
 
-    async def preview(self) -> Headers | None:
-        """Return redirect headers for a URL that starts or ends previewing an inactive release, else None."""
+    async def preview(self, path: str, query: str) -> Headers | None:
+        """Return redirect headers for a URL that starts or ends previewing an inactive release, else None.
+
+        The redirect leads to the path and query that follow the preview's secret.
+        """
         root = self._root
-        requested, is_address, secret = self._name.partition(PREVIEW)
+        requested, is_address, rest = (root + path).partition(PREVIEW)
+        secret, _, link = rest.partition("/")
         # A preview URL contains the site's full prefix, and host mapping has prepended the root again.
         named = requested[len(root) :]
         is_served_here = f"{named}/".startswith(f"{root}/") or root.startswith(f"{named}/")
@@ -164,8 +189,9 @@ class SiteView:
                 continue
             page = (await self._look_up((name,))).get(name)
             if page is not None and (secret == "off" or (await self._files.state(page)).with_secret(secret)):
-                cookie = set_cookie(site, root, "" if secret == "off" else secret)
-                return [("location", f"{url_path(site[len(root) :])}/"), ("set-cookie", cookie), NO_STORE]
+                cookie = set_cookie(site, root, "" if secret == "off" else secret, self._visitor.is_https)
+                location = url_path(f"{site[len(root) :]}/{link}") + (f"?{query}" if query else "")
+                return [("location", location), ("set-cookie", cookie), NO_STORE]
         return None
 
     async def _choose(self, stored: Pages, name: str) -> _Choice | None:
@@ -189,11 +215,11 @@ class SiteView:
                         release is current or page.version <= state.replaced_version
                     )
                 if has_it:
-                    return _Choice(site, release, current)
+                    return _Choice(site, release, current, state)
             if page is not None and not releases[0].manifest:
                 # The page was uploaded after a release replaced the ordinary pages.
-                return _Choice(site, current, current)
-        return _Choice(site, releases[0], current)
+                return _Choice(site, current, current, state)
+        return _Choice(site, releases[0], current, state)
 
     def _choice(self, name: str) -> _Choice | None:
         """Return the chosen release of the innermost deployed site that contains `name`, or None."""

@@ -12,11 +12,11 @@ from typing import Final
 from dws.cache import Cache, Section
 from dws.client.lookup import LocatedPage
 from dws.errors import TryAgain
-from dws.http.content.conditional import is_utf8
+from dws.http.content.conditional import is_utf8, with_charset
 from dws.http.content.encodings import compress
 from dws.http.static.local_store import LocalStore
 from dws.limits import CHUNK_BYTES, KIB, MIB
-from dws.sdk.content_types import is_text
+from dws.sdk.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, image_type, is_text
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
@@ -47,6 +47,7 @@ class Bodies:
         self.local = local
         self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
+        self._image_types: Section[bytes, str] = Section(cache)
         self._streams = 0
 
     def cached(self, page: LocatedPage, compression: str) -> bytes | None:
@@ -112,20 +113,31 @@ class Bodies:
         finally:
             self._streams -= 1
 
+    async def served_type(self, page: LocatedPage, name: str, content_type: str) -> str:
+        """Complete a page's content type from its first bytes: add the charset of text, or recognize an image
+        whose `name` has no suffix."""
+        if content_type != UNKNOWN_TYPE or has_suffix(name) or not page.size:
+            return with_charset(content_type, await self.is_utf8(page, content_type))
+        known = self._image_types.get(page.digest)
+        if known is None:
+            known = image_type(await self._start_of(page, SIGNATURE_BYTES))
+            self._image_types.put(page.digest, known, len(known))
+        return known
+
     async def is_utf8(self, page: LocatedPage, content_type: str) -> bool:
         """Return True if a page of this type is UTF-8 text, judging by its first chunk."""
         if not page.size or not is_text(content_type):
             return is_text(content_type)
         known = self._is_utf8.get(key := (page.digest, content_type))
         if known is None:
-            start = await self._start_of(page)
+            start = await self._start_of(page, CHUNK_BYTES)
             known = is_utf8(start, len(start) == page.size, content_type)
             self._is_utf8.put(key, known, len(content_type))
         return known
 
-    async def _start_of(self, page: LocatedPage) -> bytes:
+    async def _start_of(self, page: LocatedPage, size_bytes: int) -> bytes:
         if page.size <= PAGE_MAX or (page.digest, "") in self._bodies:
-            return (await self.load(page, ""))[0][:CHUNK_BYTES]
+            return (await self.load(page, ""))[0][:size_bytes]
         if self.local is not None and (start := await self.local.head(await self._lookups.record(page))):
-            return start
-        return bytes(await (await self.open(page, 0, min(page.size, CHUNK_BYTES))).next())
+            return start[:size_bytes]
+        return bytes(await (await self.open(page, 0, min(page.size, size_bytes))).next())

@@ -45,6 +45,7 @@ from dws.http.static.visits import VisitLog
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import Headers, ResponseHead, response_head, url_path
 from dws.httpd.request_fields import NO_FIELDS
+from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.httpd.writer import ClientGone, send_stream
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.config_watch import ConfigWatch
@@ -109,6 +110,8 @@ class Pipeline:
         url: str = "",
     ) -> None:  # fmt: skip
         self.lease = LeaseKeeper(calls, balancer)
+        self.proxies = TrustedProxies()
+        """The reverse proxies whose X-Forwarded-Proto header is trusted."""
         self.lookups = LookupBatcher(calls, balancer)
         self.watch = ConfigWatch(calls, balancer, self.lookups)
         self.visits = VisitLog(metrics.observe, metrics.visited)
@@ -171,8 +174,11 @@ class Pipeline:
                     redirect_domain(request, domain)
                     return
                 root_app = apps.root_route(root, path) if apps.generation else None
+                fields, is_https = request.known, request.connection.tls is not None
+                if (proto := fields.x_forwarded_proto) and self.proxies.trusts(request.connection.host):
+                    is_https = says_https(proto)
                 key = RouteKey(
-                    root, host, path, query, visitor_of(request.known), request.method in READS,
+                    root, host, path, query, visitor_of(fields, is_https), request.method in READS,
                     root_app is not None, apps.generation, watch.generation,
                 )  # fmt: skip
                 try:
@@ -276,7 +282,7 @@ class Pipeline:
         # 5. Send.
         source, compression = variant.source, variant.compression
         if result.status in _REFUSALS:
-            headers = response_headers(target, variant, result, False)
+            headers = response_headers(target, variant, result)
             request.response_str(result.status, headers, _REFUSALS[result.status])
             self.visits.add(target, began)
         elif result.start == result.end or (method == "HEAD" and not compression):
@@ -322,8 +328,8 @@ class Pipeline:
         self, request: Exchange, target: PageTarget, variant: Variant, result: ConditionResult, began: float
     ) -> None:
         """Send a byte range of a large page from its local file, or while fetching it from a web server."""
-        is_utf8 = await self._bodies.is_utf8(target.page, variant.representation.content_type)
-        headers = response_headers(target, variant, result, is_utf8)
+        kind = await self._bodies.served_type(target.page, target.name, variant.representation.content_type)
+        headers = response_headers(target, variant, result, kind)
         status, start, end = target.status_for(result), result.start, result.end
         if file := await self._bodies.file(variant.source, start, end):
             try:
@@ -352,8 +358,8 @@ class Pipeline:
     ) -> ResponseHead:  # fmt: skip
         """Serialize and cache the head of a 200, 206 or 304. `size_bytes` is the size of a loaded body."""
         status, content_type = result.status, variant.representation.content_type
-        is_utf8 = status != 304 and await self._bodies.is_utf8(target.page, content_type)
-        headers = response_headers(target, variant, result, is_utf8)
+        kind = "" if status == 304 else await self._bodies.served_type(target.page, target.name, content_type)
+        headers = response_headers(target, variant, result, kind)
         if status == 206:
             headers = [each for each in headers if each[0] not in ("content-range", "content-length")]
             head = response_head(206, headers, None)

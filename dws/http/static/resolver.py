@@ -86,8 +86,8 @@ class Resolver:
             route.target = await self._site_url(key, name, view, route)
         elif not is_in_releases(name):
             route.target = _html(name_error_status(name), builtin_pages.bad_name(reason))
-        elif headers := await view.preview():
-            route.target = Reply(302, headers)
+        elif headers := await view.preview(key.path, key.query):
+            route.target, route.uses_query = Reply(302, headers), True
         else:
             route.target = _html(404, builtin_pages.not_found(key.path))
         route.expires_at = view.expires_at
@@ -133,7 +133,8 @@ class Resolver:
         route.names, route.is_private = (name,), view.is_private
         self._require_access(route, first or name, found.auth, key.host)
         rules = await view.rules(found)
-        rule = rules.target(path, key.query, page_exists=first is not None)
+        origin = f"{'https' if key.visitor.is_https else 'http'}://{key.host}" if key.host else ""
+        rule = rules.target(path, key.query, page_exists=first is not None, origin=origin)
         may_apply = first is None or rules.has_forced
         route.uses_query = isinstance(rule, Redirect) or (rules.matches_queries and may_apply)
         if isinstance(rule, Redirect):
@@ -149,17 +150,23 @@ class Resolver:
         elif first in own:
             return await self._page(key, view, route, rules, found, first, 200, own)
         elif first is not None:
-            return _add_slash(key, route)
+            return _redirect(key, route, f"{path}/")
         return await self._missing(key, view, route, rules, found.auth)
 
     async def _missing(
         self, key: RouteKey, view: SiteView, route: Route, rules: Rules, auth: AuthFiles
     ) -> Reply | PageTarget | None:
-        """Handle a path without a page: try the app at `/`, a folder listing, then the nearest 404.html."""
+        """Handle a path without a page: try the app at `/`, a listing, `a.html` for `a/`, then 404.html."""
         if key.has_root_app:
             return None
         if self._listings and (listing := await self._listing(key, view, route, auth)):
             return listing
+        if key.path.endswith("/") and key.path != "/":
+            if not page_name_error(name := f"{key.root}{key.path[:-1]}.html"):
+                found = await view.locate([name])
+                if name in found.pages:
+                    self._require_access(route, name, found.auth, key.host)
+                    return _redirect(key, route, key.path[:-1])
         names = not_found_pages(key.root, key.path)
         found = await view.locate(names)
         for name in filter(found.pages.__contains__, names):
@@ -188,7 +195,9 @@ class Resolver:
         hide_protected(folder, name, auth)
         if not folder.files and not folder.folders:
             return None
-        return _html(200, render_listing(key.path, folder)) if name == prefix else _add_slash(key, route)
+        if name != prefix:
+            return _redirect(key, route, f"{key.path}/")
+        return _html(200, render_listing(key.path, folder))
 
     async def _page(
         self, key: RouteKey, view: SiteView, route: Route, rules: Rules, found: Found, name: str, status: int,
@@ -264,8 +273,8 @@ def _html(status: int, text: str) -> Reply:
     return Reply(status, PAGE_HEADERS, text.encode())
 
 
-def _add_slash(key: RouteKey, route: Route) -> Reply:
-    """Return a redirect to the same path with a trailing slash, so that relative links in the folder work."""
+def _redirect(key: RouteKey, route: Route, path: str) -> Reply:
+    """Return a redirect that adds or removes a trailing slash, so that the page's relative links work."""
     route.uses_query = True
     query = f"?{key.query}" if key.query else ""
-    return Reply(302, [("location", f"{url_path(key.path)}/{query}"), NO_STORE, ANY_ORIGIN])
+    return Reply(302, [("location", f"{url_path(path)}{query}"), NO_STORE, ANY_ORIGIN])

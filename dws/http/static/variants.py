@@ -21,13 +21,12 @@ from dws.http.content.conditional import (
     page_type,
     private_headers,
     representation_of,
-    with_charset,
 )
 from dws.http.content.encodings import is_compressible
 from dws.http.content.urls import SUFFIXES, page_name_error, uncompressed
 from dws.http.sites.rules import NO_RULES
 from dws.http.sites.site_files import SiteFiles
-from dws.http.sites.site_view import Pages
+from dws.http.sites.site_view import Pages, ReleasedFile
 from dws.http.static.bodies import PAGE_MAX, TEXT_MAX, Bodies
 from dws.http.static.routes import PageTarget, Route, RouteKey, Variant
 from dws.httpd.headers import Headers
@@ -136,27 +135,39 @@ def _site_headers(key: RouteKey, target: PageTarget, kind: str) -> tuple[dict[st
     return dict(own), removed
 
 
-def response_headers(target: PageTarget, variant: Variant, result: ConditionResult, is_utf8: bool) -> Headers:
-    """Return all headers of the response with a page, given the outcome of the request's conditions."""
+def response_headers(
+    target: PageTarget, variant: Variant, result: ConditionResult, served_type: str = ""
+) -> Headers:
+    """Return all headers of the response with a page, given the outcome of the request's conditions.
+
+    `served_type` is the content type according to the page's first bytes, if the response has a type.
+    """
     representation = variant.representation
-    if is_utf8:
-        representation = replace(representation, content_type=with_charset(representation.content_type, True))
+    if served_type:
+        representation = replace(representation, content_type=served_type)
     if is_in_future(variant):
         # Last-Modified must not be later than Date (RFC 9110, 8.8.2.1).
         representation = replace(representation, modified=time())
     own, removed = variant.site_headers, variant.removed_headers
     headers = page_headers(representation, result, own, removed, immutable=target.is_exact)
     if target.released is not None:
-        if bare_type(representation.content_type) == "text/html":
-            # Otherwise a cache could serve new HTML without Set-Cookie to a browser whose cookie still
-            # selects the old release's assets.
-            headers = add_vary("cookie", headers)
-        headers += [("set-cookie", each) for each in target.released.cookies]
+        is_html = bare_type(representation.content_type) == "text/html"
+        headers = _with_cookies(headers, target.released, is_html, "set-cookie" not in removed)
     if target.is_private:
         headers = private_headers(headers)
     if target.status != 200:
         headers = [each for each in headers if each[0] not in _VALIDATORS]
     return headers
+
+
+def _with_cookies(headers: Headers, released: ReleasedFile, is_html: bool, may_pin: bool) -> Headers:
+    """Add the release cookies to a response. `may_pin` is False if the site has turned them off."""
+    cookies = released.cookies if may_pin else released.cookie_removals
+    if is_html and (cookies or released.has_previews or (may_pin and released.pins_visitors)):
+        # Otherwise a cache could serve new HTML without Set-Cookie to a browser whose cookie still selects
+        # the old release's assets, or the active release to a browser that is in a preview.
+        headers = add_vary("cookie", headers)
+    return headers + [("set-cookie", each) for each in cookies]
 
 
 def is_in_future(variant: Variant) -> bool:

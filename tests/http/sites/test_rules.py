@@ -198,7 +198,8 @@ def test_rules_neither_touch_nor_lead_to_the_clusters_own_pages():
         ("/ /anz 302 Country=au,nz", "conditions such as Country= or Role= are not supported"),
         ("/ /de Language=de", "conditions such as Country= or Role= are not supported"),
         ("/admin/* 200! Role=admin", "conditions such as Country= or Role= are not supported"),
-        ("http://blog.example.com/* https://example.com/blog/:splat 301!", "rules apply to every host"),
+        ("http://blog.example.com:8080/* https://example.com/blog/:splat 301!", "without a port"),
+        ("https://*.example.com/* /blog/:splat", "not a valid domain"),
         ("/alone", "missing target"),
         ("/a b.html", "missing target"),
         ("/my page /new", "%20"),
@@ -419,3 +420,32 @@ def test_no_file_and_no_visitor_breaks_a_header_or_reaches_the_clusters_own(file
         assert found.path.startswith("/") and not found.path.startswith(("//", "/_dws/"))
     for name, value in site.headers(path):
         assert re.fullmatch(r"[!-9;-~]+", name) and value.isascii() and value.isprintable()
+
+
+HOST_RULES = b"""
+https://WWW.apex.test/* https://apex.test/:splat 301!
+http://apex.test/* https://apex.test/:splat 308!
+https://docs.test/api/* 200
+https://docs.test /docs/index.html 200!
+/same https://apex.test/same 302!
+"""
+
+
+@pytest.mark.parametrize(
+    ("origin", "path", "expected"),
+    [
+        ("https://www.apex.test", "/x", Redirect(301, "https://apex.test/x")),
+        ("http://www.apex.test", "/x", None),
+        ("http://apex.test", "/x", Redirect(308, "https://apex.test/x")),
+        ("https://apex.test", "/x", None),
+        ("", "/x", None),
+        ("https://docs.test", "/", Rewrite(200, "/docs/index.html")),
+        ("https://docs.test", "/api/a", Rewrite(200, "/api/a")),
+        ("https://docs.test", "/same", Redirect(302, "https://apex.test/same")),
+        ("https://apex.test", "/same", None),
+    ],
+)
+def test_a_host_rule_matches_its_scheme_and_domain(origin: str, path: str, expected: object) -> None:
+    site = Rules.parse(HOST_RULES)
+    assert (site.errors, site.hosts) == ([], {"www.apex.test", "apex.test", "docs.test"})
+    assert site.target(path, "", page_exists=False, origin=origin) == expected

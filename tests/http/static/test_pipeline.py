@@ -30,6 +30,7 @@ from dws.http.sites.site_view import SiteView
 from dws.http.static import bodies
 from dws.httpd.connection import Connection
 from dws.httpd.service import HttpService
+from dws.httpd.trusted_proxies import TrustedProxies
 from dws.limits import CACHE_BYTES
 from dws.messages import Fetch, Locate, Located, Read, Stat
 from dws.sdk.transport import asyncio_rpc
@@ -154,6 +155,33 @@ def reads(sent: list[object]) -> Counter[type]:
     counted[Locate] -= sum(type(it) is Locate and not it.names for it in sent)
     sent.clear()
     return +counted
+
+
+def test_a_304_for_an_image_without_a_suffix_fetches_no_body(play: Any, sent: list[object]) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.put({"/sniffed/logo": b"GIF89a"})
+        first = await bench.gateway()("/sniffed/logo")
+        assert first.header("content-type") == "image/gif"
+        reads(sent)
+        again = await bench.gateway()("/sniffed/logo", f"If-None-Match: {first.header('etag')}")
+        assert (again.status, set(reads(sent))) == (304, {Locate})
+
+    play(story)
+
+
+def test_only_a_trusted_proxy_makes_the_release_cookie_secure(play: Any, tmp_path: Path) -> None:
+    async def story(bench: Bench) -> None:
+        (tmp_path / "index.html").write_text("page")
+        await bench.command("deploy", str(tmp_path), "--to", "/secure")
+        get = bench.gateway()
+        for network, scheme, is_secure in (
+            ("192.0.2.1", "https", False), ("127.0.0.1", "https", True), ("127.0.0.1", "http", False),
+        ):  # fmt: skip
+            bench.gateways[0][0].pipeline.proxies = TrustedProxies([network])
+            cookie = (await get("/secure/", f"X-Forwarded-Proto: {scheme}")).header("set-cookie")
+            assert (cookie[:12], cookie.endswith("; Secure")) == ("dws-release-", is_secure)
+
+    play(story)
 
 
 def test_misses_share_one_lookup_and_need_no_stat_and_no_task(play: Any, sent: list[object]) -> None:

@@ -1,0 +1,47 @@
+"""The URLs that the release commands print for a site and its previews."""
+
+from functools import cached_property
+from urllib.parse import quote, urlsplit
+
+from dws.cli.session import Session
+from dws.tenancy.records import Domain
+
+
+class SiteUrls:
+    """Builds a site's URLs from its domains and from what the settings say about the gateway."""
+
+    def __init__(self, session: Session, site: str, domains: list[Domain]) -> None:
+        self._session = session
+        self._site = site
+        self._domains = [domain for domain in domains if not domain.host.startswith("*.")]
+        self._settings = session.settings.of("gateway")
+        self.gateway = session.gateway or str(next(iter(self._settings.get("serve.public_url")), ""))
+        """The gateway's URL from --gateway or the settings, or "" if there is none."""
+
+    def live(self) -> list[str]:
+        """Return the URL of the site's front page on each of its domains, except for wildcards."""
+        return [self._on(domain, f"{quote(self._site)}/") for domain in self._domains]
+
+    def preview(self, path: str) -> str:
+        """Return the URL of a preview, given its path."""
+        return self._on(self._domains[0], path) if self._domains else self._fallback + path
+
+    def _on(self, domain: Domain, path: str) -> str:
+        if self.gateway:
+            url = urlsplit(self.gateway)
+            scheme, port = url.scheme, url.port
+        else:
+            scheme = "https" if self._settings.get("serve.tls_cert") else "http"
+            port = self._settings.get("serve.port")
+        suffix = f":{port}" if port and (scheme, port) not in (("http", 80), ("https", 443)) else ""
+        return f"{scheme}://{domain.host}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
+
+    @cached_property
+    def _fallback(self) -> str:
+        """The base URL of a site without a domain. The cluster does not know its gateways, so without a
+        configured URL this is a web server's HTTP endpoint, or else empty."""
+        if self.gateway:
+            return self.gateway
+        with self._session.client() as client:
+            urls = [server.http_endpoint for server in client.status().servers if server.state == "alive"]
+        return next(filter(None, urls), "")

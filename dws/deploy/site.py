@@ -1,0 +1,271 @@
+"""`dws.Site`, the Python API for deploying a site and managing its releases. The command line uses it too."""
+
+import logging
+import secrets
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final, Literal, Self
+
+import msgspec
+from msgspec import Struct
+
+from dws.deploy.deploy import CLEANUP_FAILED, ClientLink, Contents, Deploy, DeployLock, Link, not_fatal, take
+from dws.deploy.domains import prepare_domains
+from dws.deploy.release_files import ReleaseFile, download_files, list_files
+from dws.deploy.store import (
+    BY_MAX_CHARS,
+    Look,
+    PublishLabeled,
+    PublishRelease,
+    RemovePreview,
+    Show,
+    Sweep,
+    TakeTurn,
+    checked_preview_name,
+)
+from dws.errors import BadRequest, ConfigError, DwsError, Refused
+from dws.names import checked_site
+from dws.releases import Release, SiteState, preview_path
+from dws.sdk.audited import local_user
+from dws.sdk.client import Client, calls_of
+from dws.sdk.file_scan import PlannedFile, scan_tree
+from dws.sdk.results import Progress
+from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.records import Domain
+
+_log = logging.getLogger("dws.deploy")
+
+GATEWAY_TIMEOUT_S: Final = 30.0
+
+
+class ReleaseInfo(Struct, frozen=True):
+    """A release of a site.
+
+    Attributes:
+        state: "shown" for the active release, "earlier" for one that was active, or "preview".
+        by: The `user@host` that the deploying client claimed to be, or "" for pages stored without a deploy.
+        key_name: The access key that deployed it, as verified by the gateway, or "".
+        preview_path: The secret URL path of a preview, which works on every host of the site, or "".
+    """
+
+    number: int
+    state: Literal["shown", "earlier", "preview"]
+    made_at: float
+    by: str
+    key_name: str
+    message: str
+    files: int
+    size_bytes: int
+    preview_name: str
+    preview_path: str
+
+
+class DeployResult(Struct, frozen=True):
+    """The outcome of a deploy.
+
+    Attributes:
+        release: The new release or, if `is_new` is False, the active one, which had the same files.
+        lost_front_page: True if the release has no index page, although visitors got one until then.
+        before: The site's stored release list before the deploy. Likewise `after`.
+    """
+
+    release: ReleaseInfo
+    is_new: bool
+    sent_files: int
+    sent_bytes: int
+    lost_front_page: bool
+    before: SiteState
+    after: SiteState
+
+
+class Activation(Struct, frozen=True):
+    """The number of the active release after a release or rollback, and of the one before it (0: none)."""
+
+    shown: int
+    previous: int
+
+
+class Site:
+    """The releases of the site at a prefix such as `/shop`. Methods block, and raise subclasses of DwsError.
+
+    Args:
+        client: A client from `dws.connect`. To work without one, use `Site.via_gateway`.
+        on_notice: Receives messages for the user, such as that a deploy is waiting. The default logs them.
+    """
+
+    def __init__(
+        self, client: Client | Link, prefix: str, *, on_notice: Callable[[str], None] = _log.warning
+    ) -> None:
+        self.prefix = checked_site(prefix)
+        """The site's prefix without a trailing slash, which is "" for the root."""
+        self._connection = client
+        self._notify = on_notice
+        self._by = local_user().encode(errors="replace").decode()[:BY_MAX_CHARS]
+
+    @classmethod
+    def via_gateway(
+        cls, url: str, prefix: str, token: str = "", *, timeout_s: float = GATEWAY_TIMEOUT_S,
+        on_notice: Callable[[str], None] = _log.warning,
+    ) -> Self:  # fmt: skip
+        """Return a site that is reached through an HTTP gateway, with a token that may deploy it.
+
+        It cannot add domains, or list and download files.
+        """
+        # Imported late, because loading TLS would slow down a rollback that does not need it.
+        from dws.deploy.http_client import GatewayLink
+
+        if not url.startswith(("http://", "https://")):
+            raise ConfigError(f"invalid gateway URL {url[:80]!r}: it must start with http:// or https://")
+        return cls(GatewayLink(url, checked_site(prefix), token, timeout_s), prefix, on_notice=on_notice)
+
+    def deploy(
+        self, source: str | Path | list[PlannedFile], *, message: str = "", domains: Sequence[str] = (),
+        preview: bool | str = False, keep: int | None = None, grace_s: float | None = None,
+        on_progress: Callable[[Progress], None] = lambda progress: None,
+    ) -> DeployResult:  # fmt: skip
+        """Publish a directory as a new release. Raises Full if it does not fit in the bucket's quota.
+
+        Args:
+            source: A directory, or the result of `scan`.
+            domains: Host names to serve the site on, which takes the admin role. If the site's top-level
+                folder is new, it becomes a private bucket.
+            preview: True to upload the release without activating it. A name, such as a branch, also makes it
+                replace the preview of that name and take over its URL.
+            keep: The number of releases to keep from now on.
+            grace_s: How long the files of a replaced release are served from now on.
+        """
+        if isinstance(domains, str):
+            raise TypeError(f"domains: expected a list, such as [{domains[:80]!r}], not a str")
+        client = self._client("adding a domain") if domains else None
+        contents = Contents(self.prefix, source if isinstance(source, list) else self.scan(source))
+        fields = (secrets.token_hex(16), self._by, contents.manifest, bool(preview), keep, grace_s)
+        name = checked_preview_name(preview) if isinstance(preview, str) else ""
+        step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
+        _validate(step)
+        if client is not None and prepare_domains(client, self.prefix, domains):
+            self._notify(f"created a private bucket for {self.prefix}/")
+        run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress)
+        before, after = run.run(step)
+        new = after.with_secret(step.secret)
+        release = self._describe(after, new or after.kept_release(after.shown))
+        if client is not None:
+            self._add_domains(client, domains, release)
+        sent = (run.sent_files, run.sent_bytes)
+        return DeployResult(release, new is not None, *sent, run.lost_front_page, before, after)
+
+    def scan(
+        self, directory: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False
+    ) -> list[PlannedFile]:
+        """Return the files of a directory, for `deploy`. `exclude` has patterns in .gitignore syntax."""
+        plan = scan_tree(Path(directory), f"{self.prefix}/", follow_links=follow_links, exclude=exclude)
+        if not plan:
+            raise DwsError(f"{directory} has no files to deploy; nothing was changed. Did the build fail?")
+        return plan
+
+    def releases(self) -> list[ReleaseInfo]:
+        """Return the releases that can be activated, oldest first."""
+        return self.describe(take(self._link(), Look()).state)
+
+    def domains(self) -> list[Domain]:
+        """Return the domains that serve the site, including those of an enclosing folder other than `/`."""
+        return take(self._link(), Look(with_domains=True)).domains
+
+    def release(self, number: int) -> Activation:
+        """Activate a preview or any other kept release."""
+        return self._activate(self.state(), Show(number, by=self._by))
+
+    def rollback(self, number: int | None = None, *, grace_s: float | None = None) -> Activation:
+        """Activate an earlier release, by default the one that the active release replaced.
+
+        `grace_s` limits how much longer the files of replaced releases are served.
+        """
+        before = self.state()
+        # Resolve the number once, so that a retried request does not roll back further.
+        number = before.rolled_back(None, time.time()).shown if number is None else number
+        return self._activate(before, Show(number, True, grace_s, self._by))
+
+    def files(self, release: int | str | None = None) -> list[ReleaseFile]:
+        """Return the files of a release, given its number or preview name. The default is the active one."""
+        calls = calls_of(self._client("reading a release's files"))
+        return complete(list_files(calls, self.prefix, self._find(release)))
+
+    def download(self, directory: str | Path, release: int | str | None = None) -> list[ReleaseFile]:
+        """Write the `files` of a release to a new or empty directory, and return them."""
+        files = self.files(release)
+        complete(download_files(calls_of(self._client("downloading a release")), files, Path(directory)))
+        return files
+
+    def remove_preview(self, preview: int | str) -> int:
+        """Remove a preview by its name or number, and free its files. Return its number."""
+        link = self._link()
+        self._find(preview)  # fail before the lock is taken, which may be the first write below the prefix
+        # Without the lock, the cleanup would delete the files that a running deploy has uploaded.
+        with DeployLock(link, self._notify).held(TakeTurn(secrets.token_hex(16), self._by)):
+            number = self._find(preview).number
+            take(link, RemovePreview(number, self._by))
+            with not_fatal(self._notify, CLEANUP_FAILED):
+                take(link, Sweep())
+        return number
+
+    def state(self) -> SiteState:
+        """Return the site's stored release list. Raises DwsError if it has no releases."""
+        state, site = take(self._link(), Look()).state, self.prefix
+        if not state.releases:
+            raise DwsError(f"{site}/ has no releases; create one with `dws deploy DIR --to {site}/`")
+        return state
+
+    def describe(self, state: SiteState) -> list[ReleaseInfo]:
+        """Return the releases in the result of `state`."""
+        return [self._describe(state, each) for each in state.kept]
+
+    def _describe(self, state: SiteState, it: Release) -> ReleaseInfo:
+        return ReleaseInfo(
+            it.number, "shown" if it.number == state.shown else "earlier" if it.shown_at else "preview",
+            it.made_at, it.by, it.key_name, it.message, it.files, it.size_bytes, it.preview_name,
+            "" if it.shown_at else preview_path(self.prefix, it),
+        )  # fmt: skip
+
+    def _find(self, release: int | str | None) -> Release:
+        """Return a release by number or preview name. Text counts as a number if no preview has that name."""
+        state = self.state()
+        if release is None and not state.shown:
+            raise Refused(f"{self.prefix}/ has no active release; specify a preview")
+        if isinstance(release, str):
+            if named := state.named(release):
+                return named
+            if not (release.isdecimal() and len(release) < 20):
+                raise Refused(f"{self.prefix}/ has no preview named {release[:80]!r}")
+        return state.kept_release(state.shown if release is None else int(release))
+
+    def _activate(self, before: SiteState, step: Show) -> Activation:
+        _validate(step)
+        before.kept_release(step.number)
+        take(self._link(), step)
+        return Activation(step.number, before.shown)
+
+    def _add_domains(self, client: Client, hosts: Sequence[str], release: ReleaseInfo) -> None:
+        for host in hosts:
+            try:
+                client.add_domain(host, to=f"{self.prefix}/")
+            except DwsError:
+                self._notify(f"release {release.number} was deployed, but adding the domain {host} failed")
+                raise
+
+    def _link(self, known: Mapping[bytes, bytes] | None = None) -> Link:
+        connection = self._connection
+        return ClientLink(connection, self.prefix, known) if isinstance(connection, Client) else connection
+
+    def _client(self, purpose: str) -> Client:
+        if not isinstance(self._connection, Client):
+            advice = "connect to the balancer instead (-b, or dws.connect in Python)"
+            raise ConfigError(f"{purpose} is not possible through a gateway; {advice}")
+        return self._connection
+
+
+def _validate(step: PublishRelease | Show) -> None:
+    """Raise BadRequest if a step has a value that a gateway would reject."""
+    try:
+        msgspec.convert(msgspec.to_builtins(step, builtin_types=(bytes,)), type(step))
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"invalid argument: {error}") from None

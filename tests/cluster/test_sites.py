@@ -1,0 +1,327 @@
+"""A site owner's tasks on a real cluster: domains, messages, previews, quotas and what visitors get."""
+
+import json
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import msgspec
+import pytest
+from click.testing import CliRunner, Result
+
+import dws
+from dws.auth.keys import ClusterKeys
+from dws.cli.program import program
+from dws.deploy import store
+from dws.deploy.deploy import ClientLink
+from dws.releases import DEPLOY, blob_name
+from dws.roles import WRITE
+from tests.http.real_cluster import WITHIN_S, RealCluster
+from tests.http.test_shown_releases import Answer
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+LARGE = bytes(range(256)) * 9000
+PNG = b"\x89PNG\r\n\x1a\n" + bytes(40)
+Run = Callable[..., Result]
+Get = Callable[..., Answer]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    with RealCluster(tmp_path_factory.mktemp("sites") / "data", "--keys", webservers=2, site=None) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster: RealCluster) -> Iterator[dws.Client]:
+    with cluster.client() as connected:
+        yield connected
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def run(cluster: RealCluster) -> Run:
+    settings = {
+        "DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.data / "keys"),
+        "DWS_TIMEOUT_S": "60", "DWS_PUBLIC_URL": cluster.gateway,
+    }  # fmt: skip
+
+    def run(line: str, *words: str, code: int = 0, **more: str) -> Result:
+        result = CliRunner().invoke(program, [*line.split(), *words], env=settings | more)
+        assert result.exit_code == code, result.output
+        return result
+
+    return run
+
+
+@pytest.fixture
+def get(cluster: RealCluster) -> Get:
+    """Return a function that requests a URL from the test's gateway, whatever the URL's host."""
+
+    def get(url: str, method: str = "GET", body: bytes | None = None, **fields: str) -> Answer:
+        parts = urlsplit(url)
+        headers = {name.replace("_", "-"): value for name, value in fields.items()} | {"host": parts.netloc}
+        with closing(HTTPConnection(urlsplit(cluster.gateway).netloc, timeout=WITHIN_S)) as connection:
+            connection.request(method, url.partition(parts.netloc)[2], body, headers)
+            response = connection.getresponse()
+            return Answer(response.status, response.read(), response.headers)
+
+    return get
+
+
+def build(name: str, files: dict[str, bytes]) -> Path:
+    for path, data in files.items():
+        (file := Path(name, path)).parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(data)
+    return Path(name)
+
+
+def job(cluster: RealCluster, client: dws.Client, name: str) -> dict[str, str]:
+    """Return the settings of a CI job whose access key may deploy the site of the same name."""
+    token = client.create_access_key(name, deploy=[f"/{name}"]).token
+    return {"DWS_KEYS": "", "DWS_GATEWAY": cluster.gateway, "DWS_TOKEN": token}
+
+
+def test_one_command_publishes_a_private_bucket_on_its_domains(
+    run: Run, get: Get, cluster: RealCluster, client: dws.Client
+) -> None:
+    build("site", {"index.html": b"shop", "health.html": b"Our health services"})
+    urls = run("deploy site --to /shop --domain Shop.test --domain bücher.test").stdout.splitlines()[1:]
+    port = urlsplit(cluster.gateway).port
+    assert urls == [f"http://shop.test:{port}/", f"http://xn--bcher-kva.test:{port}/"]
+    assert [get(url).body for url in urls] == [b"shop", b"shop"]
+    assert get("http://shop.test/health").body == b"Our health services"
+    assert get(f"{cluster.gateway}/shop/").status == 401
+    later = run("deploy site --to /shop --json", **job(cluster, client, "shop"))
+    assert json.loads(later.stdout)["urls"] == urls
+    assert "\nhttps://shop.test/\n" in run("deploy site --to /shop", DWS_PUBLIC_URL="https://gw.test").stdout
+
+
+def test_an_existing_folder_keeps_its_visibility(client: dws.Client) -> None:
+    client.put({"/Old_Site/a": b""})
+    site = dws.Site(client, "/Old_Site")
+    site.deploy(build("site", {"a": b"1"}), domains=["old.test"])
+    assert (client.bucket("Old_Site").public, [it.host for it in site.domains()]) == (True, ["old.test"])
+
+
+def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
+    run: Run, cluster: RealCluster, client: dws.Client
+) -> None:
+    build("site", {"index.html": b""})
+    client.put({"/there/a": b""})
+    client.add_domain("taken.test", to="/there")
+    key = ClusterKeys.load(cluster.data / "keys").client(WRITE, datetime.now(UTC)).line()
+    before = list(client.list()), client.audit_log()
+    for line, code, why, settings in (
+        ("/fresh --domain ok.test --domain bad_host", 2, "invalid host name", {}),
+        ("/fresh --domain taken.test", 1, "already leads to /there/", {}),
+        ("/Not_Valid --domain ok.test", 2, "invalid bucket name", {}),
+        ("/fresh --domain ok.test", 6, "requires the admin role", {"DWS_KEYS": "", "DWS_KEY": key}),
+        ("/there --domain ok.test", 6, "requires the admin role", {"DWS_KEYS": "", "DWS_KEY": key}),
+        (f"/fresh --domain ok.test --gateway {cluster.gateway}", 2, "not possible through a gateway", {}),
+        ("/fresh --domain ok.test --preview-name=", 2, "invalid preview name", {}),
+        (f"/fresh --domain ok.test -m {'x' * 1001}", 2, "message is too long", {}),
+    ):
+        assert why in run(f"deploy site --to {line}", code=code, **settings).stderr
+    with pytest.raises(dws.BadRequest, match="keep"):
+        dws.Site(client, "/fresh").deploy("site", keep=0)
+    assert (list(client.list()), client.audit_log()) == before
+
+
+def test_changes_record_their_message_key_and_audit_entry(
+    run: Run, cluster: RealCluster, client: dws.Client
+) -> None:
+    since, ci, site = time.time(), job(cluster, client, "audited"), dws.Site(client, "/audited")
+    run("deploy --to /audited", str(build("one", {"a": b"1"})), "-m", "First \x1b[31m\n\nDetails", **ci)
+    assert "message was not stored" in run("deploy one --to /audited -m again", **ci).stderr
+    site.release(site.deploy(build("two", {"a": b"2"}), preview=True).release.number)
+    run("rollback /audited", **ci)
+    site.deploy("two", preview="x")
+    run("releases /audited --remove-preview x", **ci)
+    assert "audited  First \\x1b[31m..." in run("releases /audited").stdout
+    first, second = site.releases()
+    assert (first.key_name, first.message, second.key_name) == ("audited", "First \x1b[31m\n\nDetails", "")
+    entries = [(it.action, it.by) for it in client.audit_log(since) if it.target == "/audited/"]
+    key, user = "access key audited", second.by
+    assert entries == [
+        ("deploy", key), ("deploy", user), ("release", user), ("rollback", key), ("deploy", user),
+        ("preview rm", key),
+    ]  # fmt: skip
+
+
+def test_a_deploy_succeeds_if_an_old_node_refuses_the_audit_entry(
+    client: dws.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*arguments: object, **options: object) -> None:
+        raise dws.Refused("first upgrade web-1")
+
+    monkeypatch.setattr(store, "put_audited", refuse)
+    site = dws.Site(client, "/mixed")
+    site.deploy(build("site", {"a": b"1"}))
+    assert [it.state for it in site.releases()] == ["shown"]
+
+
+def test_an_old_gateway_refuses_a_message() -> None:
+    steps = store.Look | store.TakeTurn | store.Store | store.PublishRelease | store.Sweep | store.EndTurn
+    seen = []
+
+    class OldGateway(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            request = self.rfile.read(int(self.headers["content-length"]))
+            try:
+                seen.append(msgspec.msgpack.decode(request, type=steps))
+                status, body = 200, msgspec.msgpack.encode({})
+            except msgspec.DecodeError as error:
+                status, body = 400, f"{error}\n".encode()
+            self.send_response(status)
+            self.send_header("dws-error", "bad-request")
+            self.end_headers()
+            self.wfile.write(body)
+
+    with HTTPServer(("127.0.0.1", 0), OldGateway) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            site = dws.Site.via_gateway(f"http://127.0.0.1:{server.server_port}", "/a")
+            with pytest.raises(dws.Refused, match="is too old"):
+                site.deploy(build("site", {"a": b"1"}), message="hello")
+        finally:
+            server.shutdown()
+    assert [type(each) for each in seen[-2:]] == [store.Sweep, store.EndTurn]
+
+
+def test_the_files_of_a_release_are_listed_and_downloaded(run: Run, client: dws.Client) -> None:
+    files = {"a b/ü.txt": b"1", "empty": b"", "large": LARGE, "same": b"1"}
+    client.put({"/files/old": b"old"})
+    run("deploy --to /files", str(build("site", files)))
+    listed = json.loads(run("releases /files --files --json").stdout)
+    assert {it["path"][1:]: it["bytes"] for it in listed} == {path: len(it) for path, it in files.items()}
+    run("releases /files --download copy")
+    assert {path: Path("copy", path).read_bytes() for path in files} == files
+    assert "not an empty directory" in run("releases /files 1 --download copy", code=2).stderr
+    run("releases /files 1 --download first")
+    assert Path("first/old").read_bytes() == b"old"
+    assert "no preview named 'x'" in run("releases /files x --files", code=1).stderr
+
+
+def test_a_named_preview_on_the_domain_of_a_private_bucket(run: Run, get: Get, client: dws.Client) -> None:
+    site = dws.Site(client, "/branch")
+    site.deploy(build("site", {"index.html": b"live"}), domains=["branch.test"])
+    blobs = list(client.list(blob_name("/branch", b"")))
+
+    def deploy(text: bytes) -> str:
+        build("site", {"docs/index.html": text})
+        return json.loads(run("deploy site --to /branch --preview-name feature/x --json").stdout)["preview"]
+
+    url = deploy(b"one")
+    assert (urlsplit(url).hostname, urlsplit(url).path[:15]) == ("branch.test", "/_dws-releases/")
+    assert [get(url + link).headers["location"] for link in ("", "/docs/?a=1", "/docs/?b", "//x.test")] == [
+        "/", "/docs/?a=1", "/docs/?b", "/x.test",
+    ]  # fmt: skip
+    cookie = get(url).cookie
+    assert get("http://branch.test/docs/", cookie=cookie).body == b"one"
+    assert deploy(b"two") == url
+    assert get("http://branch.test/docs/", cookie=cookie).body == b"two"
+    assert [it.path for it in site.files("feature/x")] == ["/docs/index.html", "/index.html"]
+    assert site.remove_preview("feature/x") == 3
+    assert (get(url).status, get("http://branch.test/docs/", cookie=cookie).status) == (404, 404)
+    assert list(client.list(blob_name("/branch", b""))) == blobs
+
+
+@pytest.mark.parametrize("name", ["direct", "http"])
+@pytest.mark.parametrize("size_bytes", [200_000, 2_000_000])
+def test_a_deploy_over_the_quota_leaves_space_for_a_smaller_one(
+    run: Run, cluster: RealCluster, client: dws.Client, name: str, size_bytes: int
+) -> None:
+    bucket = f"{name}-{size_bytes}"
+    client.create_bucket(bucket, quota_bytes=3 * size_bytes)
+    settings = job(cluster, client, bucket) if name == "http" else {}
+    build("big", {str(it): bytes([it]) * size_bytes for it in range(5)})
+    build("small", {"a": b"a" * 2 * size_bytes})
+    assert "quota exceeded" in run(f"deploy big --to /{bucket}", code=1, **settings).stderr
+    assert client.bucket(bucket).size_bytes == 0
+    link = ClientLink(client, f"/{bucket}")
+    assert link.take(store.TakeTurn("0" * 32, "bob")).other == ""
+    link.take(store.EndTurn("0" * 32))
+    run(f"deploy small --to /{bucket}", **settings)
+
+
+def test_a_full_bucket_answers_507_and_can_be_rolled_back(
+    get: Get, cluster: RealCluster, client: dws.Client
+) -> None:
+    site = dws.Site(client, "/full")
+    for data in (b"1", b"2"):
+        site.deploy(build("site", {"a": data}))
+    client.set_bucket("full", quota_bytes=1)
+    token, step = job(cluster, client, "full")["DWS_TOKEN"], msgspec.msgpack.encode(store.Store([b"3"]))
+    answer = get(f"{cluster.gateway}{DEPLOY}/full/", "POST", step, authorization=f"Bearer {token}")
+    assert (answer.status, b"may hold 1 bytes" in answer.body) == (507, True)
+    assert site.rollback().shown == 1
+
+
+def test_a_deploy_that_loses_the_front_page_warns(run: Run, cluster: RealCluster, client: dws.Client) -> None:
+    build("site", {"public/index.html": b""})
+    ci = job(cluster, client, "wrong")
+    assert not run("deploy site/public --to /wrong", **ci).stderr
+    assert "release 2 has no index.html" in run("deploy site --to /wrong", **ci).stderr
+    assert not run("deploy site --to /wrong", **ci).stderr
+
+
+def test_the_release_cookie_is_set_only_where_it_matters(get: Get, client: dws.Client) -> None:
+    def headers(**fields: str) -> tuple[str | None, str | None]:
+        answer = get("http://cookie.test/", accept="text/html", **fields)
+        return answer.headers["set-cookie"], answer.headers["vary"]
+
+    site = dws.Site(client, "/cookie")
+    site.deploy(build("site", {"index.html": b"1"}), domains=["cookie.test"], keep=1, grace_s=0)
+    assert headers() == (None, None)
+    site.deploy("site", grace_s=600)
+    cookie, vary = headers()
+    assert (cookie.startswith("dws-release-"), "Secure" in cookie, vary) == (True, False, "cookie")
+    site.deploy(build("site", {"_headers": b"/*\n  ! Set-Cookie\n"}))
+    assert headers() == (None, None)
+    assert "Max-Age=0" in headers(cookie=cookie.partition(";")[0])[0]
+    preview = site.deploy(build("site", {"index.html": b"2"}), preview=True).release.preview_path
+    assert headers() == (None, "cookie")
+    assert get("http://cookie.test/", cookie=get(f"http://cookie.test{preview}").cookie).body == b"2"
+
+
+def test_a_trailing_slash_leads_to_the_html_page(get: Get, client: dws.Client) -> None:
+    files = {"about.html": b"about", "both.html": b"", "both/index.html": b"folder", "secret.html": b""}
+    files["_headers"] = b"/secret.html\n  Basic-Auth: a:b\n"
+    dws.Site(client, "/slash").deploy(build("site", files), domains=["slash.test"])
+    assert get("http://slash.test/about/?a=1").headers["location"] == "/about?a=1"
+    paths = ("about", "about/", "both/", "secret/", "none/")
+    assert [get(f"http://slash.test/{path}").status for path in paths] == [200, 302, 200, 401, 404]
+
+
+def test_an_image_without_a_suffix_gets_its_type(get: Get, client: dws.Client) -> None:
+    files = {"logo": PNG, "photo": PNG + LARGE, "logo.unknown": PNG, "page": b"<html>", "icon": b"<svg>"}
+    client.put({f"/put-images/{path}": data for path, data in files.items()})
+    client.add_domain("put-images.test", to="/put-images")
+    dws.Site(client, "/images").deploy(build("site", files), domains=["images.test"])
+    for host in ("images.test", "put-images.test"):
+        for method in ("HEAD", "GET"):
+            types = [get(f"http://{host}/{path}", method).headers["content-type"] for path in files]
+            assert types == ["image/png"] * 2 + ["application/octet-stream"] * 3
+
+
+def test_host_rules_apply_among_the_domains_of_a_site(run: Run, get: Get) -> None:
+    rules = b"https://www.apex.test/* https://apex.test/:splat 301!\n"
+    rules += b"http://www.apex.test/* http://apex.test/:splat 301!\n"
+    build("site", {"index.html": b"", "_redirects": rules})
+    assert "rules for www.apex.test" in run("deploy site --to /apex --domain apex.test").stderr
+    assert not run("deploy site --to /apex --domain www.apex.test").stderr
+    answer = get("http://www.apex.test/x")
+    assert (answer.status, answer.headers["location"]) == (301, "http://apex.test/x")
+    assert get("http://apex.test/").status == 200
