@@ -31,8 +31,8 @@ PREVIEW: Final = f"{RELEASES_FOLDER}preview/"
 LOCKS: Final = (f"{RELEASES_FOLDER}turn", f"{RELEASES_FOLDER}next", f"{RELEASES_FOLDER}fence")
 #: The URL prefix at which gateways accept deploys. The site's path follows it.
 DEPLOY: Final = "/_dws/deploy"
-#: The file names that serve a folder's URL, in order of preference.
-INDEXES: Final = ("index.html", "index.htm")
+#: The file names that serve a site's own URL, in order of preference.
+FRONT_PAGES: Final = ("index.html", "index.htm")
 
 FILES_MAX: Final = 250_000
 #: The maximum size of a manifest, and of each of its parts.

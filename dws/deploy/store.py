@@ -273,7 +273,7 @@ class ReleaseStore:
 
     async def _has_front_page(self, release: Release | None) -> bool:
         """Return True if a release has an index page at its root. None stands for the ordinary pages."""
-        paths = [f"/{name}" for name in releases.INDEXES]
+        paths = [f"/{name}" for name in releases.FRONT_PAGES]
         if release is None or not release.manifest:
             return any(await self._client.stat([self._site + path for path in paths]))
         try:

@@ -4,9 +4,10 @@ from typing import Final, NamedTuple
 
 from dws.limits import NAME_MAX_BYTES
 from dws.names import RESERVED_PREFIX, parse_version, site_name_error
-from dws.releases import INDEXES as INDEXES
-from dws.releases import state_name
+from dws.releases import FRONT_PAGES, state_name
 
+#: Every folder is served by the same file names as a site's front page.
+INDEXES: Final = FRONT_PAGES
 INDEX: Final = INDEXES[0]
 HEADERS: Final = "_headers"
 #: The name suffix of the page that records a site's active release.
