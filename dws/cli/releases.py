@@ -95,7 +95,10 @@ def deploy(
                 preview=preview if preview_name is None else preview_name,
             )  # fmt: skip
         serving = _domains_after_deploy(site)
-    _report(session, prefix, result, SiteUrls(session, prefix, serving))
+    urls = SiteUrls(session, prefix, serving)
+    _report(session, prefix, result, urls)
+    if urls.is_port_guessed:
+        output.say("if the gateway has another scheme or port, set DWS_PUBLIC_URL to its URL")
     _report_side_effects(result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")

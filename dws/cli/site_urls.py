@@ -18,6 +18,11 @@ class SiteUrls:
         self.gateway = session.gateway or str(next(iter(self._settings.get("serve.public_url")), ""))
         """The gateway's URL from --gateway or the settings, or "" if there is none."""
 
+    @property
+    def is_port_guessed(self) -> bool:
+        """True if the URLs on domains have the default port only because no setting names the gateway's."""
+        return bool(self._domains) and not (self.gateway or self._settings.get("serve.port"))
+
     def live(self) -> list[str]:
         """Return the URL of the site's front page on each of its domains, except for wildcards."""
         return [self._on(domain, f"{quote(self._site)}/") for domain in self._domains]

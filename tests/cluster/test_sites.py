@@ -106,6 +106,7 @@ def test_one_command_publishes_a_private_bucket_on_its_domains(
     later = run("deploy site --to /shop --json", **job(cluster, client, "shop"))
     assert json.loads(later.stdout)["urls"] == urls
     assert "\nhttps://shop.test/\n" in run("deploy site --to /shop", DWS_PUBLIC_URL="https://gw.test").stdout
+    assert "set DWS_PUBLIC_URL" in run("deploy site --to /shop", DWS_PUBLIC_URL="").stderr
 
 
 def test_an_existing_folder_keeps_its_visibility(client: dws.Client) -> None:
