@@ -17,18 +17,24 @@ from dws.httpd.log_file import LogFile
 from dws.httpd.request_fields import HeaderFields
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.runtime.processes import AccessLogSettings
+from dws.tenancy.records import TOKEN_PREFIX
 
 #: Three fields of this size keep a line below 4 KiB, the limit of goaccess and of an atomic pipe write.
 _FIELD_MAX_CHARS: Final = 1200
 _METHOD_MAX_CHARS: Final = 20
+_SITE_MAX_CHARS: Final = 200
 #: Cache size for each kind of formatted field. Clients send the same values repeatedly.
 _CACHE_SIZE: Final = 512
 
 _UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
 _PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
 _SECRET_NAME: Final = re.compile(r"token|secret|passw|signature|credential|key$|^(auth|code|pwd|sig)$", re.I)
-#: Matches a JSON Web Token, as issued by `dws token`, or the user name and password in a URL.
-_CREDENTIALS: Final = re.compile(r"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)[^/?@ ]+(?=@)")
+_KEY_TOKEN: Final = TOKEN_PREFIX.removesuffix(":")
+#: Matches a JSON Web Token, as issued by `dws token`, the user name and password in a URL, or the token of an
+#: access key. That one ends only at a space, because an imported secret may contain any other character.
+_CREDENTIALS: Final = re.compile(
+    rf"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)(?!{_KEY_TOKEN}:)[^/?@ ]+(?=@)|{_KEY_TOKEN}(?::|%(?:25)*3[Aa])[^ ]*"
+)
 _REDACTED: Final = "REDACTED"
 
 
@@ -37,15 +43,20 @@ class LoggedRequest(Protocol):
     path: str
     query_string: str
     http_version: str
+    site: str
 
     @property
     def headers(self) -> HeaderFields: ...
 
 
 class AccessLog:
-    """A formatter of access log entries. It trusts X-Forwarded-For only from the `proxies` networks."""
+    """A formatter of access log entries. It trusts X-Forwarded-For only from the `proxies` networks.
 
-    def __init__(self, file: LogFile, proxies: Sequence[str] = ()) -> None:
+    With `has_site`, each entry ends with one more field: the request's site.
+    """
+
+    def __init__(self, file: LogFile, proxies: Sequence[str] = (), has_site: bool = False) -> None:
+        self._has_site = has_site
         self._append = file.append
         self._visitor = TrustedProxies(proxies).visitor
         self._second = 0.0
@@ -60,10 +71,11 @@ class AccessLog:
         path, query = request.path[:_FIELD_MAX_CHARS], request.query_string[:_FIELD_MAX_CHARS]
         referer = fields.get("referer", "")[:_FIELD_MAX_CHARS]
         agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
+        site = _format_site(request.site) if self._has_site else ""
         self._append(
             f"{self._visitor(peer, fields)}{self._time}"
             f"{_format_request(request.method, path, query, request.http_version, status, size_bytes)}"
-            f"{_format_client(referer, agent)}"
+            f"{_format_client(referer, agent)}{site}\n"
         )
 
 
@@ -74,7 +86,7 @@ def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
         yield None
         return
     with LogFile(settings.path) as file:
-        yield AccessLog(file, settings.proxies)
+        yield AccessLog(file, settings.proxies, settings.has_site)
 
 
 def time_field(now: float) -> str:
@@ -94,7 +106,12 @@ def _format_request(
 
 @lru_cache(_CACHE_SIZE)
 def _format_client(referer: str, agent: str) -> str:
-    return f' "{_format_field(referer)}" "{_format_field(agent)}"\n'
+    return f' "{_format_field(referer)}" "{_format_field(agent)}"'
+
+
+@lru_cache(_CACHE_SIZE)
+def _format_site(site: str) -> str:
+    return f' "{url_path(site)[:_SITE_MAX_CHARS] if site else "-"}"'
 
 
 @lru_cache(_CACHE_SIZE)
@@ -106,7 +123,7 @@ def _sanitize(text: str) -> str:
     text = text[:_FIELD_MAX_CHARS]
     if "=" in text:
         text = _PARAMETER.sub(_without_secret, text)
-    if "eyJ" in text or "@" in text:
+    if "eyJ" in text or "@" in text or _KEY_TOKEN in text:
         text = _CREDENTIALS.sub(_REDACTED, text)
     # A truncated escape sequence at the end would swallow the closing quotation mark.
     return _UNSAFE.sub(_escaped, text)[:_FIELD_MAX_CHARS].rstrip("\\")

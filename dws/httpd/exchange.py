@@ -65,6 +65,7 @@ class Exchange(Struct, eq=False):
         known: The headers that serving a static file depends on. `headers` has all of them.
         keep_alive: True if the connection can be reused for another request.
         refusal: The error to respond with, if the request could not be parsed.
+        site: The prefix of the site that the request belongs to, for the access log. The application sets it.
     """
 
     connection: Channel
@@ -81,6 +82,7 @@ class Exchange(Struct, eq=False):
     is_answered: bool = False
     stream: "Stream | None" = None
     unread: bytes | bytearray = b""
+    site: str = ""
     _headers: HeaderFields | None = None
     _is_broken: bool = False
     _arrived: asyncio.Event | None = None

@@ -18,6 +18,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 import dws
+from dws.errors import ConfigError
 from dws.runtime.endpoints import withdraw
 
 # The size at which a log is rotated, and the number of old logs that are kept.
@@ -55,10 +56,15 @@ STANDARD_OUTPUT: Final = "-"
 
 class AccessLogSettings(Struct, frozen=True):
     """The access log settings of a node that serves HTTP. `path` is a file, STANDARD_OUTPUT, or "" for no
-    log. `proxies` lists the trusted proxy networks."""
+    log. `proxies` lists the trusted proxy networks. With `has_site`, each line ends with the site."""
 
     path: str = ""
     proxies: tuple[str, ...] = ()
+    has_site: bool = False
+
+    def __post_init__(self) -> None:
+        if self.has_site and not self.path:
+            raise ConfigError("--access-log-site requires an access log; add --access-log FILE")
 
 
 def tls_flags(cert: Path | None, key: Path | None) -> list[str]:

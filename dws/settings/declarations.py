@@ -112,6 +112,8 @@ DECLARATIONS: Final = (
     Setting("serve.access_log", "DWS_ACCESS_LOG", "--access-log FILE", os.path.expanduser, "",
         "Log each HTTP request to this file, in the combined format. Use - for standard output.",
         (*_HTTP, CLUSTER)),
+    Setting("serve.access_log_site", "DWS_ACCESS_LOG_SITE", "--access-log-site", parsers.parse_bool, False,
+        "End each line of the access log with the request's site, such as /shop/.", (*_HTTP, CLUSTER)),
     Setting("serve.trust_proxy", "DWS_TRUST_PROXY", "--trust-proxy ADDRESS...", parsers.parse_proxies, (),
         "Trust X-Forwarded-For from this address or network, such as 10.0.0.0/8, for the access log and for"
         " apps.", (*_HTTP, CLUSTER)),

@@ -108,6 +108,9 @@ def check(options: ClusterOptions) -> None:
         raise ConfigError(f"--site: {options.site} is not a directory")
     if options.record is not None and options.record.exists() and not options.record.is_dir():
         raise ConfigError(f"--record: {options.record} is not a directory")
+    if options.node_settings.get("access_log_site"):
+        # Raise the nodes' error before any of them starts.
+        AccessLogSettings(str(options.node_settings.get("access_log", options.access_log.path)), (), True)
 
 
 def check_announced(host: str) -> None:
@@ -204,6 +207,7 @@ def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]
     values = {setting.field: getattr(options, setting.field, None) for setting in declared_for(CLUSTER)}
     log, places = options.access_log, options.places
     values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}
+    values["access_log_site"] = log.has_site
     values |= options.node_settings
     values["place"] = places[(number - 1) % len(places)] if places else None
     return flags_for(role, values) + config_flags(options.config)

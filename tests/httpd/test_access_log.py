@@ -10,14 +10,18 @@ from dws.errors import ConfigError
 from dws.httpd.access_log import AccessLog, time_field
 from dws.httpd.log_file import WAITING_MAX, LogFile
 from dws.httpd.request_fields import HeaderFields
+from dws.runtime.processes import AccessLogSettings
 from dws.settings.parsers import parse_proxies
 
 
-def line_of(fields: dict[str, str], proxies: str = "", client: str = "10.0.0.1", **request: str) -> str:
+def line_of(
+    fields: dict[str, str], proxies: str = "", client: str = "10.0.0.1", has_site: bool = False,
+    **request: str,
+) -> str:  # fmt: skip
     usual = {"method": "GET", "path": "/", "query_string": "", "http_version": "1.1"}
     lines: Any = []
     scope = SimpleNamespace(**usual | request, headers=HeaderFields(fields))
-    AccessLog(lines, parse_proxies(proxies)).record(scope, client, 200, 3)
+    AccessLog(lines, parse_proxies(proxies), has_site).record(scope, client, 200, 3)
     return str(lines[0])
 
 
@@ -32,6 +36,11 @@ def test_the_time_is_as_apache_writes_it() -> None:
         ({"path": '/ä "\n?'}, "/%C3%A4%20%22%0A%3F HTTP"),
         ({"query_string": "a=1&Access_T%6Fken=x&api_key=y"}, "?a=1&Access_T%6Fken=REDACTED&api_key=REDACTED"),
         ({"query_string": "t=eyJhbG.eyJpc3.c2ln&author=ann"}, "?t=REDACTED&author=ann "),
+        ({"query_string": "a=1&t=dwskey:id:se/c&r@et"}, "?a=1&t=REDACTED HTTP"),
+        ({"query_string": "t=dwskey%3Aid%3Asecret"}, "?t=REDACTED HTTP"),
+        ({"query_string": "next=%2F%3Ft%3Ddwskey%253aid%253asecret"}, "%3DREDACTED HTTP"),
+        ({"path": "/a/dwskey:id:secret"}, "/a/REDACTED HTTP"),
+        ({"path": "/dwskeys.html"}, "/dwskeys.html HTTP"),
     ],
 )
 def test_the_request(asked: dict[str, Any], told: str) -> None:
@@ -43,11 +52,26 @@ def test_header_fields_stay_text_and_lose_credentials() -> None:
     assert line.endswith(' "https://REDACTED@a.test/?token=REDACTED" "\\xC3\\xA4\\x22\\x1B\\x5C"\n')
 
 
+def test_header_fields_lose_the_tokens_of_access_keys() -> None:
+    line = line_of({"referer": "https://dwskey:id:sec@ret@a.test/", "user-agent": "a dwskey:id:secret b"})
+    assert line.endswith(' "https://REDACTED" "a REDACTED b"\n')
+
+
+@pytest.mark.parametrize(
+    ("has_site", "site", "end"),
+    [(False, "/a/", ""), (True, "/a/", ' "/a/"'), (True, "", ' "-"'), (True, '/ä"/', ' "/%C3%A4%22/"')],
+)
+def test_the_site_is_the_last_field_on_request(has_site: bool, site: str, end: str) -> None:
+    assert line_of({}, has_site=has_site, site=site).endswith(f' 200 3 "-" "-"{end}\n')
+
+
 def test_the_longest_line_fits_a_pipe() -> None:
     long = "abc" + '"' * 9_000
     line = line_of({"referer": long, "user-agent": long}, path=long, method="M" * 9_000)
     assert len(line) < 4096
     assert (line.count('"'), line.count('\\"')) == (6, 0)
+    fields = {"referer": long, "user-agent": long}
+    assert len(line_of(fields, has_site=True, path=long, method="M" * 9_000, site=long)) < 4096
 
 
 @pytest.mark.parametrize(
@@ -67,6 +91,8 @@ def test_the_visitor(proxies: str, client: str, forwarded: str, visitor: str) ->
 
 
 def test_bad_settings_name_their_cause(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="--access-log-site requires an access log"):
+        AccessLogSettings(has_site=True)
     with pytest.raises(ValueError, match="'nginx' is not an address or network"):
         parse_proxies("nginx")
     with pytest.raises(ConfigError, match=r"cannot write the access log .*: Is a directory"):

@@ -18,18 +18,19 @@ from dws.settings.declarations import CLUSTER, declared_for
 from dws.supervisor.options import ClusterOptions, node_flags
 from tests.settings_tables import PAGE, filled
 
+ACCESS_LOG = {"trust_proxy", "access_log_site"}
 #: For each role: its settings structures, and the settings that its command handles in another way.
 RECEIVERS = {
     "balancer": ([BalancerSettings], {"record_max"}),
-    "webserver": ([WebServerSettings, HttpSettings], {"record_max", "http_port", "trust_proxy"}),
-    "gateway": ([GatewaySettings], {"trust_proxy"}),
-    "s3": ([S3GatewaySettings], {"trust_proxy"}),
+    "webserver": ([WebServerSettings, HttpSettings], {"record_max", "http_port", *ACCESS_LOG}),
+    "gateway": ([GatewaySettings], ACCESS_LOG),
+    "s3": ([S3GatewaySettings], ACCESS_LOG),
     "app": ([AppNodeSettings], {"data"}),
 }
 SHARED = {
     "log_level": "debug", "mode": "proxy", "max_stale_s": 1.5, "listings": True, "access_log": "-",
     "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"),
-    "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"),
+    "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"), "access_log_site": True,
     "public_urls": ("https://a.test", "https://b.test"), "s3_hosts": ("s3.a.test", "s3.b.test"),
     "sites": {"a.test": "/a,b", "b.test": ""}, "cache_bytes": 2**30,
 }  # fmt: skip
