@@ -1092,6 +1092,12 @@ class NodeStats(_Message, tag="node-stats"):
     top: Annotated[int, Meta(ge=0, le=1000)]
 
 
+#: The most sites whose traffic a node counts. With the longest names, they still fit in one frame.
+SITES_MAX: Final = 5_000
+#: The traffic of sites, as (prefix with a trailing slash, requests, body bytes).
+SiteTraffic = Annotated[list[tuple[Name, Count, Count]], Meta(max_length=SITES_MAX)]
+
+
 class NodeStatsAre(_Message, tag="node-stats-are"):
     name: Text
     period_s: float
@@ -1101,6 +1107,8 @@ class NodeStatsAre(_Message, tag="node-stats-are"):
     hot_last: list[tuple[Name, Count, Count]]
     response: Histogram = []
     demand: Demand = []  # covers the last `period_s` seconds
+    # Totals since the web server started. Sent only if `top` is 0, so that the balancer's polls stay small.
+    sites: SiteTraffic | None = None
 
 
 class Visits(_Message, tag="visits"):
@@ -1119,6 +1127,7 @@ class Visits(_Message, tag="visits"):
     # The sum of the response times that the `response` histogram counts.
     response_s: Annotated[float, Meta(ge=0)] = 0.0
     demand: Demand = []  # visits served without involving the web server, which has not counted them
+    sites: SiteTraffic = []  # unlike the other fields, it includes pages that were fetched from a web server
 
 
 class Counted(_Message, tag="counted"):

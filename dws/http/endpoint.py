@@ -93,6 +93,7 @@ class Endpoint(Application):
 
     def visited(self, target: PageTarget) -> None:
         tally, name = self._reporter.tally, target.counted_name
+        tally.visit_site(target.site, target.visits, target.sent_bytes)
         if name == target.page.name:
             tally.visit(name, target.visits, target.sent_bytes, target.demand)
         else:
@@ -102,6 +103,9 @@ class Endpoint(Application):
 
     def fetched(self, began: float) -> None:
         """Do nothing for a page fetched from another server, because that server has counted the request."""
+
+    def relayed(self, target: PageTarget, size_bytes: int) -> None:
+        self._reporter.tally.visit_site(target.site, 1, size_bytes)
 
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
         """Do nothing: a web server never redirects to another server."""

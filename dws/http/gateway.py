@@ -30,7 +30,7 @@ from dws.http.auth.csrf import own_hosts
 from dws.http.content.builtin_pages import JSON_HEADERS
 from dws.http.content.urls import INDEX, WHY, name_error_status, page_name_error
 from dws.http.monitoring.choices import BY_BALANCER, FROM_CACHE, ROTATED, ChoiceSampler
-from dws.http.monitoring.counters import ROW_BYTES, GatewayStats
+from dws.http.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
 from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.monitoring.usage_reports import VisitReporter
 from dws.http.static.pipeline import Pipeline
@@ -46,6 +46,7 @@ from dws.messages import Because, Ping, Why, to_plain
 from dws.names import format_version
 from dws.runtime.endpoints import advertised, announce, withdraw
 from dws.runtime.processes import AccessLogSettings
+from dws.tenancy.config import ClusterConfig
 
 _log = logging.getLogger(__name__)
 
@@ -90,9 +91,13 @@ class Gateway(Application):
         self._choices = ChoiceSampler(self.calls.directory)
         self._monitoring = MonitoringRoutes(
             self.calls, self.balancer, self.name, self.pipeline.resolver.is_private, self._redirects,
-            self._choices.recent,
+            self._choices.recent, self._known_config,
         )  # fmt: skip
         self._check_balancer()
+
+    def _known_config(self) -> ClusterConfig | None:
+        watch = self.pipeline.watch
+        return watch.config if watch.generation else None
 
     def _check_balancer(self) -> None:
         """Warn at startup if the balancer is unreachable. Later, failing requests log their own warnings."""
@@ -190,14 +195,24 @@ class Gateway(Application):
         holders = target.page.holders
         if (now := monotonic()) >= self._choices.due and not target.is_private:
             self._choices.note(target.name, target.page.version, holders, FROM_CACHE, now)
-        reporter = self._reporters.get(holders[0])
+        if tally := self._tally_for(holders[0]):
+            # It does not count for hot-page detection, because extra replicas would not reduce server load.
+            tally.visit(target.counted_name, target.visits, target.sent_bytes)
+            tally.visit_site(target.site, target.visits, target.sent_bytes)
+
+    def relayed(self, target: PageTarget, size_bytes: int) -> None:
+        if target.site and (tally := self._tally_for(target.page.holders[0])):
+            tally.visit_site(target.site, 1, size_bytes)
+
+    def _tally_for(self, server: int) -> VisitCounter | None:
+        """Return the counters that are reported to a web server, or None if its address is unknown."""
+        reporter = self._reporters.get(server)
         if reporter is None:
-            known = self.calls.directory.servers.get(holders[0])
+            known = self.calls.directory.servers.get(server)
             if known is None:
-                return
-            reporter = self._reporters[holders[0]] = VisitReporter(self.calls, known.endpoint)
-        # It does not count for hot-page detection, because extra replicas would not reduce server load.
-        reporter.tally.visit(target.counted_name, target.visits, target.sent_bytes)
+                return None
+            reporter = self._reporters[server] = VisitReporter(self.calls, known.endpoint)
+        return reporter.tally
 
     def fetched(self, began: float) -> None:
         self.observe(monotonic() - began)

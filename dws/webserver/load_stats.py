@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from dws.limits import RESPONSE_BOUNDS_S
-from dws.messages import Visits
+from dws.messages import SITES_MAX, Visits
 
 #: The maximum number of pages tracked per period. Visits to further pages count only in the totals.
 _PAGES_MAX: Final = 200_000
@@ -34,6 +34,8 @@ class LoadStats:
         self.response = [0] * (len(RESPONSE_BOUNDS_S) + 1)
         self.response_s = 0.0
         """The sum of all response times."""
+        self._sites: OrderedDict[str, tuple[int, int]] = OrderedDict()
+        """The requests and bytes of each site since the start, with the most recently visited site last."""
         self._reported: OrderedDict[bytes, int] = OrderedDict()
         self._busy_s = 0.0
         self._busy_pages = 0.0
@@ -86,6 +88,15 @@ class LoadStats:
         for name, times in visits.demand:
             if name in self.pages:
                 self.pages[name][2] += times
+        for site, times, size_bytes in visits.sites:
+            times_before, bytes_before = self._sites.pop(site, (0, 0))
+            self._sites[site] = times_before + times, bytes_before + size_bytes
+            if len(self._sites) > SITES_MAX:
+                self._sites.popitem(last=False)
+
+    def sites(self) -> list[tuple[str, int, int]]:
+        """Return (prefix, requests, bytes) for each site that HTTP processes have reported to this server."""
+        return [(site, times, size_bytes) for site, (times, size_bytes) in self._sites.items()]
 
     def tallies(self) -> tuple[float, ...]:
         """Return the traffic and load counters, so that `--record` can save them for replay."""

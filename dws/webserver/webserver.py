@@ -274,7 +274,10 @@ class WebServer:
         age_s = book.period_s - book.left_s(now)
         hot, hot_last = book.hot(request.top), book.hot(request.top, last=True)
         demand = book.demand(request.top, now)
-        return NodeStatsAre(self.name, book.period_s, age_s, counters, hot, hot_last, book.response, demand)
+        sites = None if request.top else book.sites()
+        return NodeStatsAre(
+            self.name, book.period_s, age_s, counters, hot, hot_last, book.response, demand, sites
+        )
 
     # -- jobs -----------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""HTTP traffic counters: requests per page, for reports to a web server, and gateway response times."""
+"""HTTP traffic counters: requests per page and site, to report to a web server, and response times."""
 
 from bisect import bisect_left
 from collections import deque
@@ -6,7 +6,7 @@ from itertools import islice
 from typing import Final
 
 from dws.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
-from dws.messages import Visits
+from dws.messages import SITES_MAX, Visits
 
 #: The pages counted individually between two reports. Visits to further pages count only in the totals.
 _PAGES_MAX: Final = 50_000
@@ -27,6 +27,7 @@ class VisitCounter:
         self.failed = 0
         self.bytes_sent = 0
         self.pages: dict[str, list[int]] = {}
+        self.sites: dict[str, list[int]] = {}
         self.response = [0] * (len(RESPONSE_BOUNDS_S) + 1)
         self.response_s = 0.0
         self.damaged: dict[tuple[str, int], None] = {}
@@ -37,7 +38,7 @@ class VisitCounter:
 
     @property
     def is_empty(self) -> bool:
-        return not (self.served or self.failed or self.damaged or self._waiting)
+        return not (self.served or self.failed or self.sites or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
         """Count requests for a page and bytes sent. `demand` is how many count towards hot-page replication.
@@ -51,6 +52,15 @@ class VisitCounter:
             counted[2] += demand
         elif len(self.pages) < _PAGES_MAX:
             self.pages[name] = [visits, size_bytes, demand]
+
+    def visit_site(self, site: str, visits: int, size_bytes: int) -> None:
+        """Count requests for a site and bytes sent. `site` is its prefix, or "" for a page of no site."""
+        counted = self.sites.get(site)
+        if counted is not None:
+            counted[0] += visits
+            counted[1] += size_bytes
+        elif site and len(self.sites) < SITES_MAX:
+            self.sites[site] = [visits, size_bytes]
 
     def took(self, seconds: float) -> None:
         self.response[bisect_left(RESPONSE_BOUNDS_S, seconds)] += 1
@@ -76,14 +86,15 @@ class VisitCounter:
     def _build_reports(self) -> None:
         """Move the request counters into queued reports of limited size, and restart counting from zero."""
         pages = iter(self.pages.items())
+        sites = ((site, visits, size) for site, (visits, size) in self.sites.items())
         for _ in range(_WAITING_MAX):
-            part = list(islice(pages, VISITS_MAX_PAGES))
-            if self._waiting and not part:
+            part, some_sites = list(islice(pages, VISITS_MAX_PAGES)), list(islice(sites, VISITS_MAX_PAGES))
+            if self._waiting and not (part or some_sites):
                 break
             self._number += 1
             visited = [(name, visits, size) for name, (visits, size, _) in part]
             demand = [(name, times) for name, (_, _, times) in part if times]
-            report = Visits(self._endpoint, self._number, 0, 0, 0, visited, demand=demand)
+            report = Visits(self._endpoint, self._number, 0, 0, 0, visited, demand=demand, sites=some_sites)
             # Only the first report carries the totals for all pages.
             if not self._waiting:
                 report.served, report.failed, report.bytes_sent = self.served, self.failed, self.bytes_sent
@@ -92,6 +103,7 @@ class VisitCounter:
             self._waiting.append(report)
         self.served = self.failed = self.bytes_sent = 0
         self.pages = {}
+        self.sites = {}
         self.damaged = {}
         self.response = [0] * len(self.response)
         self.response_s = 0.0

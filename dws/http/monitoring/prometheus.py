@@ -21,6 +21,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from dws.http.monitoring.buckets import BucketSize
 from dws.limits import RESPONSE_BOUNDS_S
 from dws.messages import (
     ALIVE,
@@ -113,10 +114,11 @@ def exposition(
     gateway: str,
     redirects: "GatewayStats",
     certificate_end_s: float | None = None,
+    buckets: Sequence[BucketSize] = (),
 ) -> bytes:
     """Render all metrics as Prometheus text. `status` is None if the balancer did not reply."""
     registry = CollectorRegistry()
-    registry.register(_Families(status, stats, gateway, redirects, certificate_end_s))
+    registry.register(_Families(status, stats, gateway, redirects, certificate_end_s, buckets))
     registry.register(ProcessCollector(registry=None) if redirects.workers == 1 else _AllWorkers())
     text: bytes = generate_latest(registry)
     return text
@@ -158,7 +160,9 @@ class _Families(Collector):
         gateway: str,
         redirects: "GatewayStats",
         certificate_end_s: float | None,
+        buckets: Sequence[BucketSize],
     ) -> None:
+        self._buckets = buckets
         self._status = status
         self._stats = stats
         self._gateway = gateway
@@ -179,6 +183,8 @@ class _Families(Collector):
             yield _pair_metric(self._status.pairs)
             if self._status.apps:
                 yield from _app_metrics(self._status.apps)
+        yield from _site_metrics(self._stats)
+        yield from _bucket_metrics(self._buckets)
         yield from _node_metrics(self._stats)
         yield self._certificate_metric()
 
@@ -323,6 +329,30 @@ def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
             for names, each in processes.items():
                 family.add_metric(names, getattr(each, field))
             yield family
+
+
+def _site_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
+    """Yield each site's traffic per web server. A sum would decrease when one restarts, breaking counters."""
+    labels = ["site", "server"]
+    text = "HTTP requests for the site's pages. Each is counted at one web server."
+    requests = CounterMetricFamily("dws_site_requests", text, labels=labels)
+    sent = CounterMetricFamily("dws_site_sent_bytes", "Response body bytes of those requests.", labels=labels)
+    for server, each in zip(_unique(each.name for each in stats), stats, strict=True):
+        for site, count, size_bytes in each.sites or ():
+            requests.add_metric([site, server], count)
+            sent.add_metric([site, server], size_bytes)
+    yield from (requests, sent)
+
+
+def _bucket_metrics(buckets: Sequence[BucketSize]) -> Iterator[Metric]:
+    text = "Bytes that count towards the bucket's quota."
+    sizes = GaugeMetricFamily("dws_bucket_size_bytes", text, labels=["bucket"])
+    quotas = GaugeMetricFamily("dws_bucket_quota_bytes", "The bucket's quota, if any.", labels=["bucket"])
+    for bucket in buckets:
+        sizes.add_metric([bucket.name], bucket.size_bytes)
+        if bucket.quota_bytes:
+            quotas.add_metric([bucket.name], bucket.quota_bytes)
+    yield from (sizes, quotas)
 
 
 def _node_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:

@@ -19,13 +19,25 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import DwsError, Unreachable
+from dws.http.monitoring.buckets import BucketSize, query_bucket_sizes
 from dws.http.monitoring.counters import GatewayStats
 from dws.http.monitoring.dashboard_model import FIELDS, DashboardModel
+from dws.http.sites.attribution import is_published
 from dws.httpd.exchange import Exchange, Stream
 from dws.limits import KIB, MIB
-from dws.messages import ClusterStatus, NodeStats, NodeStatsAre, RecentChoice, ServerStatus, Status, to_plain
+from dws.messages import (
+    ClusterStatus,
+    NodeStats,
+    NodeStatsAre,
+    RecentChoice,
+    ServerStatus,
+    Status,
+    Usage,
+    to_plain,
+)
 from dws.response_times import quantile
 from dws.sdk.transport.asyncio_rpc import LoopCalls
+from dws.tenancy.config import ClusterConfig
 
 PREFIX: Final = "/_dws/"
 _ROUTES: Final = frozenset({"/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events"})
@@ -65,10 +77,14 @@ class StatsSnapshot(Struct):
     at: float
     status: ClusterStatus
     stats: list[NodeStatsAre]
+    buckets: list[BucketSize]
 
 
 class MonitoringRoutes:
-    """The handler of the status, metrics and dashboard URLs. It hides pages and apps that need a token."""
+    """The handler of the status, metrics and dashboard URLs. It hides whatever needs a token.
+
+    `config` returns the cluster's buckets and domains. While it returns None, no site or bucket is named.
+    """
 
     def __init__(
         self,
@@ -78,6 +94,7 @@ class MonitoringRoutes:
         is_private: Callable[[str], bool] = lambda name: False,
         redirects: GatewayStats | None = None,
         own_choices: Callable[[ClusterStatus, float], list[RecentChoice]] = lambda status, now: [],
+        config: Callable[[], ClusterConfig | None] = lambda: None,
     ) -> None:
         self.name = name
         self.redirects = redirects or GatewayStats()
@@ -87,6 +104,7 @@ class MonitoringRoutes:
         self._balancer = balancer
         self._is_private = is_private
         self._own_choices = own_choices
+        self._config = config
         self._page, self._page_headers = _load_page()
         self._subscribers = 0
         self._poller: asyncio.Task[None] | None = None
@@ -140,11 +158,25 @@ class MonitoringRoutes:
         for start in range(0, len(servers), _SERVERS_PER_POLL):
             stats += await self._query_servers(servers[start : start + _SERVERS_PER_POLL], 0)
         balancer = await self._query_node(self._balancer, NodeStats(0))
-        self._snapshot = StatsSnapshot(time.monotonic(), status, stats + ([balancer] if balancer else []))
+        config = self._config()
+        self._hide_private_sites(stats, config)
+        buckets = await query_bucket_sizes(self._ask_balancer, config) if config else []
+        stats += [balancer] if balancer else []
+        self._snapshot = StatsSnapshot(time.monotonic(), status, stats, buckets)
         return self._snapshot
 
+    def _hide_private_sites(self, stats: list[NodeStatsAre], config: ClusterConfig | None) -> None:
+        """Keep only the sites that anyone may read, on a domain or on the gateway's own address."""
+        sites = {site for each in stats for site, _, _ in each.sites or ()}
+        shown = {it for it in sites if config and (is_published(config, it) or not self._is_private(it))}
+        for each in stats:
+            each.sites = each.sites and [traffic for traffic in each.sites if traffic[0] in shown]
+
+    async def _ask_balancer(self, request: Status | Usage) -> object:
+        return await self._calls.ask(self._balancer, request, _QUERY_TIMEOUT_S)
+
     async def _query_status(self) -> ClusterStatus:
-        status = await self._calls.ask(self._balancer, Status(), _QUERY_TIMEOUT_S)
+        status = await self._ask_balancer(Status())
         if not isinstance(status, ClusterStatus):
             raise Unreachable(f"{self._balancer} is not a balancer")
         status.choices = [each for each in status.choices if not self._is_private(each.name)]
@@ -286,7 +318,8 @@ class MonitoringRoutes:
         except DwsError:
             snapshot = None
         status, stats = (snapshot.status, snapshot.stats) if snapshot else (None, [])
-        body = exposition(status, stats, self.name, self.redirects, self.certificate_end_s)
+        buckets = snapshot.buckets if snapshot else []
+        body = exposition(status, stats, self.name, self.redirects, self.certificate_end_s, buckets)
         request.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
 
 

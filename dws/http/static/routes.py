@@ -88,6 +88,7 @@ class PageTarget(Struct, gc=False):
         may_redirect: True if a gateway may send the client to a web server for this page.
         is_exact: True if the URL names one specific version of the page.
         variants: The variants selected so far, by the content encodings that the client accepts.
+        site: The site that its requests count towards. See `Route.site`.
         visits: The requests served since the last report, with their `sent_bytes`. `demand` counts those that
             began at the first byte, so that a download in many ranges counts once for hot-page detection.
     """
@@ -103,6 +104,7 @@ class PageTarget(Struct, gc=False):
     may_redirect: bool = False
     is_exact: bool = False
     variants: dict[tuple[str, ...], Variant] = {}
+    site: str = ""
     visits: int = 0
     sent_bytes: int = 0
     demand: int = 0
@@ -128,6 +130,7 @@ class Route(Struct, gc=False):
         expires_at: The Unix time after which the route is invalid even if no page has changed.
         is_private: True if the response is not meant for everyone: it is protected, or is a preview.
         uses_query: True if a request with another query string may get another route.
+        site: The prefix of the site that the URL belongs to, with a trailing slash, or "" if there is none.
     """
 
     target: Reply | PageTarget | AppRoute | None
@@ -137,6 +140,7 @@ class Route(Struct, gc=False):
     expires_at: float = inf
     is_private: bool = False
     uses_query: bool = False
+    site: str = ""
 
 
 def route_bytes(key: RouteKey, route: Route) -> int:

@@ -2,6 +2,7 @@
 
 from dws.http.monitoring.counters import VisitCounter
 from dws.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
+from dws.messages import SITES_MAX
 from dws.webserver.load_stats import LoadStats
 
 
@@ -46,3 +47,35 @@ def test_what_comes_while_a_report_waits_is_in_the_next() -> None:
     again.visit("/a", 1, 10)
     book.report(again.report())
     assert book.served == 3
+
+
+def deliver_twice(tally: VisitCounter, stats: LoadStats) -> None:
+    while not tally.is_empty:
+        report = tally.report()
+        assert len(report.sites) <= VISITS_MAX_PAGES
+        stats.report(report)
+        stats.report(report)
+        tally.counted(report)
+
+
+def test_site_traffic_is_summed_over_processes_and_a_resent_report_counts_once() -> None:
+    stats = LoadStats(30.0, 0.0)
+    for process in (b"a", b"b"):
+        tally = VisitCounter(process * 16)
+        for site in ("/shop/", "", "/shop/", "/"):
+            tally.visit_site(site, 2, 20)
+        deliver_twice(tally, stats)
+    stats.turn(100.0)
+    assert sorted(stats.sites()) == [("/", 4, 40), ("/shop/", 8, 80)]
+    assert stats.served == 0
+
+
+def test_a_web_server_forgets_the_site_that_was_idle_for_longest() -> None:
+    tally, stats = VisitCounter(b"e" * 16), LoadStats(30.0, 0.0)
+    for sites in (range(SITES_MAX), (0, SITES_MAX)):
+        for number in sites:
+            tally.visit_site(f"/{number}/", 1, 1)
+        deliver_twice(tally, stats)
+    requests = {site: count for site, count, _ in stats.sites()}
+    assert len(requests) == SITES_MAX
+    assert (requests["/0/"], requests.get("/1/"), requests[f"/{SITES_MAX}/"]) == (2, None, 1)

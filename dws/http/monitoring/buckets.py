@@ -1,0 +1,49 @@
+"""The sizes and quotas of buckets, for metrics. Anyone may read those, so no private bucket is named."""
+
+import logging
+from collections.abc import Awaitable, Callable
+
+from msgspec import Struct
+
+from dws.errors import DwsError
+from dws.http.sites.attribution import hosts_by_prefix, is_published
+from dws.limits import LOCATE_MAX_NAMES
+from dws.messages import Usage, UsageIs
+from dws.tenancy.config import ClusterConfig, quota_of, top_folder
+
+_log = logging.getLogger("dws.http.monitoring")
+
+
+class BucketSize(Struct, frozen=True):
+    """The bytes that count towards a bucket's quota, and that quota, which is 0 if there is none."""
+
+    name: str
+    size_bytes: int
+    quota_bytes: int
+
+
+async def query_bucket_sizes(
+    ask_balancer: Callable[[Usage], Awaitable[object]], config: ClusterConfig
+) -> list[BucketSize]:
+    """Return the sizes of the buckets that are public or have a domain.
+
+    The list is empty if the balancer reports no sizes, as while it waits for a newer catalog. Its status must
+    still be shown then.
+    """
+    published = {top_folder(prefix) for prefix in hosts_by_prefix(config) if is_published(config, prefix)}
+    names = [it for it in config.buckets if it in published or not config.needs_token(f"/{it}/")]
+    sizes = []
+    for start in range(0, len(names), LOCATE_MAX_NAMES):
+        some = names[start : start + LOCATE_MAX_NAMES]
+        try:
+            reply = await ask_balancer(Usage(some))
+        except DwsError as error:
+            reply = error
+        if not isinstance(reply, UsageIs):
+            _log.debug("the metrics lack the sizes of buckets: %s", reply)
+            return []
+        sizes += [
+            BucketSize(name, used.size_bytes + used.parts_bytes, quota_of(config.buckets, name))
+            for name, used in zip(some, reply.folders, strict=True)
+        ]
+    return sizes
