@@ -34,6 +34,7 @@ from dws.http.content.conditional import ConditionResult, content_range, evaluat
 from dws.http.content.encodings import accepted_encodings
 from dws.http.content.release_affinity import visitor_of
 from dws.http.content.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.http.sites.attribution import assign_site, site_of_host
 from dws.http.sites.domains import host_of, redirect_domain
 from dws.http.sites.site_files import SiteFiles
 from dws.http.static.bodies import PAGE_MAX, Bodies
@@ -83,6 +84,9 @@ class MetricsRecorder(Protocol):
 
     def fetched(self, began: float) -> None:
         """Count the response time of a page fetched from another server, which counts the request itself."""
+
+    def relayed(self, target: PageTarget, size_bytes: int) -> None:
+        """Count such a fetched page towards its site, which the other server does not know."""
 
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
         """Count a request that was redirected to the first of these web servers."""
@@ -190,6 +194,7 @@ class Pipeline:
                         # Most routes serve every query string, so it becomes part of the key only now.
                         query = request.query_string
                         continue
+                    request.site = route.site
                     # 2. Authorize.
                     self.authorize(request, route, host)
                     target = route.target or root_app
@@ -214,11 +219,12 @@ class Pipeline:
     async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
         """Return the route for a request whose cached route, if there is one, the lease does not cover."""
         if (key.host or not key.path.startswith(VERSIONS)) and (app := self._apps.route(key.root, key.path)):
-            return Route(app, (key.root + key.path,))
+            return Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
         if cached is not None and await self._may_serve_stale(request, cached):
             return cached
         self.lease.request()
         route = await self.resolver.resolve(key)
+        assign_site(key, route, self.watch.config)
         if time() < route.expires_at:
             self._routes.put(key, route, route_bytes(key, route))
         return route
@@ -318,6 +324,8 @@ class Pipeline:
         else:
             request.response_prepared(target.status, head, body)
         if is_fetched:
+            sent_bytes = end - start if status == 206 else len(body)
+            self._metrics.relayed(target, 0 if request.method == "HEAD" else sent_bytes)
             self._metrics.fetched(began)
         elif request.method == "HEAD":
             self.visits.add(target, began)
@@ -342,6 +350,7 @@ class Pipeline:
             reader = await self._bodies.open(variant.source, start, end)
             # Read the first chunk before sending the head, while a failure can still get an error status.
             first = await reader.next()
+            self._metrics.relayed(target, end - start)
             try:
                 await send_stream(request, status, headers, first, reader.next)
             except DwsError as error:
@@ -384,6 +393,7 @@ class Pipeline:
         if isinstance(error, ClientGone):
             request.connection.abort()
             return
+        request.site = request.site or site_of_host(*self.site_of(request)[:2])
         if isinstance(error, HttpError):
             send_error(request, error)
             return
