@@ -31,6 +31,7 @@ COMMANDS: Final = {
     "access-key": ("access_keys", "Create, list and revoke access keys for S3, HTTP and deploys."),
     "domain": ("domains", "Add, list and remove the domains of sites."),
     "audit": ("audit", "Show who changed buckets, access keys, domains and releases."),
+    "sites": ("sites", "List the sites with their domains, releases, sizes and traffic."),
     "backup": ("backup", "Back up every page of a running cluster."),
     "restore": ("restore", "Restore pages from a backup."),
     "why": ("cluster", "Show which server would serve a page, and why."),

@@ -13,7 +13,7 @@ from dws.auth.keys import ClientKey
 from dws.client.download import Page
 from dws.messages import Record
 from dws.sdk.arguments import checked_key, checked_place
-from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.site_calls import SiteCalls
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.dispatcher import OnSilence
@@ -52,7 +52,7 @@ def connect_async(
     return client
 
 
-class AsyncClient(ConfigCalls):
+class AsyncClient(SiteCalls):
     """An asyncio client of a dws cluster. Create it with `dws.connect_async`.
 
     All tasks of one event loop can share it, and cancelling a call does not affect other calls. Cluster

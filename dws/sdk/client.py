@@ -20,6 +20,7 @@ from dws.sdk.arguments import (
 from dws.sdk.calls import ClientCalls, ClientState
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.results import Progress, PutResult, RemoveResult, UploadResult
+from dws.sdk.site_calls import SiteCalls
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.dispatcher import Key, OnSilence, Result
 from dws.sdk.transport.thread_runner import Runner, complete
@@ -73,7 +74,7 @@ def connect(
 
 
 def _blocking(
-    call: Callable[Concatenate[ConfigCalls, _Arguments], Coroutine[Any, Any, Result]],
+    call: Callable[Concatenate[SiteCalls, _Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate["Client", _Arguments], Result]:
     @wraps(call)
     def method(client: "Client", /, *arguments: _Arguments.args, **options: _Arguments.kwargs) -> Result:
@@ -104,7 +105,7 @@ class Client(ClientState):
     ) -> None:
         rng, place = random.Random(seed), checked_place(place)
         runner = Runner(balancer, context, rng, observer, on_silence, key, max_stale_s, place)
-        self._calls = ConfigCalls(runner)
+        self._calls = SiteCalls(runner)
         super().__init__(runner, timeout_s=timeout_s)
 
     def __enter__(self) -> "Client":
@@ -157,6 +158,7 @@ class Client(ClientState):
     remove_domain = _blocking(ConfigCalls.remove_domain)
     domains = _blocking(ConfigCalls.domains)
     audit_log = _blocking(ConfigCalls.audit_log)
+    sites = _blocking(SiteCalls.sites)
 
     def open(self, name: str) -> "OpenPage":
         """Open a page of any size as a binary stream, with its digests verified. Raises NotFound."""
@@ -169,7 +171,7 @@ class Client(ClientState):
             yield from listing.records
 
 
-def calls_of(client: Client) -> ConfigCalls:
+def calls_of(client: Client) -> SiteCalls:
     """Return the coroutine API behind a blocking client, so that code can be shared with the asyncio one."""
     return client._calls
 

@@ -1,0 +1,45 @@
+"""The `dws sites` command, which lists every site with its domains, active release, size and traffic."""
+
+import click
+
+from dws.cli import output
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.sdk.site_calls import SiteInfo
+
+
+@click.command(epilog="\b\nExamples:\n  dws sites\n  dws sites /customers --json\n")
+@click.argument("prefix", metavar="[PREFIX]", default="/")
+@json_option
+@client_options
+@pass_session
+def sites(session: Session, /, prefix: str) -> None:
+    """List the sites with their domains, releases, sizes and traffic.
+
+    A site is a prefix that has a domain or releases. With PREFIX, only the sites at or below it are listed.
+    The size is that of the active release, or else of the pages below the site's prefix. Traffic is the HTTP
+    requests for the site's pages since the web servers started.
+    """
+    with session.client() as client:
+        listing = client.sites(prefix)
+    for warning in listing.warnings:
+        output.warn(output.printable(warning))
+    if session.json:
+        output.emit_json_list(map(_site_json, listing.sites))
+    elif listing.sites:
+        headings = ["site", ">release", ">size", ">requests", ">sent", "domains"]
+        output.data(output.table(headings, map(_row, listing.sites)))
+    else:
+        output.say("no sites found; create one with `dws deploy` or `dws domain add`")
+
+
+def _site_json(site: SiteInfo) -> dict[str, object]:
+    return {
+        "site": site.prefix, "domains": site.domains, "release": site.release, "bytes": site.size_bytes,
+        "requests": site.requests, "sent_bytes": site.sent_bytes,
+    }  # fmt: skip
+
+
+def _row(site: SiteInfo) -> list[str]:
+    size = "?" if site.size_bytes is None else output.bytes_text(site.size_bytes)
+    traffic = f"{site.requests:,}", output.bytes_text(site.sent_bytes)
+    return [site.prefix, str(site.release or "-"), size, *traffic, ", ".join(site.domains) or "-"]

@@ -1,0 +1,176 @@
+"""The client method that lists sites: the prefixes that have a domain or releases.
+
+The balancer has no index of sites with releases, so they are found by listing page names. That search has a
+limit. Beyond it, only the likely places are checked: top-level folders, domains and sites with traffic.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec import Struct
+
+from dws.errors import DwsError, IntegrityError, Refused
+from dws.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
+from dws.messages import DEAD, SUSPECT, Listing, Usage
+from dws.names import RELEASES_FOLDER, RESERVED_PREFIX, checked_site, is_in_releases, name_error, site_of
+from dws.releases import Release, SiteState, read_state, state_name
+from dws.sdk.config_calls import ConfigCalls
+from dws.tenancy.config import top_folder
+
+#: The most listing requests in one search.
+_LISTINGS_MAX: Final = 20
+#: A name that sorts after all internal pages, of which the audit log alone may have very many.
+_AFTER_RESERVED: Final = f"{RESERVED_PREFIX}\U0010ffff"
+
+
+class SiteInfo(Struct, frozen=True):
+    """A prefix that has a domain or releases.
+
+    Attributes:
+        prefix: The site's name, with a trailing slash.
+        domains: The host names that serve it, in ASCII.
+        release: The number of its active release, or None.
+        size_bytes: The size of the active release's files, or else of the pages below the prefix. None if
+            that is unknown.
+        requests: The HTTP requests for its pages since the web servers started, with their `sent_bytes`.
+    """
+
+    prefix: str
+    domains: list[str]
+    release: int | None
+    size_bytes: int | None
+    requests: int
+    sent_bytes: int
+
+
+class SiteListing(Struct, frozen=True):
+    """The sites, sorted by prefix. `warnings` has a sentence for each reason why something may be missing."""
+
+    sites: list[SiteInfo]
+    warnings: list[str]
+
+
+class SiteCalls(ConfigCalls):
+    async def sites(self, prefix: str = "/") -> SiteListing:
+        """Return the sites at or below `prefix`, with their domains, active releases, sizes and traffic."""
+        prefix = f"{checked_site(prefix)}/"
+        warnings: list[str] = []
+        hosts: dict[str, list[str]] = {}
+        for domain in await self.domains():
+            if domain.prefix.startswith(prefix):
+                hosts.setdefault(domain.prefix, []).append(domain.host)
+        requests, sent_bytes = await self._traffic(warnings)
+
+        # With this delimiter, all releases of a site are one entry.
+        pages = await self._bounded_listing(prefix, RELEASES_FOLDER[1:])
+        candidates = [f"{site_of(folder)}/" for folder in pages.folders if is_in_releases(folder)]
+        candidates += (folder for site in hosts for folder in _folders_above(site))
+        if pages.more:
+            warnings.append(
+                f"{prefix} has more than {_LISTINGS_MAX * LIST_MAX_ENTRIES:,} pages, so some sizes and deeply"
+                " nested sites without a domain or traffic may be missing; give a longer prefix to see them"
+            )
+            candidates += [prefix, *requests, *(await self._bounded_listing(prefix, "/")).folders]
+        states = await self._states(candidates, warnings)
+
+        sizes = await self._page_sizes(pages, [*hosts, *states], hosts)
+        sites = []
+        for site in sorted(each for each in {*hosts, *states} if each.startswith(prefix)):
+            active = _active(states.get(site))
+            size_bytes = _served_bytes(site, states, sizes.get(site))
+            sites.append(
+                SiteInfo(
+                    site, hosts.get(site, []), active.number if active else None, size_bytes, requests[site],
+                    sent_bytes[site],
+                )
+            )  # fmt: skip
+        return SiteListing(sites, warnings)
+
+    async def _traffic(self, warnings: list[str]) -> tuple[Counter[str], Counter[str]]:
+        """Return the requests and the bytes sent by site, summed over the web servers that report them."""
+        requests: Counter[str] = Counter()
+        sent_bytes: Counter[str] = Counter()
+        for server in (await self.status()).servers:
+            missing = f"the traffic that {server.name} counted is missing"
+            if server.state in (DEAD, SUSPECT):
+                warnings.append(f"{missing}: the server is {server.state}")
+                continue
+            try:
+                stats = await self.node_stats(server.name, 0, server.number)
+            except DwsError as error:
+                warnings.append(f"{missing}: {error}")
+                continue
+            if stats.sites is None:
+                warnings.append(f"{missing}: the server runs an older dws version")
+            for site, count, size_bytes in stats.sites or ():
+                requests[site] += count
+                sent_bytes[site] += size_bytes
+        return requests, sent_bytes
+
+    async def _bounded_listing(self, prefix: str, delimiter: str) -> Listing:
+        """Return the start of a listing, up to the search's limit, without internal pages."""
+        found, after = Listing([], True), ""
+        for _ in range(_LISTINGS_MAX):
+            part = await self.listing(prefix, after=after, delimiter=delimiter)
+            found.records += (each for each in part.records if not each.name.startswith(RESERVED_PREFIX))
+            found.folders += (each for each in part.folders if not each.startswith(RESERVED_PREFIX))
+            found.more = part.more
+            if not part.more:
+                break
+            after = _AFTER_RESERVED if part.last.startswith(RESERVED_PREFIX) else part.last
+        return found
+
+    async def _states(self, candidates: Iterable[str], warnings: list[str]) -> dict[str, SiteState | None]:
+        """Return the release lists of those prefixes that have one. None stands for an unreadable list."""
+        names = [name for name in {state_name(each[:-1]) for each in candidates} if not name_error(name)]
+        stats = list(filter(None, await self.stat(sorted(names))))
+        contents = await self.get_many([stat.record.name for stat in stats if stat.holders])
+        states: dict[str, SiteState | None] = {}
+        for name in (stat.record.name for stat in stats):
+            site = f"{site_of(name)}/"
+            states[site] = None
+            if name not in contents:
+                warnings.append(f"{site}: no live web server has the site's release list")
+                continue
+            try:
+                states[site] = read_state(contents[name])
+            except (IntegrityError, Refused) as error:
+                warnings.append(f"{site}: {error}")
+        return states
+
+    async def _page_sizes(self, pages: Listing, sites: list[str], domains: Iterable[str]) -> dict[str, int]:
+        """Return the total size of the pages below each site, as far as it is known without more listings."""
+        last = pages.last
+        sizes = {site: 0 for site in sites if not pages.more or (site < last and not last.startswith(site))}
+        for record in pages.records:
+            for folder in filter(sizes.__contains__, _folders_above(record.name)):
+                sizes[folder] += record.size
+        # The balancer keeps the total of each top-level folder.
+        folders = [top_folder(site) for site in domains if site not in sizes and site.count("/") == 2]
+        for start in range(0, len(folders), LOCATE_MAX_NAMES):
+            some = folders[start : start + LOCATE_MAX_NAMES]
+            usage = (await self._call(Usage(some))).folders
+            sizes |= {f"/{folder}/": used.size_bytes for folder, used in zip(some, usage, strict=True)}
+        return sizes
+
+
+def _folders_above(name: str) -> Iterator[str]:
+    """Yield `/a/b/`, `/a/` and `/` for the page `/a/b/c` or the prefix `/a/b/`."""
+    while name:
+        name = name.rpartition("/")[0]
+        yield f"{name}/"
+
+
+def _active(state: SiteState | None) -> Release | None:
+    return state.current if state else None
+
+
+def _served_bytes(site: str, states: dict[str, SiteState | None], pages_bytes: int | None) -> int | None:
+    """Return the size of what a site's visitors get, or None if it is a part of another site's release."""
+    for folder in filter(states.__contains__, _folders_above(site)):
+        if states[folder] is None:
+            return None
+        if (release := _active(states[folder])) and release.manifest:
+            return release.size_bytes if folder == site else None
+    return pages_bytes
