@@ -19,6 +19,7 @@ from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
 from loadgen.bench.stages import STAGES, measure_round
+from loadgen.bench.tenants import TENANT_STAGES
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 
@@ -60,7 +61,7 @@ def _measure(run: Run, options: Options) -> None:
     for number in range(1, options.rounds + 1):
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
-        measure_round(run, (*STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *S3_STAGES))
+        measure_round(run, (*STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *S3_STAGES))
         if run.wants(*table.GROWTH):
             measure_growth(run)
         run.end_round()

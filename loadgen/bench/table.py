@@ -114,6 +114,10 @@ S3_LONG_TAIL: Final = {
     "s3-tail": ("dws S3: GET 20,000 objects of 32 KiB", "requests/s"),
     "weed-s3-tail": ("weed s3: GET 20,000 objects of 32 KiB", "requests/s"),
 }
+TENANTS: Final = {
+    "tenants-one": ("dws proxy gateway: 4,000 pages in one bucket with a domain", "requests/s"),
+    "tenants-many": ("dws proxy gateway: 4,000 pages in 1,000 buckets with domains and keys", "requests/s"),
+}
 APPS_DWS: Final = {
     "app": ("dws: hello-world WSGI app through a proxy gateway, wrk -t1 -c32", "requests/s"),
     "app-p99": ("dws: hello-world app at half its maximum rate: p99", "µs"),
@@ -148,7 +152,7 @@ GROWTH: Final = {
 }
 ROUNDS: Final = {
     **BARE, **CLUSTER, **CALLERS, **WEED, **HTTP_DWS, **HTTP_NGINX, **APPS_DWS, **APPS_PEER, **BROWSERS,
-    **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL,
+    **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL, **TENANTS,
 }  # fmt: skip
 ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **GROWTH}
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
@@ -250,6 +254,7 @@ GOALS: Final = (
     Goal("keys-chunks", "chunks", None, "plain ZeroMQ stream, encrypted vs unencrypted"),
     Goal("keys-down", "keys-chunks", None, "1 GiB download with keys vs an encrypted ZeroMQ stream"),
     *_RELEASE_GOALS,
+    Goal("tenants-many", "tenants-one", 0.9, "1,000 buckets, domains and keys vs one site"),
     Goal("s3-put", "weed-s3-put", 1.2, "S3 PUT of 4 KiB objects (fsynced) vs weed s3 (not fsynced)"),
     Goal("s3-up", "weed-s3-up", 1, "1 GiB multipart upload (fsynced) vs weed s3 (not fsynced)"),
     Goal("s3-down", "weed-s3-down", 1, "1 GiB ranged download vs weed s3"),
@@ -299,6 +304,7 @@ GROUPS: Final = {
     "open": ("open-p50", "open-p99"),
     "keys": (*_PAIRED, *KEYED),
     "releases": _sides(*_RELEASE_GOALS),
+    "tenants": tuple(TENANTS),
     "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL),
     "growth": tuple(GROWTH),
 }
