@@ -115,8 +115,8 @@ S3_LONG_TAIL: Final = {
     "weed-s3-tail": ("weed s3: GET 20,000 objects of 32 KiB", "requests/s"),
 }
 TENANTS: Final = {
-    "tenants-one": ("dws proxy gateway: 4,000 pages in one bucket with a domain", "requests/s"),
-    "tenants-many": ("dws proxy gateway: 4,000 pages in 1,000 buckets with domains and keys", "requests/s"),
+    "tenants-one": ("dws proxy gateway: 4,000 pages of one site", "requests/s"),
+    "tenants-many": ("dws proxy gateway: 4,000 pages of 1,000 sites", "requests/s"),
 }
 APPS_DWS: Final = {
     "app": ("dws: hello-world WSGI app through a proxy gateway, wrk -t1 -c32", "requests/s"),

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from msgspec import Struct
 
 from dws.errors import DwsError
-from dws.http.sites.attribution import hosts_by_prefix, is_published
+from dws.http.static.attribution import hosts_by_prefix, is_published
 from dws.limits import LOCATE_MAX_NAMES
 from dws.messages import Usage, UsageIs
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder

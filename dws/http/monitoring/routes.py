@@ -22,7 +22,7 @@ from dws.errors import DwsError, Unreachable
 from dws.http.monitoring.buckets import BucketSize, query_bucket_sizes
 from dws.http.monitoring.counters import GatewayStats
 from dws.http.monitoring.dashboard_model import FIELDS, DashboardModel
-from dws.http.sites.attribution import is_published
+from dws.http.static.attribution import is_published
 from dws.httpd.exchange import Exchange, Stream
 from dws.limits import KIB, MIB
 from dws.messages import (

@@ -34,9 +34,9 @@ from dws.http.content.conditional import ConditionResult, content_range, evaluat
 from dws.http.content.encodings import accepted_encodings
 from dws.http.content.release_affinity import visitor_of
 from dws.http.content.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
-from dws.http.sites.attribution import assign_site, site_of_host
 from dws.http.sites.domains import host_of, redirect_domain
 from dws.http.sites.site_files import SiteFiles
+from dws.http.static.attribution import assign_site, site_of_host
 from dws.http.static.bodies import PAGE_MAX, Bodies
 from dws.http.static.local_store import LocalStore
 from dws.http.static.resolver import Resolver
