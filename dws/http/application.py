@@ -1,8 +1,8 @@
 """Request routing and lifecycle shared by gateways and the HTTP processes of web servers.
 
-To add a route, give it a path below /_dws/ and a branch: in `Application._shared_route` if every process
-serves it, otherwise in `handle_reserved` of gateway.py or endpoint.py. By then `_authorize` has checked the
-request:
+To add a route, list its path below /_dws/ in `routes`, and give it a branch: in `Application._shared_route`
+if every process serves it, otherwise in the subclass's `handle_reserved`. A path that is not listed reaches
+no handler, and a test tries another customer's key on every listed one. `_authorize` has checked the request:
 
 - Any method except GET and HEAD counts as a write. A cross-site write is refused, and in a cluster with keys
   a write requires a token for its path: `dws token --write /_dws/NAME`.
@@ -14,7 +14,7 @@ Raise HttpError to end a request with an error. Apps get no such write checks, e
 
 import asyncio
 from time import monotonic
-from typing import Final
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -27,7 +27,7 @@ from dws.http.auth.key_use import KeyUseLog
 from dws.http.auth.permission import Permission
 from dws.http.content import builtin_pages
 from dws.http.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
-from dws.http.content.urls import HEALTH, HEALTH_PATHS, is_content, is_reserved, normalize_path
+from dws.http.content.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_content, is_reserved, normalize_path
 from dws.http.deploys import DeployHandler
 from dws.http.sites.domains import host_of
 from dws.http.static.pipeline import READS, Pipeline
@@ -61,6 +61,11 @@ class Application:
         max_stale_s: The maximum staleness of the pages served.
         cache_bytes: The memory budget of everything that the process caches.
     """
+
+    routes: ClassVar[tuple[str, ...]] = (
+        *sorted(HEALTH_PATHS), VERSIONS + "{version}/{page}", DEPLOY + "/{site}/",
+    )  # fmt: skip
+    """The paths that dws itself serves. From its first `{` on, a path matches any text."""
 
     calls: LeaderCalls
     runner: LoopRunner
@@ -124,6 +129,7 @@ class Application:
             loop, self.calls, self.balancer, self._own_hosts, self._reservations.reserve, self.proxies
         )
         self.start(loop)
+        self.pipeline.proxies = self.proxies
         self.permission.config = lambda: self.pipeline.watch.config
         self.permission.on_key_use = KeyUseLog(AsyncClient(self.runner)).note
         self._tick()
@@ -199,7 +205,9 @@ class Application:
             request.response_str(405, [*TEXT_HEADERS, _ONLY_READS], text)
         elif is_reserved(path):
             key = await self._authorize(request, path)
-            if not await self.handle_reserved(path, request):
+            if not any(_matches(route, path) for route in self.routes):
+                _refuse_reserved(request, path)
+            elif not await self.handle_reserved(path, request):
                 await self._shared_route(request, path, key)
         elif method in _WRITES:
             await self._uploads.handle(request, root + path)
@@ -226,16 +234,27 @@ class Application:
     async def _shared_route(self, request: Exchange, path: str, key: AccessKey | None) -> None:
         if request.method in ("POST", "PUT") and path.startswith(f"{DEPLOY}/") and path.endswith("/"):
             await self._deploys.handle(request, path, key.name if key else "")
-        elif request.method not in READS:
-            request.response_str(405, [*TEXT_HEADERS, _ONLY_READS], f"{path[:200]} is read-only\n")
+        elif request.method not in READS or path not in HEALTH_PATHS:
+            _refuse_reserved(request, path)
         elif path == HEALTH and (reason := await self.health_error()):
             body = {"status": "unhealthy", "server": self.name, "reason": reason}
             request.response_bytes(503, [*JSON_HEADERS, builtin_pages.RETRY_AFTER], msgspec.json.encode(body))
         elif path in (HEALTH, "/_dws/livez"):
             request.response_bytes(200, JSON_HEADERS, self._health)
-        elif path != "/_dws/readyz":
-            request.response_str(404, PAGE_HEADERS, builtin_pages.not_found(path))
         elif reason := await self.readiness_error():
             request.response_str(503, [*TEXT_HEADERS, builtin_pages.RETRY_AFTER], f"{reason}\n")
         else:
             request.response_str(200, TEXT_HEADERS, "ok\n")
+
+
+def _matches(route: str, path: str) -> bool:
+    start, brace, _ = route.partition("{")
+    return path.startswith(start) if brace else path == route
+
+
+def _refuse_reserved(request: Exchange, path: str) -> None:
+    """Respond to a request below /_dws/ that no route accepts."""
+    if request.method in READS:
+        request.response_str(404, PAGE_HEADERS, builtin_pages.not_found(path))
+    else:
+        request.response_str(405, [*TEXT_HEADERS, _ONLY_READS], f"{path[:200]} is read-only\n")

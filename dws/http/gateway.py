@@ -31,6 +31,7 @@ from dws.http.content.builtin_pages import JSON_HEADERS
 from dws.http.content.urls import INDEX, WHY, name_error_status, page_name_error
 from dws.http.monitoring.choices import BY_BALANCER, FROM_CACHE, ROTATED, ChoiceSampler
 from dws.http.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
+from dws.http.monitoring.routes import PATHS as MONITORING_PATHS
 from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.monitoring.usage_reports import VisitReporter
 from dws.http.static.pipeline import Pipeline
@@ -57,6 +58,8 @@ _json = msgspec.json.Encoder()
 
 class Gateway(Application):
     """The HTTP application of a gateway. See `GatewaySettings` for the arguments."""
+
+    routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}")
 
     def __init__(
         self,

@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -18,8 +19,10 @@ import pytest
 
 import dws
 from dws.auth.keys import ClusterKeys
+from dws.http.gateway import Gateway
 from dws.limits import MIB
 from dws.messages import ABSENT
+from dws.names import format_version
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -41,7 +44,9 @@ def send(
         headers = ({"Host": host} if host else {}) | ({"Authorization": f"Bearer {token}"} if token else {})
         connection.request(method, path, body, headers)
         response = connection.getresponse()
-        return Reply(response.status, response.headers, response.read())
+        is_endless = method == "GET" and "event-stream" in response.headers.get("content-type", "")
+        first_event = (line for line in response if line.startswith(b"data:"))
+        return Reply(response.status, response.headers, next(first_event) if is_endless else response.read())
     finally:
         connection.close()
 
@@ -116,6 +121,41 @@ def test_a_domain_publishes_its_prefix_and_nothing_else(
     urls: list[str], host: str, path: str, status: int
 ) -> None:
     assert statuses(urls, path, host) == {status}
+
+
+@pytest.fixture(scope="module")
+def tokens(cluster: RealCluster) -> dict[str, str]:
+    """A token with every grant on its own bucket, for each of the two customers."""
+    with cluster.client() as client:
+        grants = {name: [f"/{name}/"] for name in ("aaa", "bbb")}
+        return {
+            name: client.create_access_key(f"all-{name}", read=own, write=own, deploy=own).token
+            for name, own in grants.items()
+        }
+
+
+@pytest.mark.parametrize("route", ["/{page}", *Gateway.routes])
+def test_no_route_or_method_opens_another_customers_data(
+    cluster: RealCluster, urls: list[str], client: dws.Client, tokens: dict[str, str], route: str
+) -> None:
+    [before] = client.list("/bbb/")
+    version = f"{client.status().cluster.hex()}/{format_version(before.version)}"
+    path = route.format(page="bbb/secret.txt", site="bbb", version=version)
+    if path != route:
+        # The owner's key shows that the URL is well formed. An empty deploy step is a bad request.
+        owner = {send(url, path, "", tokens["bbb"], it, b"").status for url in urls for it in ("GET", "POST")}
+        assert owner & {200, 400}
+
+    for url in urls:
+        for method in ("GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"):
+            for host in ("", "a.test", "unknown.test"):
+                reply = send(url, path, host, tokens["aaa"], method, b"")
+                assert SECRET not in reply.body
+                if path == route:
+                    assert not re.search(rb'["/]bbb["/]', reply.body)
+                elif method != "OPTIONS":
+                    assert reply.status in (403, 404, 405), (url, method, host)
+    assert list(client.list("/bbb/")) == [before]
 
 
 def test_health_is_the_sites_own_page_and_a_domain_takes_no_writes(

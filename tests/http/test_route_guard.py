@@ -25,6 +25,8 @@ OWN, FOREIGN = f"http://{HOST}", "http://other.test"
 class Careless(Application):
     """Its route answers whatever reaches it."""
 
+    routes = ("/_dws/new",)
+
     async def handle_reserved(self, path: str, request: Any) -> bool:
         request.response_str(200, [], "done\n")
         return True
@@ -35,14 +37,14 @@ class Fields(dict[str, str]):
         return [self[name]] if name in self else []
 
 
-def status_of(method: str, keyring: Keyring | None = None, **fields: str) -> int:
+def status_of(method: str, keyring: Keyring | None = None, path: str = "/_dws/new", **fields: str) -> int:
     application = Careless("gateway", "", frozenset(), keyring)
     calls = Mock(directory=Directory())
     calls.loop.time.return_value = 0.0
     application.apps = Mock()
     application.pipeline = Pipeline(calls, Mock(), "", Cache(0), Mock(), application.permission, Mock())
     application.pipeline.watch.is_current = lambda: True
-    request = Mock(method=method, path="/_dws/new", headers=Fields(host=HOST, **fields))
+    request = Mock(method=method, path=path, headers=Fields(host=HOST, **fields))
     asyncio.run(application.__rsgi__(request, request))
     [answer] = request.response_str.call_args_list
     return answer.args[0]
@@ -54,6 +56,10 @@ def status_of(method: str, keyring: Keyring | None = None, **fields: str) -> int
 def test_another_site_may_only_read(method: str, foreign: int) -> None:
     assert status_of(method, origin=FOREIGN) == foreign
     assert status_of(method, origin=OWN) == status_of(method) == 200
+
+
+def test_a_route_that_is_not_listed_reaches_no_handler() -> None:
+    assert (status_of("GET", path="/_dws/unlisted"), status_of("POST", path="/_dws/unlisted")) == (404, 405)
 
 
 def test_with_keys_a_write_takes_a_token_that_no_other_site_has_borrowed(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ from dws.sdk.transport.asyncio_rpc import LoopCalls
 from dws.tenancy.config import ClusterConfig
 
 PREFIX: Final = "/_dws/"
-_ROUTES: Final = frozenset({"/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events"})
+PATHS: Final = ("/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events")
 
 #: Dashboards that may be open at one gateway process. More get 503.
 SUBSCRIBERS_MAX: Final = 64
@@ -118,7 +118,7 @@ class MonitoringRoutes:
 
     async def handle(self, path: str, request: Exchange) -> bool:
         """Handle the request if `path` is a monitoring route. Return False otherwise."""
-        if path not in _ROUTES:
+        if path not in PATHS:
             return False
         if request.method not in ("GET", "HEAD"):
             request.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only\n")

@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
@@ -32,7 +32,7 @@ from dws.httpd.connection import Connection
 from dws.httpd.service import HttpService
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.limits import CACHE_BYTES
-from dws.messages import Fetch, Locate, Located, Read, Stat
+from dws.messages import Fetch, Locate, Read, Stat
 from dws.sdk.transport import asyncio_rpc
 from tests.http.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
@@ -80,10 +80,13 @@ class Bench:
         self.client = dws.connect_async(self.endpoint, key=admin_key(keys))
         self.gateways: list[tuple[Gateway, HttpService]] = []
 
-    def gateway(self, cache_bytes: int = CACHE_BYTES, **options: Any) -> Callable[..., Awaitable[Response]]:
+    def gateway(
+        self, cache_bytes: int = CACHE_BYTES, proxies: Sequence[str] = (), **options: Any
+    ) -> Callable[..., Awaitable[Response]]:
         """Start a gateway, and return a function that sends it a request."""
         loop, keyring = asyncio.get_running_loop(), Keyring(self.keys)
         gateway = Gateway("g", self.endpoint, "proxy", keyring=keyring, cache_bytes=cache_bytes, **options)
+        gateway.proxies = TrustedProxies(proxies)
         service = HttpService(gateway, loop)
         gateway.__rsgi_init__(loop)
         self.gateways.append((gateway, service))
@@ -173,11 +176,10 @@ def test_only_a_trusted_proxy_makes_the_release_cookie_secure(play: Any, tmp_pat
     async def story(bench: Bench) -> None:
         (tmp_path / "index.html").write_text("page")
         await bench.command("deploy", str(tmp_path), "--to", "/secure")
-        get = bench.gateway()
         for network, scheme, is_secure in (
             ("192.0.2.1", "https", False), ("127.0.0.1", "https", True), ("127.0.0.1", "http", False),
         ):  # fmt: skip
-            bench.gateways[0][0].pipeline.proxies = TrustedProxies([network])
+            get = bench.gateway(proxies=[network])
             cookie = (await get("/secure/", f"X-Forwarded-Proto: {scheme}")).header("set-cookie")
             assert (cookie[:12], cookie.endswith("; Secure")) == ("dws-release-", is_secure)
 
@@ -293,14 +295,14 @@ def test_a_rewrite_needs_the_password_that_was_stored_with_its_target(
     play(story)
 
 
-def test_a_stale_route_does_not_outlive_its_private_prefix(play: Any) -> None:
+def test_a_password_applies_as_soon_as_its_bucket_becomes_public(play: Any) -> None:
     async def story(bench: Bench) -> None:
-        await bench.client.put({"/site9/private/x": b"secret", "/site9/private/_headers": PASSWORD})
+        await bench.client.create_bucket("opening")
+        await bench.client.put({"/opening/x": b"secret", "/opening/_headers": PASSWORD})
         get = bench.gateway(max_stale_s=3600.0)
-        assert "token" in (await get("/site9/private/x")).body.decode()
-        directory = bench.gateways[0][0].calls.directory
-        directory.learn(Located(directory.epoch, directory.table, list(directory.servers.values()), []))
-        assert "user name and password" in (await get("/site9/private/x")).body.decode()
+        assert "token" in (await get("/opening/x")).body.decode()
+        await bench.client.set_bucket("opening", public=True)
+        assert "user name and password" in (await get("/opening/x")).body.decode()
 
     play(story)
 
