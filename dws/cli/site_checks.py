@@ -1,7 +1,7 @@
 """Checks of the `_headers` and `_redirects` files of sites, both before upload and in the cluster.
 
-Each gateway configures which folders are site roots, and this module sees only the local `sites` setting. So
-it reports a file outside those folders as having no effect "unless a gateway has a site there".
+A site's root is the prefix of a domain, or one in a gateway's `sites` setting. This module sees only the
+local setting, so it says that a file elsewhere has no effect "unless a gateway has a site there".
 """
 
 import re
@@ -36,6 +36,17 @@ def is_rules_file(name: str) -> bool:
     return _NAME.search(name) is not None
 
 
+def with_domains(client: "Client", sites: Mapping[str, str]) -> dict[str, str]:
+    """Return `sites`, which maps host names to site prefixes, together with the cluster's domains."""
+    return {**sites, **{it.host: it.prefix[:-1] for it in client.domains() if it.prefix}}
+
+
+def has_rules_outside(names: Iterable[str], sites: Mapping[str, str]) -> bool:
+    """Return True if `names` has a `_headers` or `_redirects` file that is not in a site's root folder."""
+    roots = _roots(sites)
+    return any(name.rpartition("/")[0] not in roots for name in filter(is_rules_file, names))
+
+
 def check_files(plan: Iterable[PlannedFile], sites: Mapping[str, str]) -> Iterator[Finding]:
     """Check the `_headers` and `_redirects` files to upload. `sites` maps host names to site prefixes."""
     roots = _roots(sites)
@@ -53,7 +64,7 @@ def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Dom
 
 def check_cluster(client: "Client", sites: Mapping[str, str]) -> list[Finding]:
     """Check the `_headers` and `_redirects` pages that are stored in the cluster."""
-    known = [f"{root}/{file}" for root in _roots(sites) for file in _FILES]
+    known = [f"{root}/{file}" for root in sorted(_roots(sites)) for file in _FILES]
     listed = [record.name for record in islice(client.list(), NAMES_MAX)]
     return check_pages(client, known + listed, sites)
 
@@ -63,6 +74,7 @@ def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]
 
     Stop with a notice at the first unreadable page, because each further one could take a full timeout.
     """
+    roots = _roots(sites)
     pages = client.stat(list(dict.fromkeys(filter(is_rules_file, names))))
     found: list[Finding] = []
     for record in islice((page.record for page in pages if page), FILES_MAX):
@@ -74,7 +86,7 @@ def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]
         except DwsError as error:
             text = f"cannot be read, so some _headers and _redirects files were not checked: {error}"
             return [*found, Finding("notice", "rules-unread", name, text, "run `dws doctor` again later")]
-        found += _check(name, name, data, _roots(sites))
+        found += _check(name, name, data, roots)
     return found
 
 
@@ -85,8 +97,8 @@ def as_line(finding: Finding) -> str:
     return printable(f"{finding.where}: {finding.text}{advice}")
 
 
-def _roots(sites: Mapping[str, str]) -> list[str]:
-    return sorted({"", *sites.values()})
+def _roots(sites: Mapping[str, str]) -> set[str]:
+    return {"", *sites.values()}
 
 
 def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) -> Iterator[Finding]:

@@ -2,8 +2,8 @@
 
 import sys
 import time
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -16,6 +16,8 @@ from dws.sdk.file_scan import PlannedFile, scan
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress
+
+_DOMAINS_TIMEOUT_S: Final = 3.0
 
 
 def tree_options(command: Callable[..., int]) -> Callable[..., int]:
@@ -118,7 +120,7 @@ def put(
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
     may_ask = not (yes or dry_run or session.json)
-    if not exposure.review(plan, to, session.settings.get("sites"), may_ask=may_ask):
+    if not exposure.review(plan, to, _sites(session, (page.name for page in plan)), may_ask=may_ask):
         return exits.FAILED
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
     if change is not None and no_hidden:
@@ -229,8 +231,22 @@ def _put_stdin(
     _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))
     if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:
-            for finding in site_checks.check_pages(client, [name], session.settings.get("sites")):
+            for finding in site_checks.check_pages(client, [name], _sites(session, [name])):
                 output.warn(site_checks.as_line(finding))
+
+
+def _sites(session: Session, names: Iterable[str]) -> dict[str, str]:
+    """Return the site prefixes by host name. Ask for the domains only if they matter to one of `names`."""
+    sites: dict[str, str] = session.settings.get("sites")
+    if not site_checks.has_rules_outside(names, sites):
+        return sites
+    try:
+        with session.client(timeout_s=_DOMAINS_TIMEOUT_S) as client:
+            return site_checks.with_domains(client, sites)
+    except DwsError as error:
+        # A dry run works without a cluster, and a real upload fails later with its own error.
+        output.warn(f"could not look up the cluster's domains: {error}")
+        return sites
 
 
 def _summary(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[str, Any]:

@@ -39,8 +39,15 @@ def client(running: ClusterUnderTest) -> Iterator[Client]:
         yield client
 
 
-def wipe(client: Client) -> None:
-    client.remove([record.name for record in client.list()])
+def everything(client: Client, *prefixes: str) -> dict[str, int]:
+    """Return the version of each page below the prefixes, or else of all pages and both logs."""
+    prefixes = prefixes or ("/", AUDIT_PREFIX, KEY_USE_PREFIX)
+    return {record.name: record.version for prefix in prefixes for record in client.list(prefix)}
+
+
+def wipe(client: Client, *prefixes: str) -> None:
+    versions = everything(client, *prefixes)
+    client.remove(list(versions), conditions=versions)
 
 
 def names(client: Client, prefix: str = "/") -> list[str]:
@@ -81,7 +88,7 @@ def test_everything_is_restored_even_above_the_quota(
     assert not names(client)
     assert dws_json(running, "restore", tmp_path, "--permanent")[0] == 0
     assert (client.buckets(), client.access_keys(), client.domains()) == before
-    versions = {record.name: record.version for record in client.list()}
+    versions = everything(client)
     first_audit = min(version for name, version in versions.items() if name.startswith(AUDIT_PREFIX))
     assert first_audit < min(versions[name] for name in PAGES), "the bucket was stored before the pages"
     restored = {record.name: (record.expires, record.extra) for record in client.list(AUDIT_PREFIX)}
@@ -101,11 +108,11 @@ def test_later_changes_survive_a_restore(running: ClusterUnderTest, client: Clie
     client.set_bucket("blog", public=False)
     client.revoke_access_key("ci")
     client.remove_domain("shop.example")
-    before = list(client.list("/_dws/"))
+    before = everything(client, CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
 
     result = dws(running, "restore", tmp_path, "--overwrite")
     assert result.exit_code == 0
-    assert list(client.list("/_dws/")) == before
+    assert everything(client, CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX) == before
     for kept in ("the bucket 'blog'", "the access key 'ci'", "the domain 'shop.example'"):
         assert kept in result.stderr
 
@@ -117,7 +124,7 @@ def test_a_missing_record_does_not_undo_what_the_cluster_has_closed(
     client.set_bucket("blog", public=True)
     client.create_access_key("ci", write=["/shop"], imported=imported)
     back_up(running, tmp_path)
-    client.remove(names(client, CONFIG_PREFIX))
+    wipe(client, CONFIG_PREFIX)
     client.set_bucket("/", public=False)
     client.create_access_key("renamed", write=["/shop"], imported=imported)
     client.revoke_access_key("renamed")
@@ -222,7 +229,7 @@ def test_commands_for_pages_leave_the_configuration_alone(
     running: ClusterUnderTest, client: Client, tmp_path: Path
 ) -> None:
     client.put({f"{KEY_USE_PREFIX}ID": b"1"})
-    before = list(client.list("/_dws/"))
+    before = everything(client, CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
     assert dws(running, "ls").stdout.split() == sorted(PAGES)
     assert dws(running, "ls", "/_dws/config").stdout.split() == [f"{CONFIG_PREFIX}buckets/shop"]
     assert dws(running, "get", "-r", "/", "-o", tmp_path).exit_code == 0
@@ -243,7 +250,7 @@ def test_commands_for_pages_leave_the_configuration_alone(
     ):
         result = dws(running, *refused)
         assert result.exit_code == 2 and "reserved for the cluster's" in result.stderr
-    assert list(client.list()) == before
+    assert everything(client) == before
 
 
 def test_doctor_and_restore_report_what_needs_attention(
@@ -267,3 +274,14 @@ def test_doctor_and_restore_report_what_needs_attention(
     back_up(running, tmp_path)
     wipe(client)
     assert dws_json(running, "restore", tmp_path, "/_dws/config")[1]["unusable_keys"] == ["foreign"]
+
+
+def test_the_prefix_of_a_domain_is_a_site_root(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    (tmp_path / "_redirects").write_text("/old /new\n")
+    assert "no effect" in dws(running, "put", tmp_path, "--to", "/blog").stderr
+    assert "rules-misplaced" in dws(running, "doctor", "--json").stdout
+    client.add_domain("blog.example", to="/blog")
+    assert "no effect" not in dws(running, "put", tmp_path, "--to", "/blog").stderr
+    assert "rules-misplaced" not in dws(running, "doctor", "--json").stdout
