@@ -74,5 +74,6 @@ def build(kind: type[_Struct], values: Mapping[str, Any], **overrides: object) -
     are ignored, and a field whose value is None or missing keeps its default."""
     fields = {**values, **overrides}
     if "access_log" in values:
-        fields["access_log"] = AccessLogSettings(values["access_log"], values["trust_proxy"])
+        path, proxies, has_site = values["access_log"], values["trust_proxy"], values["access_log_site"]
+        fields["access_log"] = AccessLogSettings(path, proxies, has_site)
     return kind(**{name: fields[name] for name in kind.__struct_fields__ if fields.get(name) is not None})

@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
-from msgspec import Struct
-from msgspec.structs import replace
 
 from dws.addresses import host_error
 from dws.cli.node_settings import Values, build, check_http_files, node_options, resolve
@@ -20,7 +18,6 @@ from dws.errors import ConfigError
 from dws.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
 from dws.runtime.optional_dependencies import has_s3, how_to_install
-from dws.runtime.processes import AccessLogSettings
 from dws.supervisor.options import check_announced, check_private
 from dws.units import parse_duration
 
@@ -28,7 +25,6 @@ if TYPE_CHECKING:
     from dws.nodes.recording import RecordSettings
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
-_Settings = TypeVar("_Settings", bound=Struct)
 
 _GATEWAY_PORT: Final = 8080
 _S3_PORT: Final = 9000
@@ -116,7 +112,7 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
     from dws.nodes.webserver import WebServerSettings
     from dws.nodes.webserver import serve as run
 
-    http = _build_http(HttpSettings, values, port=values["http_port"])
+    http = build(HttpSettings, values, port=values["http_port"])
     return run(build(WebServerSettings, values, http=http, record=record))
 
 
@@ -145,7 +141,7 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     from dws.http.gateway import serve as run
 
     port = _GATEWAY_PORT if values["port"] is None else values["port"]
-    return run(_build_http(GatewaySettings, values, name=values["name"] or "gateway", port=port))
+    return run(build(GatewaySettings, values, name=values["name"] or "gateway", port=port))
 
 
 @serve.command(
@@ -174,7 +170,7 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     check_http_files(values)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     port = _S3_PORT if values["port"] is None else values["port"]
-    return run(_build_http(S3GatewaySettings, values, name=values["name"] or "s3", port=port))
+    return run(build(S3GatewaySettings, values, name=values["name"] or "s3", port=port))
 
 
 @serve.command(
@@ -310,12 +306,6 @@ def _recording(session: Session, values: Values) -> "RecordSettings | None":
 
     size_bytes = values["record_max"]
     return RecordSettings(values["record"], BYTES_MAX if size_bytes is None else size_bytes)
-
-
-def _build_http(kind: type[_Settings], values: Values, **overrides: object) -> _Settings:
-    """Create the settings of a node that serves HTTP, including the format of its access log."""
-    log = AccessLogSettings(values["access_log"], values["trust_proxy"], values["access_log_site"])
-    return replace(build(kind, values, **overrides), access_log=log)
 
 
 def _check_storage_node(values: Values) -> None:
