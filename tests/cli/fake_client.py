@@ -74,6 +74,9 @@ class FakeClient:
     def __exit__(self, *_: object) -> None:
         pass
 
+    def domains(self) -> tuple[()]:
+        return ()
+
     def add(self, name: str, data: bytes = b"x") -> None:
         version = make_version(3, len(self.pages) + 1)
         record = Record(name, version, bytes(16), len(data), blake3(data).digest(), b"", "text/plain", 0.0, 1)

@@ -53,6 +53,9 @@ class FakeClient:
         records = [SimpleNamespace(name=name, size=9) for name in names if name in self.pages]
         return [SimpleNamespace(record=record) for record in records]
 
+    def domains(self) -> list[object]:
+        return []
+
     def get_many(self, names: list[str]) -> dict[str, bytes]:
         return dict.fromkeys(names, b"/a /b\n/c\n")
 
