@@ -53,6 +53,9 @@ class FakeClient:
         records = [SimpleNamespace(name=name, size=9) for name in names if name in self.pages]
         return [SimpleNamespace(record=record) for record in records]
 
+    def private_prefixes(self) -> list[str]:
+        return []
+
     def domains(self) -> list[object]:
         return []
 
