@@ -2,13 +2,14 @@
 
 import shlex
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
 from dws.cli import output
 from dws.cli.credential_files import read_credentials
-from dws.cli.prefixes import Prefixes, prefix_option
+from dws.cli.prefixes import Prefixes
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.times import keep_seconds
 from dws.errors import NotFound
@@ -18,6 +19,8 @@ from dws.tenancy.validation import is_bucket
 if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.tenancy.records import AccessKey
+
+_grant_option = partial(click.option, metavar="PREFIX", multiple=True)
 
 
 @click.group(
@@ -45,9 +48,9 @@ Examples:
 """
 )
 @click.argument("name")
-@prefix_option("--read", "Allow reading under PREFIX")
-@prefix_option("--write", "Allow writing, removing and reading under PREFIX")
-@prefix_option("--deploy", "Allow deploying, releasing and rolling back sites at or under PREFIX")
+@_grant_option("--read", help="Allow reading under PREFIX; repeatable.")
+@_grant_option("--write", help="Allow writing, removing and reading under PREFIX; repeatable.")
+@_grant_option("--deploy", help="Allow deploys and rollbacks of the sites at or under PREFIX; repeatable.")
 @click.option("--admin", is_flag=True, help="Allow everything that S3 and HTTP offer, in all buckets.")
 @click.option(
     "--for", "valid_s", metavar="TIME", callback=keep_seconds,
@@ -88,7 +91,7 @@ def create(
         until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"
         output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
         output.say("save the secret now; it cannot be shown again")
-        _warn_of_missing_buckets(client, write + deploy)
+        _warn_of_missing_buckets(client, key.write + key.deploy)
 
 
 @access_key.command(epilog="\b\nExamples:\n  dws access-key ls\n")
@@ -128,16 +131,15 @@ def revoke(session: Session, /, name: str) -> None:
 
 
 def _warn_of_missing_buckets(client: "Client", prefixes: Prefixes) -> None:
-    """Warn of each grant whose first upload would create a public folder."""
+    """Warn of each grant for a missing bucket. It may be a typo, or create a public folder later."""
     for name in dict.fromkeys(filter(is_bucket, map(top_folder, prefixes))):
         try:
             client.bucket(name)
         except NotFound:
-            if client.bucket("/").public:
-                command = f"dws bucket create {shlex.quote(output.printable(name))}"
-                output.warn(
-                    f"there is no such bucket yet, so uploads over HTTP would be public; run `{command}`"
-                )
+            shown = output.printable(name)
+            effect = ", so uploads over HTTP would be public" if client.bucket("/").public else ""
+            command = f"dws bucket create {shlex.quote(shown)}"
+            output.warn(f"there is no bucket {shown!r} yet{effect}; run `{command}`")
 
 
 def _expiry_text(key: "AccessKey") -> str:

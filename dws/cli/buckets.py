@@ -6,6 +6,7 @@ import click
 
 from dws.cli import output
 from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.tenancy.config import top_folder
 from dws.units import parse_size
 
 if TYPE_CHECKING:
@@ -71,6 +72,8 @@ def create(session: Session, /, name: str, public: bool, private: bool, quota_by
     with session.client() as client:
         made = client.create_bucket(name, public=visibility, quota_bytes=quota_bytes or 0)
         _report_change(session, client, made.name)
+        if holders := _keys_granted(client, made.name):
+            output.warn(f"these existing access keys already have access to it: {holders}")
 
 
 @bucket.command("set", epilog="\b\nExamples:\n  dws bucket set shop --private --quota 10GiB\n")
@@ -145,7 +148,7 @@ def show(session: Session, /, name: str) -> None:
         output.data(f"{label:<12} {output.printable(text)}")
 
 
-@bucket.command(epilog="\b\nExamples:\n  dws rm -r /shop/ && dws bucket rm shop\n")
+@bucket.command(epilog="\b\nExamples:\n  dws rm -r --releases /shop/ && dws bucket rm shop\n")
 @click.argument("name")
 @client_options
 @pass_session
@@ -154,10 +157,16 @@ def rm(session: Session, /, name: str) -> None:
     with session.client() as client:
         removed = client.remove_bucket(name)
         output.say(f"removed the bucket {output.printable(removed.name)}")
-        if writers := [
-            key.name for key in _valid_keys(client) if f"/{removed.name}/" in key.write + key.deploy
-        ]:
-            output.warn(f"these access keys can still write there: {', '.join(writers)}; revoke them")
+        if holders := _keys_granted(client, removed.name):
+            output.warn(f"these access keys still have access there: {holders}; revoke them")
+
+
+def _keys_granted(client: "Client", bucket: str) -> str:
+    """Return the names of the valid keys that have a grant for this bucket in particular."""
+    return ", ".join(
+        key.name for key in _valid_keys(client)
+        if bucket in map(top_folder, (*key.read, *key.write, *key.deploy))
+    )  # fmt: skip
 
 
 def _visibility(public: bool, private: bool) -> bool | None:

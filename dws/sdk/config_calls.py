@@ -132,8 +132,9 @@ class ConfigCalls(ClientCalls):
         info = await self.bucket(name)
         name, now = info.name, time.time()
         if name != ROOT and (info.size_bytes or await self._has_pages(name)):
-            held = f"{info.pages:,} pages and {info.size_bytes:,} bytes, with releases and unfinished uploads"
-            raise Refused(f"the bucket {name!r} is not empty: it holds {held}")
+            held = f"{info.pages:,} pages and {info.size_bytes:,} bytes, counting any unfinished uploads"
+            advice = "`dws rm -r --releases` removes pages and releases"
+            raise Refused(f"the bucket {name!r} is not empty: it holds {held}; {advice}")
         if name != ROOT and info.domains:
             raise Refused(
                 f"the bucket {name!r} still has the domain {info.domains[0].host}; remove that first"
@@ -302,7 +303,8 @@ class ConfigCalls(ClientCalls):
             raise BadRequest("a domain needs either a prefix to serve or a URL to redirect to, but not both")
         host, now = validation.checked_host(host), time.time()
         if to:
-            domain = Domain(host, f"{checked_site(to)}/", created_at=now)
+            [prefix] = validation.checked_prefixes([to])
+            domain = Domain(host, f"{checked_site(prefix)}/", created_at=now)
         else:
             domain = Domain(host, "", validation.checked_redirect(redirect_to), now)
             if urlsplit(domain.redirect_to).hostname == host:

@@ -61,14 +61,25 @@ def check_credentials(key_id: str, secret: str) -> None:
 
 
 def checked_prefixes(texts: Iterable[str]) -> tuple[str, ...]:
-    """Normalize page name prefixes to the form `/shop/`, and drop repetitions."""
+    """Normalize the prefixes of a grant or domain to the form `/shop/`, and drop repetitions."""
     if isinstance(texts, str):
         raise TypeError(f"expected a list of prefixes, such as [{texts[:80]!r}], not a str")
-    texts = list(texts)
-    if url := next((text for text in texts if "://" in text), None):
-        raise BadName(f"{url[:80]!r} is a URL; expected a prefix such as /shop/")
+    return tuple(dict.fromkeys(map(_checked_prefix, texts)))
+
+
+def _checked_prefix(text: str) -> str:
+    path = text.strip().removeprefix("s3://")
+    if "://" in path:
+        raise BadName(f"{text[:80]!r} is a URL; expected a prefix such as /shop/")
+    # An unset variable in `/$name/` must not open the folder above it.
+    if "//" in path:
+        raise BadName(f"invalid prefix {text[:80]!r}: it has an empty folder name")
+    if path.rstrip("/").endswith("*"):
+        raise BadName(
+            f"invalid prefix {text[:80]!r}: leave out the *, as a prefix covers all that is below it"
+        )
     try:
-        return tuple(dict.fromkeys(map(normalize_prefix, texts)))
+        return normalize_prefix(path)
     except ValueError as error:
         raise BadName(str(error)) from None
 

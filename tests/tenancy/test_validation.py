@@ -52,6 +52,7 @@ def test_valid_input_is_normalized(check: Callable[[str], str], text: str, expec
         (checked_redirect, ["https://u:p@a.test", "https://a b.test", "https://a.test/#top"]),
         (checked_key_name, ["", "a b", "a/b", "..", "-a", "ä", "a" * 65]),
         (lambda text: checked_prefixes([text]), ["", " ", "/a/../b", "..", "https://a.test/shop"]),
+        (lambda text: checked_prefixes([text]), ["//", "/customers//", "/shop/*", "s3://"]),
     ],
 )
 def test_invalid_input_is_refused(check: Callable[[str], object], texts: list[str]) -> None:
