@@ -67,6 +67,11 @@ def not_found(name: str, dashboard: str = "/_dws/") -> str:
     return page("Not found", body, _dashboard(dashboard))
 
 
+def not_on_domain(path: str) -> str:
+    """Render the 404 page of a domain. Its visitors are not the operator, so it says nothing about dws."""
+    return page("Not found", f"<p>This site has no page {code(path)}.</p>")
+
+
 def not_in_release(path: str) -> str:
     name = f"{path}index.html" if path.endswith("/") else path
     body = (
@@ -81,7 +86,7 @@ def bad_name(problem: str) -> str:
     return page("Invalid page name", f"<p>The page name {html.escape(problem)}.</p>")
 
 
-def unavailable(reason: str, dashboard: str = "/_dws/") -> str:
+def unavailable(reason: str, dashboard: str = "") -> str:
     """Render a 503 page that gives the reason and asks the visitor to retry."""
     body = f"<p>{html.escape(reason)}</p>\n<p>Please try again in a moment.</p>"
     return page("Service unavailable", body, _dashboard(dashboard))

@@ -393,7 +393,8 @@ class Pipeline:
         if isinstance(error, ClientGone):
             request.connection.abort()
             return
-        request.site = request.site or site_of_host(*self.site_of(request)[:2])
+        root, host, _ = self.site_of(request)
+        request.site = request.site or site_of_host(root, host)
         if isinstance(error, HttpError):
             send_error(request, error)
             return
@@ -409,4 +410,5 @@ class Pipeline:
         reason = f"{str(error)[:1].upper()}{str(error)[1:]}."
         if isinstance(error, Unreachable):
             reason = "The cluster's balancer is not responding. It may be starting."
-        request.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(reason))
+        body = builtin_pages.unavailable(reason, dashboard="" if host else "/_dws/")
+        request.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], body)

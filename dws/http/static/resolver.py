@@ -89,7 +89,8 @@ class Resolver:
         elif headers := await view.preview(key.path, key.query):
             route.target, route.uses_query = Reply(302, headers), True
         else:
-            route.target = _html(404, builtin_pages.not_found(key.path))
+            render = builtin_pages.not_on_domain if key.host else builtin_pages.not_found
+            route.target = _html(404, render(key.path))
         route.expires_at = view.expires_at
         return route
 
@@ -173,9 +174,11 @@ class Resolver:
             if found.pages[name].holders:
                 return await self._page(key, view, route, rules, found, name, 404, [])
             view.expires_at = _UNCACHEABLE
+        if key.host:
+            return _html(404, builtin_pages.not_on_domain(key.path))
         if view.is_deployed:
             return _html(404, builtin_pages.not_in_release(key.path))
-        if key.path != "/" or key.host:
+        if key.path != "/":
             return _html(404, builtin_pages.not_found(key.path))
         view.expires_at = _UNCACHEABLE
         if count := (await self._lookups.status()).pages:
