@@ -79,7 +79,10 @@ class GatewayLink:
             return from_code(code, text)
         if status in (401, 403):
             why = text if self._headers or status == 403 else "a token is required"
-            advice = f"set DWS_TOKEN to a token from `dws token --deploy {self._site}/`"
+            grant = f"--deploy {self._site}/"
+            advice = (
+                f"set DWS_TOKEN to a token from `dws access-key create NAME {grant}` or `dws token {grant}`"
+            )
             return NotAllowed(f"{self._url} denied access: {why}; {advice}")
         if status in (502, 503, 504):
             return GatewayUnreachable(f"{self._url} returned HTTP {status}")

@@ -144,7 +144,7 @@ class Site:
         step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
         _validate(step)
         if client is not None and prepare_domains(client, self.prefix, domains):
-            self._notify(f"created a private bucket for {self.prefix}/")
+            self._notify(f"created a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress)
         before, after = run.run(step)
         new = after.with_secret(step.secret)
@@ -240,8 +240,13 @@ class Site:
 
     def _activate(self, before: SiteState, step: Show) -> Activation:
         _validate(step)
-        before.kept_release(step.number)
+        release = before.kept_release(step.number)
         take(self._link(), step)
+        if not release.manifest and before.hides_pages:
+            self._notify(
+                f"release {step.number} serves all pages stored below {self.prefix}/ by `dws put` or S3,"
+                " including any that were added after the first deploy"
+            )
         return Activation(step.number, before.shown)
 
     def _add_domains(self, client: Client, hosts: Sequence[str], release: ReleaseInfo) -> None:

@@ -168,6 +168,11 @@ def test_health_is_the_sites_own_page_and_a_domain_takes_no_writes(
         assert send(cluster.gateway, path, "a.test", token, method, b"").status == 405
 
 
+def test_a_domains_error_page_is_neutral(cluster: RealCluster) -> None:
+    assert b"dws" in send(cluster.gateway, "/open/missing").body
+    assert b"dws" not in send(cluster.gateway, "/missing", "a.test").body
+
+
 def test_a_listing_of_the_root_hides_private_buckets(cluster: RealCluster) -> None:
     listing = send(cluster.gateway, "/").body
     assert b"open/" in listing and b"bbb" not in listing and b"_dws/" not in listing
@@ -280,6 +285,18 @@ def run(cluster: RealCluster, keys: Path, line: str, stdin: str = "") -> subproc
     )
 
 
+def test_a_rollback_to_ordinary_pages_warns_that_it_publishes_them(
+    client: dws.Client, tmp_path: Path
+) -> None:
+    client.put({"/moved/index.html": b"old"})
+    (tmp_path / "index.html").write_text("new")
+    notices: list[str] = []
+    site = dws.Site(client, "/moved", on_notice=notices.append)
+    site.deploy(tmp_path)
+    site.rollback()
+    assert "serves all pages stored below /moved/" in notices[-1]
+
+
 def test_the_commands_set_up_a_customer_and_take_it_down(cluster: RealCluster, keys: Path) -> None:
     def dws_(line: str, stdin: str = "") -> str:
         result = run(cluster, keys, line, stdin)
@@ -300,6 +317,11 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: RealCluster, k
     assert "serves /shop/" in dws_("domain ls")
     for line in ("rm /shop/x", "domain rm shop.test", "access-key revoke shop-app", "bucket rm shop"):
         dws_(line)
+    assert (
+        "no bucket 'later'"
+        in run(cluster, keys, "access-key create early --read /later --write /later").stderr
+    )
+    assert "already have access to it: early" in run(cluster, keys, "bucket create later").stderr
     entries = [it for it in json.loads(dws_("audit --since 1h --json")) if it["target"].startswith("shop")]
     actions = "bucket create, access-key create, domain add, domain rm, access-key revoke, bucket rm"
     assert ", ".join(entry["action"] for entry in entries) == actions
@@ -316,6 +338,8 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: RealCluster, k
         ("bucket rm bbb", 1, "not empty"),
         ("access-key create k", 2, "no access given"),
         ("access-key create k --read /aaa/../bbb", 2, "'..'"),
+        ("access-key create k --write //", 2, "empty folder name"),
+        ("domain add b.test --to //", 2, "empty folder name"),
         ("domain add a.test --to /bbb", 1, "already leads to /aaa/"),
         ("domain add http://b.test --to /bbb", 2, "without scheme"),
     ],

@@ -70,7 +70,9 @@ def check_access(
     denied = next((name for name in protected if not is_allowed(name)), None)
     if denied is None:
         return credential
-    text = f"the token does not grant access to {_printable(denied)}: {_describe_scope(grant, writes)}"
+    key = credential.key
+    scope = f"its grants are {_printable(key.grants_text)}" if key else _describe_scope(grant, writes)
+    text = f"the token does not grant access to {_printable(denied)}: {scope}"
     return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)
 
 
@@ -100,13 +102,18 @@ def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) 
     else:
         what = "is private and requires a token"
         prefixes = [prefix for prefix in private if any(is_below(name, prefix) for name in names)]
-        prefixes = prefixes or [f"/{top_folder(names[0])}/" if names[0].count("/") > 1 else "/"]
-    flags = " ".join(
-        f"--{'write' if writes else 'read'} {shlex.quote(_printable(prefix))}" for prefix in prefixes
-    )
+    if prefixes:
+        flags = " ".join(
+            f"--{'write' if writes else 'read'} {shlex.quote(_printable(it))}" for it in prefixes
+        )
+        advice = f"run `dws token {flags} --for 30d` on a host that has the cluster's keys"
+    else:
+        # The page is in a private bucket. For a top-level file, suggest no grant that opens all buckets.
+        prefix = f"/{top_folder(names[0])}/" if names[0].count("/") > 1 else "PREFIX"
+        advice = f"run `dws access-key create NAME --read {shlex.quote(_printable(prefix))}`"
     text = (
         f"{_printable(names[0])} {what}. Send it as Authorization: Bearer TOKEN, or as the password in a"
-        f" browser. To create one, run `dws token {flags} --for 30d` on a host that has the cluster's keys"
+        f" browser. To create one, {advice}"
     )
     return Refusal(401, text, _challenges('Bearer realm="dws"', writes))
 
