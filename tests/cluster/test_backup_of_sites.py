@@ -87,7 +87,8 @@ def test_a_backup_during_deploys_restores_a_complete_site(
         assert not json.loads(dws("backup saved --json").stdout)["one_moment"]
     archive = Archive(Path("saved"))
     names = [entry.name for entry in archive.entries(archive.chosen())]
-    assert len(names) == len(set(names)) and names[-1] == STATE
+    assert len(names) == len(set(names))
+    assert [name for name in names if name.startswith("/blog/")][-1] == STATE
     remove_all(client)
     dws("restore saved")
     assert int(shown(client, "/blog")["a"]) >= 8

@@ -51,7 +51,7 @@ def back_up_and_restore(host: Host) -> None:
     assert before.strip()
     host.run(BACKUP.commands("Back up")[0])
     host.run("dws rm -r --yes /docs")
-    everything, of_a_day = BACKUP.commands("Restore")
+    everything, of_a_day = BACKUP.commands("Restore")[:2]
     host.run(everything)
     assert host.run("dws ls /docs") == before
     host.run("echo changed > start.html; dws put start.html --to /docs")
