@@ -32,6 +32,8 @@ from dws.messages import (
     Staged,
     Unstage,
 )
+from dws.tenancy.config import top_folder
+from dws.tenancy.records import ROOT
 from patterns.line import Share
 
 _COMMIT_TIMEOUT_S: Final = 5.0
@@ -311,7 +313,8 @@ class PutBatch(BatchOperation):
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
             room_bytes = self._reserved.room_bytes if self._reserved is not None else -1
             if 0 <= room_bytes < outbox.bytes_done:
-                room = f"the bucket has room for only {room_bytes:,} more bytes"
+                bucket = top_folder(self._items[0].name) or ROOT
+                room = f"the bucket {bucket!r} has room for only {room_bytes:,} more bytes"
                 advice = "Remove files, or raise the quota with `dws bucket set`"
                 return self.give_up(Full(f"quota exceeded: {room}. {advice}"), now)
         return self._stage_more(now)
