@@ -9,7 +9,6 @@ import click
 
 from dws.cli import output
 from dws.cli.credential_files import read_credentials
-from dws.cli.prefixes import Prefixes
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.times import keep_seconds
 from dws.errors import NotFound
@@ -20,6 +19,7 @@ if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.tenancy.records import AccessKey
 
+_Prefixes = tuple[str, ...]
 _grant_option = partial(click.option, metavar="PREFIX", multiple=True)
 
 
@@ -64,7 +64,7 @@ Examples:
 @client_options
 @pass_session
 def create(
-    session: Session, /, name: str, read: Prefixes, write: Prefixes, deploy: Prefixes, admin: bool,
+    session: Session, /, name: str, read: _Prefixes, write: _Prefixes, deploy: _Prefixes, admin: bool,
     valid_s: float | None, imported: str | None,
 ) -> None:  # fmt: skip
     """Create an access key, and print its secret once.
@@ -130,7 +130,7 @@ def revoke(session: Session, /, name: str) -> None:
         output.say(f"revoked the access key {client.revoke_access_key(name).name}")
 
 
-def _warn_of_missing_buckets(client: "Client", prefixes: Prefixes) -> None:
+def _warn_of_missing_buckets(client: "Client", prefixes: _Prefixes) -> None:
     """Warn of each grant for a missing bucket. It may be a typo, or create a public folder later."""
     for name in dict.fromkeys(filter(is_bucket, map(top_folder, prefixes))):
         try:

@@ -23,7 +23,7 @@ from dws.messages import ABSENT, Record
 from dws.names import (
     AUDIT_PREFIX,
     CONFIG_PREFIX,
-    KEY_USE_PREFIX,
+    LOG_PREFIXES,
     RELEASES_FOLDER,
     RESERVED_PREFIX,
     S3_BUCKETS,
@@ -116,7 +116,7 @@ class ConfigRestore:
             current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
             self._apply_quotas(current)
             yield from self._keys_and_domains(current)
-        for prefix in (AUDIT_PREFIX, KEY_USE_PREFIX):
+        for prefix in LOG_PREFIXES:
             entries = self._archive.entries(self._backup)
             wanted = (it for it in entries if it.name.startswith(prefix) and self._is_wanted(it.name))
             while batch := list(islice(wanted, _BATCH_PAGES)):

@@ -1,15 +1,16 @@
 """The `dws token` command, which issues expiring HTTP tokens and S3 access keys for given prefixes."""
 
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from dws.cli import output
-from dws.cli.prefixes import Prefixes, prefix_option
 from dws.cli.session import Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
+from dws.names import normalize_prefix
 from dws.releases import DEPLOY
 from dws.tenancy.records import Grant
 
@@ -17,6 +18,23 @@ if TYPE_CHECKING:
     from dws.auth.keys import Secret
 
 _FOR_MAX_S: Final = 10 * 366 * 86_400
+
+_Prefixes = tuple[str, ...]
+
+
+def _prefixes(_context: click.Context, parameter: click.Parameter, texts: _Prefixes) -> _Prefixes:
+    try:
+        return tuple(dict.fromkeys(normalize_prefix(text.removeprefix("s3://")) for text in texts))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param=parameter) from None
+
+
+def _prefix_option(
+    flag: str, meaning: str
+) -> Callable[[Callable[..., int | None]], Callable[..., int | None]]:
+    return click.option(
+        flag, metavar="PREFIX", multiple=True, callback=_prefixes, help=f"{meaning}; repeatable."
+    )
 
 
 @click.command(
@@ -33,11 +51,11 @@ With curl, keeping the token out of the process list:
   curl -H @site.header -T page.html http://127.0.0.1:8080/site/page.html
 """
 )
-@prefix_option("--write", "Allow writing, removing and reading pages under PREFIX")
-@prefix_option("--read", "Allow reading private pages under PREFIX")
-@prefix_option("--deploy", "Allow deploying, releasing and rolling back sites at or under PREFIX")
-@prefix_option("--s3", "Create an S3 access key that can read and write this bucket (/ for all buckets)")
-@prefix_option("--s3-read", "Like --s3, but read-only")
+@_prefix_option("--write", "Allow writing, removing and reading pages under PREFIX")
+@_prefix_option("--read", "Allow reading private pages under PREFIX")
+@_prefix_option("--deploy", "Allow deploying, releasing and rolling back sites at or under PREFIX")
+@_prefix_option("--s3", "Create an S3 access key that can read and write this bucket (/ for all buckets)")
+@_prefix_option("--s3-read", "Like --s3, but read-only")
 @click.option(
     "--for",
     "for_s",
@@ -50,8 +68,8 @@ With curl, keeping the token out of the process list:
 @keys_option
 @pass_session
 def token(
-    session: Session, /, write: Prefixes, read: Prefixes, s3: Prefixes, s3_read: Prefixes,
-    deploy: Prefixes, for_s: float,
+    session: Session, /, write: _Prefixes, read: _Prefixes, s3: _Prefixes, s3_read: _Prefixes,
+    deploy: _Prefixes, for_s: float,
 ) -> None:  # fmt: skip
     """Create an HTTP access token or an S3 access key.
 
@@ -106,7 +124,7 @@ def token(
         output.say("this key creates buckets that are public over HTTP; `dws bucket create` does not")
 
 
-def _token(write: Prefixes, read: Prefixes, until: float, secret: "Secret") -> dict[str, str]:
+def _token(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:
     from dws.runtime.optional_dependencies import how_to_install
 
     try:
@@ -116,7 +134,7 @@ def _token(write: Prefixes, read: Prefixes, until: float, secret: "Secret") -> d
     return {"token": issue(Grant(write, read, until), secret)}
 
 
-def _access_key(write: Prefixes, read: Prefixes, until: float, secret: "Secret") -> dict[str, str]:
+def _access_key(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:
     from dws.s3.access_keys import issue
 
     access_key, secret_key = issue(Grant(write, read, until), secret)

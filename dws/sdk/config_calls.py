@@ -180,12 +180,10 @@ class ConfigCalls(ClientCalls):
         return self._directory.private
 
     async def _bucket_infos(self, names: list[str], settings: dict[str, Bucket]) -> list[BucketInfo]:
-        usage: list[FolderUsage] = []
-        for start in range(0, len(names), LOCATE_MAX_NAMES):
-            try:
-                usage += (await self._call(Usage(names[start : start + LOCATE_MAX_NAMES]))).folders
-            except BadRequest:
-                raise Refused(OLD_BALANCER) from None
+        try:
+            usage = await self._usage_of(names)
+        except BadRequest:
+            raise Refused(OLD_BALANCER) from None
         closed = {prefix.strip("/") or ROOT for prefix in await self.private_prefixes()}
         domains: dict[str, list[Domain]] = {}
         for domain in await self.domains():
@@ -198,6 +196,13 @@ class ConfigCalls(ClientCalls):
             )
             for name, used in zip(names, usage, strict=True)
         ]  # fmt: skip
+
+    async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
+        """Return the balancer's size counters for each of these top-level folders."""
+        usage: list[FolderUsage] = []
+        for start in range(0, len(folders), LOCATE_MAX_NAMES):
+            usage += (await self._call(Usage(folders[start : start + LOCATE_MAX_NAMES]))).folders
+        return usage
 
     async def _require_bucket(self, name: str, settings: Bucket | None) -> None:
         if (settings is None or settings.removed_at) and name != ROOT and not await self._is_folder(name):

@@ -11,8 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import DwsError, IntegrityError, Refused
-from dws.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
-from dws.messages import DEAD, SUSPECT, Listing, Usage
+from dws.limits import LIST_MAX_ENTRIES
+from dws.messages import DEAD, SUSPECT, Listing
 from dws.names import RELEASES_FOLDER, RESERVED_PREFIX, checked_site, is_in_releases, name_error, site_of
 from dws.releases import Release, SiteState, read_state, state_name
 from dws.sdk.config_calls import ConfigCalls
@@ -148,11 +148,8 @@ class SiteCalls(ConfigCalls):
                 sizes[folder] += record.size
         # The balancer keeps the total of each top-level folder.
         folders = [top_folder(site) for site in domains if site not in sizes and site.count("/") == 2]
-        for start in range(0, len(folders), LOCATE_MAX_NAMES):
-            some = folders[start : start + LOCATE_MAX_NAMES]
-            usage = (await self._call(Usage(some))).folders
-            sizes |= {f"/{folder}/": used.size_bytes for folder, used in zip(some, usage, strict=True)}
-        return sizes
+        usage = await self._usage_of(folders)
+        return sizes | {f"/{folder}/": used.size_bytes for folder, used in zip(folders, usage, strict=True)}
 
 
 def _folders_above(name: str) -> Iterator[str]:

@@ -90,11 +90,11 @@ class ConfigWatch:
         self._unreachable_until = self._calls.loop.time() + self._calls.patience_s
 
     def _matches(self, lookup: Lookup) -> bool:
-        is_same = (lookup.config, self._calls.directory.private) == (
-            self.config.checksum,
-            self.config.private,
-        )
-        return is_same and self.generation > 0
+        return self._is_known(lookup.config, self._calls.directory.private)
+
+    def _is_known(self, checksum: int, private: tuple[str, ...]) -> bool:
+        """Return True if `config` has been loaded, and has this checksum and this `private` setting."""
+        return self.generation > 0 and (checksum, private) == (self.config.checksum, self.config.private)
 
     def _load(self, *, is_empty: bool) -> "asyncio.Task[None]":
         """Return the running task that reads the configuration, or start one."""
@@ -114,10 +114,7 @@ class ConfigWatch:
                 raise Unreachable("the balancer sent an unexpected reply to a listing")
             records += (listing := reply).records
         config = ClusterConfig(records, self._calls.directory.private)
-        if not self.generation or (config.checksum, config.private) != (
-            self.config.checksum,
-            self.config.private,
-        ):
+        if not self._is_known(config.checksum, config.private):
             self.config, self._confirmed = config, _UNCONFIRMED
             self.generation += 1
         # A skipped listing rests on one caller's lookup, which may be older than those of other callers.
