@@ -24,7 +24,11 @@ _NAMES_MAX: Final = 20
 def public_bucket_findings(
     config: ClusterConfig, s3_buckets: Iterable[str], is_old: bool
 ) -> Iterator[Finding]:
-    """Yield a finding for the S3 buckets that are public by default. `is_old`: the balancer runs 0.1.0."""
+    """Yield a finding for the S3 buckets that are public by default.
+
+    Args:
+        is_old: True if the balancer runs dws 0.1.0.
+    """
     decided = {name for name, bucket in config.buckets.items() if bucket.public is not None}
     names = [name for name in s3_buckets if not ({name, ROOT} & decided or config.needs_token(f"/{name}/"))]
     if names:

@@ -108,7 +108,7 @@ def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) 
         )
         advice = f"run `dws token {flags} --for 30d` on a host that has the cluster's keys"
     else:
-        # The page is in a private bucket. For a top-level file, suggest no grant that opens all buckets.
+        # The page is in a private bucket. A top-level file gets a placeholder, as / would open all buckets.
         prefix = f"/{top_folder(names[0])}/" if names[0].count("/") > 1 else "PREFIX"
         advice = f"run `dws access-key create NAME --read {shlex.quote(_printable(prefix))}`"
     text = (

@@ -56,7 +56,10 @@ class Permission:
             self._check(False, request, protected, config.private)
 
     def check_write(self, request: Exchange, name: str) -> AccessKey | None:
-        """Refuse a cross-site write, or one without a valid token. Return its named access key, if any."""
+        """Raise HttpError for a cross-site write, or if a required write token is missing or invalid.
+
+        Return the named access key that the request used, or None if it used none.
+        """
         key = self._check(True, request, (name,)) if self.has_keys else None
         self.check_origin(request)
         return key

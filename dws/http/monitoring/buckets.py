@@ -1,4 +1,4 @@
-"""The sizes and quotas of buckets, for metrics. Anyone may read those, so no private bucket is named."""
+"""Bucket sizes and quotas for the metrics, which are public and so omit private buckets without a domain."""
 
 import logging
 from collections.abc import Awaitable, Callable

@@ -152,8 +152,8 @@ class Pipeline:
     async def update_config(self, request: Exchange, path: str) -> None:
         """Bring the buckets, access keys and domains up to date for a request. Raises DwsError.
 
-        Whatever works without the balancer makes do with the last known state: apps, version URLs, the paths
-        below /_dws/, and pages that may be stale. A named access key never does, as it may have been revoked.
+        If the balancer is unreachable, apps, paths below /_dws/ and pages that may be stale use the last
+        known configuration. A request with a named access key fails instead, because the key may be revoked.
         """
         root, host, _ = self.site_of(request)
         is_page = (bool(host) or not is_reserved(path)) and not self._apps.route(root, path)
