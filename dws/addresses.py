@@ -8,7 +8,10 @@ exception for an invalid port.
 import re
 from typing import Final
 
-PORT_MAX: Final = 65_535
+from patterns import address
+from patterns.address import Address, bracketed, ipv6_error, is_ipv6, plain_host
+
+PORT_MAX: Final = address.PORT_MAX
 EXAMPLE: Final = "tcp://127.0.0.1:5600"
 
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
@@ -18,11 +21,12 @@ _ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):
 def endpoint_error(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 1) -> str | None:
     """Return an error message if `text` is not a valid SCHEME://HOST:PORT endpoint, otherwise None. `ports`
     is the number of consecutive ports, starting at PORT, that must be in the valid range."""
+    scheme, _, netloc = text.partition("://")
+    if scheme in schemes and (error := ipv6_error(text) or _zone_error(netloc.rpartition(":")[0])):
+        return error
     match = _ENDPOINT.fullmatch(text)
     if match is None or match[1] not in schemes:
         return f"{text!r} is not an endpoint; expected a value such as {EXAMPLE.replace('tcp', schemes[0])}"
-    if match[1] == "tcp" and (error := host_error(match[2])):
-        return error
     max_port = PORT_MAX + 1 - ports
     if not 1 <= int(match[3]) <= max_port:
         why = f", because the next {ports - 1} ports are also used" if ports > 1 else ""
@@ -41,22 +45,38 @@ def endpoints_error(text: str) -> str | None:
 
 
 def host_error(host: str) -> str | None:
-    """Return an error message if `host` is an IPv6 address or includes a port, otherwise None."""
-    if host.startswith("[") or host.count(":") > 1:
-        return f"{host} is an IPv6 address, but nodes support only IPv4"
-    return f"{host!r} must not include a port; specify the port separately" if ":" in host else None
+    """Return an error message if `host` includes a port or is a malformed IPv6 address, otherwise None. An
+    IPv6 address may be written with or without brackets."""
+    if is_ipv6(host):
+        return _zone_error(host)
+    if host.count(":") == 1 or "]:" in host:
+        return f"{host!r} must not include a port; specify the port separately"
+    if ":" in host or "[" in host or "]" in host:
+        return f"{host!r} is not a valid IPv6 address; expected a value such as 2001:db8::1"
+    return None
+
+
+def _zone_error(host: str) -> str | None:
+    if "%" in host and is_ipv6(host):
+        return f"{host!r} has an IPv6 zone, which other hosts cannot use; choose an address without a zone"
+    return None
 
 
 def host_port(endpoint: str) -> tuple[str, int]:
-    """Return the host and port of a valid endpoint."""
-    _, _, netloc = endpoint.partition("://")
-    host, _, port = netloc.rpartition(":")
-    return host, int(port)
+    """Return the host and port of a valid endpoint. An IPv6 host keeps its brackets."""
+    parsed = Address.parse(endpoint)
+    return bracketed(parsed.host), parsed.port
 
 
 def is_loopback(host: str) -> bool:
-    """Return True for `localhost` and 127.x.x.x. Other names are not resolved, and count as remote."""
-    return host == "localhost" or host.startswith("127.")
+    """Return True for `localhost`, 127.x.x.x and ::1. Other names are not resolved, and count as remote."""
+    host = plain_host(host)
+    return host in ("localhost", "::1") or host.startswith("127.")
+
+
+def is_wildcard(host: str) -> bool:
+    """Return True for an address that stands for all interfaces. Nobody can connect to such an address."""
+    return plain_host(host) in ("0.0.0.0", "*", "::")
 
 
 def host_name(netloc: str) -> str:

@@ -10,6 +10,7 @@ from typing import Final
 
 from dws.addresses import host_name
 from dws.limits import PLACE_MAX, PLACE_MAX_PARTS
+from patterns.address import is_ipv6, plain_host
 
 _PUNCTUATION: Final = " ._-"
 
@@ -17,11 +18,11 @@ _PUNCTUATION: Final = " ._-"
 def parse_place(text: str) -> str:
     """Return a topology label in lower case, without empty parts or padding. Raise ValueError if invalid."""
     spelled = unicodedata.normalize("NFC", text.lower())
-    parts = [part for each in re.split(r"[/\\]", spelled) if (part := " ".join(each.split()))]
+    parts = [plain_host(part) for each in re.split(r"[/\\]", spelled) if (part := " ".join(each.split()))]
     place = "/".join(parts)
     if len(place) > PLACE_MAX or len(parts) > PLACE_MAX_PARTS:
         raise ValueError(f"place is too long (limit: {PLACE_MAX} characters and {PLACE_MAX_PARTS} parts)")
-    for character in "".join(parts):
+    for character in "".join(part for part in parts if "%" in part or not is_ipv6(part)):
         if character not in _PUNCTUATION and unicodedata.category(character)[0] not in "LMN":
             raise ValueError(f"invalid character {character!r} in place {text!r} (example: north/room-2)")
     return place
@@ -29,7 +30,7 @@ def parse_place(text: str) -> str:
 
 def full_place(configured: str, endpoint: str) -> str:
     """Return a web server's location path: its configured part (`north/room-2`), if any, then its host."""
-    host = host_name(endpoint.partition("://")[2])
+    host = plain_host(host_name(endpoint.partition("://")[2]))
     return configured if configured.rpartition("/")[2] == host else f"{configured}/{host}".removeprefix("/")
 
 

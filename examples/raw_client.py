@@ -51,6 +51,7 @@ def ask(endpoint, wanted, *request, data=(), wait_s=None):
             server, secret = z85.encode(KEY[:32]), z85.encode(KEY[32:64])
             dealers[endpoint].curve_serverkey, dealers[endpoint].curve_secretkey = server, secret
             dealers[endpoint].curve_publickey = zmq.curve_public(secret)
+        dealers[endpoint].ipv6 = "[" in endpoint
         dealers[endpoint].connect(endpoint)
     dealer, request_id, wait_s = dealers[endpoint], next(ids), wait_s or WAIT_S
     dealer.send_multipart([HEAD.pack(0xD7, 1, 1, 0, request_id, bytes(16)) + msgpack.packb(request), *data])

@@ -24,6 +24,7 @@ import zmq
 from loadgen.plan import Kind
 from loadgen.scenarios import Done, Scenario
 from loadgen.talk import Work
+from patterns.zeromq.endpoints import connect
 
 NUMBER_BYTES: Final = 8
 
@@ -39,7 +40,7 @@ class RouterScenario(Scenario):
         self.socket.setsockopt(zmq.SNDHWM, max(1000, self.window + 1))
         self.socket.setsockopt(zmq.RCVHWM, max(1000, self.window + 1))
         try:
-            self.socket.connect(work.endpoint)
+            connect(self.socket, work.endpoint)
         except zmq.ZMQError:
             self.socket.close(0)
             raise

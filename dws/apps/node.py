@@ -55,6 +55,7 @@ from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.runtime.endpoints import advertised, bind, endpoints_of
 from dws.webserver.events import BalancerAdded, BalancerUp
+from patterns.address import Address
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM, Replier, Requester
 from patterns.zeromq import interrupts
@@ -160,7 +161,7 @@ class AppNode:
             socket = make_socket(
                 self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=guard.listening(NODES)
             )
-            self.endpoint = f"tcp://{host}:{bind(socket, settings.bind, settings.port)}"
+            self.endpoint = Address(host, bind(socket, settings.bind, settings.port)).endpoint
             self._beats = make_socket(
                 self._context, zmq.PUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=16, secure=guard.connecting
             )

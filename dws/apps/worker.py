@@ -6,7 +6,6 @@ from typing import Final
 
 import msgspec
 
-from dws.addresses import host_port
 from dws.apps.asgi import Asgi
 from dws.apps.cluster import set_host_cluster
 from dws.apps.loading import LoadedApp, load
@@ -14,6 +13,7 @@ from dws.apps.node import STUCK, AppNode, AppNodeSettings
 from dws.apps.running import Tasks, Threads
 from dws.apps.wsgi import Wsgi
 from dws.auth.keyring import keyring_of
+from patterns.address import Address
 
 #: The default numbers of concurrent requests, for WSGI and for ASGI.
 THREADS: Final = 8
@@ -38,8 +38,8 @@ def run_worker(settings: AppNodeSettings) -> int:
 
 
 def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:
-    host, port = host_port(node.endpoint)
-    server = host, int(port)
+    address = Address.parse(node.endpoint)
+    server = address.host, address.port
     if not loaded.is_asgi:
         return node.run(Threads(Wsgi(loaded.call, settings.name, server, settings.room), settings.room))
     loop = Asgi(loaded.call, settings.name, server, settings.room)

@@ -29,6 +29,7 @@ from dws.apps.reply import (
 )
 from dws.limits import KIB
 from dws.messages import AppRequest
+from patterns.address import bracketed
 
 _log = logging.getLogger("dws.app")
 
@@ -60,7 +61,7 @@ class Wsgi:
             "GATEWAY_INTERFACE": "CGI/1.1",
             "SERVER_SOFTWARE": "dws",
             "SERVER_PROTOCOL": "HTTP/1.1",
-            "SERVER_NAME": server[0],
+            "SERVER_NAME": bracketed(server[0]),
             "SERVER_PORT": str(server[1]),
             "wsgi.version": (1, 0),
             "wsgi.errors": sys.stderr,
@@ -148,7 +149,7 @@ class Wsgi:
 
 def _server_of(host: str, scheme: str) -> tuple[str, str, str, str]:
     name, port = split_netloc(host)
-    return host, scheme, f"[{name}]" if ":" in name else name, port or ("443" if scheme == "https" else "80")
+    return host, scheme, bracketed(name), port or ("443" if scheme == "https" else "80")
 
 
 def _key(name: str) -> str:

@@ -10,6 +10,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import ConfigError
+from patterns.address import Address
 
 _Stamp = tuple[tuple[int, int, int], ...]
 
@@ -122,7 +123,7 @@ def certificate_of(cert: Path | None, key: Path | None) -> Certificate | None:
 
 
 def url_of(host: str, port: int, certificate: Certificate | None) -> str:
-    return f"{'http' if certificate is None else 'https'}://{host}:{port}"
+    return Address(host, port).url("http" if certificate is None else "https")
 
 
 def _read(path: Path) -> str:

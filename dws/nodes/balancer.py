@@ -16,6 +16,7 @@ from dws.stores.catalog_rebuild import write_rebuilt
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.etcd import NO_PEERS
 from dws.stores.interface import CatalogStore, Decision
+from patterns.address import Address
 from patterns.request_reply import NO_REALM
 
 __all__ = ["BalancerSettings", "serve"]
@@ -73,7 +74,7 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
     machine = Rebuild(epoch, expected, settings.config, os.urandom(16), time.monotonic())
     node = BalancerNode(settings, machine, host, NO_REALM, local_log(lambda decisions: []))
     # After the rebuild, the balancer must listen on the port that was just announced.
-    settings.port = int(node.endpoint.rpartition(":")[2])
+    settings.port = Address.parse(node.endpoint).port
     try:
         node.run("waiting for web servers, to rebuild the catalog from their pages")
     finally:

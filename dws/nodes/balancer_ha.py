@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import zmq
 
-from dws.addresses import host_port
 from dws.auth.keyring import keyring_of
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.effects import EndRun
@@ -29,6 +28,7 @@ from dws.nodes.shared_log import SharedLog, lease_clock
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.etcd import Etcd, parse_etcd_address
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
+from patterns.address import Address
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
 
@@ -96,7 +96,7 @@ class _Incarnation:
         self._snapshots = CatalogSnapshots(store)
         self._node.front.read_catalog = self._snapshots.answer
         self._standby.counted_elsewhere = self._node.counters
-        self.port = host_port(self._node.endpoint)[1]
+        self.port = Address.parse(self._node.endpoint).port
 
     @property
     def leader(self) -> str:

@@ -14,6 +14,7 @@ from dws.runtime.endpoints import BEATS_OFFSET, SERVERS_OFFSET, with_offset
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
+from patterns.zeromq.endpoints import connect
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.rotation import RekeyingMonitor
 from patterns.zeromq.sockets import is_readable
@@ -108,7 +109,7 @@ class _HeartbeatLinks:
         reactor.add(self._monitor.socket, self._drain, 1, is_told=True)
 
     def connect(self, endpoint: str) -> None:
-        self._socket.connect(endpoint)
+        connect(self._socket, endpoint)
         self._endpoints.add(endpoint)
 
     def disconnect(self, endpoint: str) -> None:

@@ -45,8 +45,9 @@ from dws.runtime.endpoints import (
     with_offset,
 )
 from dws.stores.interface import CatalogStore
+from patterns.address import Address
 from patterns.request_reply import Replier, Requester
-from patterns.zeromq import interrupts
+from patterns.zeromq import endpoints, interrupts
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.rotation import RekeyingMonitor
@@ -99,10 +100,18 @@ class _Link:
     """The balancer's PUSH socket that sends jobs to one web server, with its connection monitor."""
 
     def __init__(self, push: "zmq.Socket[bytes]", monitor: RekeyingMonitor, connect: Connect) -> None:
+        """Connect `push` to the web server. Raise ZMQError if its endpoint is invalid."""
+        self._is_family_final = endpoints.connect(push, connect.jobs_endpoint)
         self.push = push
         self.monitor = monitor
         self.connect = connect
         self.pages_endpoint = connect.pages_endpoint
+
+    def send(self, frame: bytes) -> None:
+        """Send a job without blocking. Raise zmq.Again if the queue is full."""
+        if not self._is_family_final:
+            self._is_family_final = endpoints.reconsider(self.push, self.connect.jobs_endpoint)
+        self.push.send(frame, zmq.NOBLOCK)
 
 
 class BalancerNode:
@@ -148,7 +157,7 @@ class BalancerNode:
             raise
         if security.keyring is not None:
             self.front.key_refusal = security.keyring.refusal
-        self.endpoint = f"tcp://{host}:{port}"
+        self.endpoint = Address(host, port).endpoint
         self._reactor = Reactor(self._wake_at, self._on_round)
         security.attend(self._reactor)
         for socket in (clients, servers):
@@ -340,7 +349,7 @@ class BalancerNode:
         link = self._links.get(effect.server)
         try:
             if link is not None:
-                link.push.send(effect.frame, zmq.NOBLOCK)
+                link.send(effect.frame)
         except zmq.Again:
             # The send queue is full. The job is reissued when it times out.
             self.machine.counters["jobs not pushed"] += 1
@@ -375,13 +384,12 @@ class BalancerNode:
         monitor = None
         try:
             monitor = RekeyingMonitor(push, self._security.connecting)
-            push.connect(effect.jobs_endpoint)
+            self._links[effect.server] = _Link(push, monitor, effect)
         except zmq.ZMQError:
             if monitor is not None:
                 monitor.close()
             push.close(0)
             raise
-        self._links[effect.server] = _Link(push, monitor, effect)
         self._reactor.add(monitor.socket, lambda _: self._drain_monitor(effect.server), 1, is_told=True)
 
     def _unlink(self, number: int) -> None:

@@ -72,6 +72,7 @@ from dws.webserver.events import (
 from dws.webserver.integrity import Inspection
 from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
+from patterns.address import Address
 from patterns.errors import RemoteError
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM, Replier, Requester
@@ -325,7 +326,9 @@ class _Sockets:
         )
         port = bind(self.pages, settings.bind, settings.port)
         jobs_port = bind(self.jobs, settings.bind, settings.jobs_port)
-        self.endpoints = Endpoints(f"tcp://{host}:{port}", f"tcp://{host}:{jobs_port}", place=settings.place)
+        self.endpoints = Endpoints(
+            Address(host, port).endpoint, Address(host, jobs_port).endpoint, place=settings.place
+        )
         self.beats = make_socket(
             context, zmq.PUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=16, secure=security.connecting
         )

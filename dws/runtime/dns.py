@@ -6,7 +6,6 @@ that share a host name.
 """
 
 import logging
-import re
 import socket
 import threading
 import time
@@ -15,16 +14,17 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from dws.addresses import host_port, split_list
+from dws.addresses import split_list
 from dws.errors import Unreachable
+from patterns.address import Address, is_ip, is_ipv6
+from patterns.zeromq.resolver import addresses_of
 
 _log = logging.getLogger("dws.hosts")
 
-#: Resolver errors for a name that does not exist or has no IPv4 address. Other errors may be temporary.
+#: Resolver errors for a name that does not exist or has no address. Other errors may be temporary.
 _UNKNOWN_HOST: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
 #: The minimum interval between lookups of the balancers' names while no leader is known.
 _LOOKUP_INTERVAL_S: Final = 3.0
-_ADDRESS: Final = re.compile(r"[0-9.]+", re.ASCII)
 
 
 def look_up(endpoints: str, within_s: float) -> str:
@@ -51,7 +51,7 @@ def look_up(endpoints: str, within_s: float) -> str:
         failures[host] = failure
     temporary = {host: failure for host, failure in failures.items() if failure.errno not in _UNKNOWN_HOST}
     if not temporary:
-        raise Unreachable(f"cannot resolve {' or '.join(hosts)}: unknown host, or no IPv4 address")
+        raise Unreachable(f"cannot resolve {' or '.join(hosts)}: unknown host")
     host, failure = next(iter(temporary.items()))
     return f"cannot resolve {host} at the moment: {_error_text(failure)}"
 
@@ -70,11 +70,12 @@ def log_unknown(endpoints: str) -> None:
 
 class Addresses:
     """A resolver that expands each endpoint whose host has several addresses into one endpoint per address. A
-    name with one address is kept, so that libzmq resolves it on each connect and the host can move."""
+    name with one IPv4 address is kept, so that libzmq resolves it on each connect and the host can move. A
+    name with only IPv6 addresses is always expanded, because a socket may have tried that name over IPv4."""
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         self._found = {endpoint: [endpoint] for endpoint in endpoints}
-        self.named = [each for each in endpoints if not _ADDRESS.fullmatch(host_port(each)[0])]
+        self.named = [each for each in endpoints if not is_ip(Address.parse(each).host)]
         """The endpoints that use a host name and not an IP address."""
         self.is_pending = False
         """True while a lookup is in progress, so a later call may return more addresses."""
@@ -93,19 +94,20 @@ class Addresses:
 
     def _resolve_all(self) -> None:
         for endpoint in self.named:
-            host, port = host_port(endpoint)
+            named = Address.parse(endpoint)
             try:
-                addresses = dict.fromkeys(_addresses(host))
+                addresses = addresses_of(named.host)
             except OSError:
                 # Keep the previous addresses, which may still be valid.
                 continue
-            several = [f"tcp://{each}:{port}" for each in addresses]
-            self._found[endpoint] = several if len(several) > 1 else [endpoint]
+            expands = len(addresses) > 1 or any(map(is_ipv6, addresses))
+            found = [Address(each, named.port).endpoint for each in addresses]
+            self._found[endpoint] = found if expands else [endpoint]
         self._is_resolving = False
 
 
 def _hosts(endpoints: str) -> list[str]:
-    return list(dict.fromkeys(host_port(endpoint)[0] for endpoint in split_list(endpoints)))
+    return list(dict.fromkeys(Address.parse(endpoint).host for endpoint in split_list(endpoints)))
 
 
 def _in_thread(function: Callable[[], None]) -> None:
@@ -118,17 +120,7 @@ def _error_text(failure: socket.gaierror) -> str:
 
 def _lookup_error(host: str) -> socket.gaierror | None:
     try:
-        _addresses(host)
+        addresses_of(host)
     except socket.gaierror as error:
         return error
     return None
-
-
-def _addresses(host: str) -> list[str]:
-    """Return the IPv4 addresses of `host`, or raise socket.gaierror."""
-    try:
-        found = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
-    except UnicodeError:
-        # The name has a label of over 63 characters, which DNS does not allow.
-        raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from None
-    return [str(address[0]) for *_, address in found]

@@ -9,10 +9,12 @@ from typing import Final
 
 import zmq
 
-from dws.addresses import endpoint_error, endpoints_error, host_port, split_list
+from dws.addresses import endpoint_error, endpoints_error, is_wildcard, split_list
 from dws.errors import ConfigError, Refused
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import make_directory
+from patterns.address import Address, is_ipv6, plain_host
+from patterns.zeromq import endpoints
 
 #: A balancer uses three consecutive ports: for clients, for web servers and for heartbeats.
 SERVERS_OFFSET: Final = 1
@@ -31,28 +33,29 @@ def with_offset(endpoint: str, offset: int) -> str:
     """Return `endpoint` with `offset` added to its port. Raise ConfigError if the result is invalid."""
     if error := endpoint_error(endpoint, ports=1 + offset):
         raise ConfigError(error)
-    host, port = host_port(endpoint)
-    return f"tcp://{host}:{port + offset}"
+    address = Address.parse(endpoint)
+    return Address(address.host, address.port + offset).endpoint
 
 
 def advertised(bind: str, advertise: str) -> str:
     """Return the host to advertise to other nodes. Raise ConfigError if it is a wildcard address."""
     host = advertise or bind
-    if host in ("0.0.0.0", "*", "::"):
+    if is_wildcard(host):
         raise ConfigError(f"cannot advertise a wildcard address (bound to {bind}); pass --advertise HOST")
-    return host
+    return plain_host(host)
 
 
 def bind(socket: "zmq.Socket[bytes]", host: str, port: int) -> int:
     """Bind `socket` to `port`, or to any free port if that is 0, and return the port."""
+    address = Address(host, port)
     try:
-        socket.bind(f"tcp://{host}:{port or '*'}")
+        return Address.parse(endpoints.bind(socket, address.endpoint)).port
     except zmq.ZMQError as error:
         if error.errno == zmq.EADDRINUSE:
             text = f"port {port} on {host} is already in use: stop its listener, or choose another --port"
             raise Refused(text) from None
-        raise ConfigError(f"cannot bind to {host}:{port}: {error}") from None
-    return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rsplit(":", 1)[1])
+        hint = "; check that IPv6 is enabled and that this host has the address" if is_ipv6(host) else ""
+        raise ConfigError(f"cannot bind to {address}: {error}{hint}") from None
 
 
 def bind_in_a_row(sockets: "list[zmq.Socket[bytes]]", host: str, port: int) -> int:
@@ -71,8 +74,8 @@ def bind_in_a_row(sockets: "list[zmq.Socket[bytes]]", host: str, port: int) -> i
                 bound.append(socket)
             return first
         except Refused:
-            for offset, socket in enumerate(bound):
-                socket.unbind(f"tcp://{host}:{first + offset}")
+            for socket in bound:
+                socket.unbind(socket.getsockopt_string(zmq.LAST_ENDPOINT))
     raise Refused(f"found no {len(sockets)} consecutive free ports on {host} in {_TRIES} tries; pass --port")
 
 

@@ -10,6 +10,7 @@ from dws.addresses import endpoints_error, host_name, origin_of, split_list
 from dws.errors import ConfigError
 from dws.limits import CACHE_MIN_BYTES, GIB, MIB
 from dws.units import parse_duration, parse_size
+from patterns.address import bracketed
 
 if TYPE_CHECKING:
     from dws.auth.keys import ClientKey
@@ -155,7 +156,7 @@ def parse_origin(url: str) -> str:
     if parts.path.strip("/") or parts.query or parts.fragment or parts.username is not None:
         raise ValueError(f"{url!r} must have only a scheme, a host and a port, with no path, query or user")
     host = _host(parts.hostname)
-    netloc = f"[{host}]" if ":" in host else host
+    netloc = bracketed(host)
     return origin_of(parts.scheme, netloc if port is None else f"{netloc}:{port}")
 
 

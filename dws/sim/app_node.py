@@ -8,6 +8,7 @@ from typing import Any, Final
 from dws.balancer.members.apps import AppRegistry
 from dws.messages import AppBeat, AppHello, Apps, AppWelcome, decode_server_reply, encode
 from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, Node, NodeEnvironment
+from patterns.address import Address
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM
 from patterns.sim.network import PUB, Socket
@@ -25,13 +26,14 @@ class SimAppNode(Node):
         self.app_name = "blue" if number % 2 else "green"
 
     def begin(self) -> None:
-        peer, endpoint = self.world.rng_nodes.randbytes(16), f"tcp://{self.name}:{_PORT + self.host.life}"
+        peer = self.world.rng_nodes.randbytes(16)
+        endpoint = Address(self.name, _PORT + self.host.life).endpoint
         self.hello = AppHello(peer, f"shop:{self.app_name}", self.app_name, "/shop/", endpoint, 8, self.now)
         self._calls = Calls(self, self._welcomed, learn_realm=True)
         self._beater = Beater(NO_REALM, peer, 1)
         self._beats = {each.name: Socket(self.host, PUB, self.world.hwm) for each in self.world.balancers}
         for host, socket in self._beats.items():
-            socket.connect(f"tcp://{host}:{BEATS_PORT}")
+            socket.connect(Address(host, BEATS_PORT).endpoint)
         self._next_at = self.now
 
     def wake_at(self) -> float:
@@ -43,7 +45,7 @@ class SimAppNode(Node):
         self._beater.realm = self._calls.requester.realm
         beat = self._beater.beat(_IDLE)
         for host, socket in self._beats.items():
-            self._calls.call(f"tcp://{host}:{SERVERS_PORT}", encode(self.hello), host, self._next_at)
+            self._calls.call(Address(host, SERVERS_PORT).endpoint, encode(self.hello), host, self._next_at)
             socket.send((beat,))
 
     def _welcomed(self, tag: Any, body: memoryview, data: Any) -> None:

@@ -33,6 +33,7 @@ from dws.sim.nodes import (
     SimService,
 )
 from dws.stores.interface import Decision
+from patterns.address import Address
 from patterns.jobs import HEADER_BYTES
 from patterns.request_reply import NO_REALM
 from patterns.sim.network import PUSH, SUB, Frames, Socket
@@ -58,7 +59,7 @@ class SimBalancerNode(Node):
         super().__init__(world, name)
         ports = CLIENTS_PORT, SERVERS_PORT, BEATS_PORT
         self.clients_endpoint, self.servers_endpoint, self._beats_endpoint = (
-            f"tcp://{name}:{port}" for port in ports
+            Address(name, port).endpoint for port in ports
         )
         self.rebuilds = False
         """If True, the next start rebuilds the catalog from the web servers, as --rebuild does."""

@@ -9,6 +9,7 @@ from dws.client.balancers import PING_S, PROBE_S, SILENT_S, LeaderTracker
 from dws.client.operation import Directory, Operation, Send
 from dws.messages import Error, Ping, Relay, encode
 from dws.sim.nodes import CLIENTS_PORT, Calls, Node, NodeEnvironment
+from patterns.address import Address
 
 Finished = Callable[[Any], None]
 
@@ -25,7 +26,7 @@ class ClientNode(Node):
         self.directory = Directory(self.max_stale_s, self.place)
         self.running: dict[Operation, Finished] = {}
         self.calls = Calls(self, self._answered, learn_realm=True)
-        endpoints = [f"tcp://{each.name}:{CLIENTS_PORT}" for each in self.world.balancers]
+        endpoints = [Address(each.name, CLIENTS_PORT).endpoint for each in self.world.balancers]
         self._balancers = LeaderTracker(endpoints, self.directory)
         self._search_at = inf
 

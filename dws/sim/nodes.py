@@ -16,6 +16,7 @@ from dws.sim.observer import SimObserver
 from dws.sim.shared_store import SharedStoreInMemory
 from dws.sim.topology import Topology
 from dws.stores.interface import Decision
+from patterns.address import Address
 from patterns.fair import FairQueue
 from patterns.request_reply import HEADER_BYTES, NO_REALM, Replier, Requester, request_id_of
 from patterns.sim.clock import Clock
@@ -24,8 +25,8 @@ from patterns.sim.network import DEALER, ROUTER, Frames, Host, Network, Socket, 
 BALANCER_HOST: Final = "balancer"
 CLIENTS_PORT, SERVERS_PORT, BEATS_PORT = 5600, 5601, 5602
 """The ports on which every simulated balancer listens."""
-CLIENTS_ENDPOINT: Final = f"tcp://{BALANCER_HOST}:{CLIENTS_PORT}"
-SERVERS_ENDPOINT: Final = f"tcp://{BALANCER_HOST}:{SERVERS_PORT}"
+CLIENTS_ENDPOINT: Final = Address(BALANCER_HOST, CLIENTS_PORT).endpoint
+SERVERS_ENDPOINT: Final = Address(BALANCER_HOST, SERVERS_PORT).endpoint
 
 Job = TypeVar("Job")
 Result = TypeVar("Result")

@@ -36,6 +36,7 @@ from dws.webserver.events import (
 from dws.webserver.registration import Endpoints
 from dws.webserver.span_reading import SpanQuestion
 from dws.webserver.webserver import WebServer
+from patterns.address import Address
 from patterns.errors import RemoteError
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM
@@ -89,7 +90,7 @@ class ServerNode(Node):
             self.disk.restart()
             self._move_to(world.topology.next_place(self.place))
         port = world.topology.port_offset(self._number, self._starts)
-        pages, jobs = (f"tcp://{self.host_name}:{first + port}" for first in (_PAGES_PORT, _JOBS_PORT))
+        pages, jobs = (Address(self.host_name, first + port).endpoint for first in (_PAGES_PORT, _JOBS_PORT))
         self.endpoints = Endpoints(pages, jobs, place=self.place)
         hosts = [balancer.name for balancer in world.balancers]
         self.machine = WebServer(
@@ -104,10 +105,10 @@ class ServerNode(Node):
         # Production uses one PUB socket for all balancers, but a simulated socket has only one connection.
         self._beats = [Socket(self.host, PUB, _BEATS_HWM) for _ in hosts]
         for host, beats in zip(hosts, self._beats, strict=True):
-            beats.connect(f"tcp://{host}:{BEATS_PORT}")
+            beats.connect(Address(host, BEATS_PORT).endpoint)
         self._beater = Beater(realm, identity.server, identity.incarnation)
         self.calls = Calls(self, self._answered, realm)
-        self._balancers = [f"tcp://{host}:{SERVERS_PORT}" for host in hosts]
+        self._balancers = [Address(host, SERVERS_PORT).endpoint for host in hosts]
         for index, balancer in enumerate(self._balancers):
             self.calls.link(balancer).on_link = partial(self._linked, index)
         self.writer: DiskWriter[Write, OpResult] = DiskWriter(

@@ -32,9 +32,11 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import PORT_MAX
+from dws.addresses import PORT_MAX, host_error
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
+from patterns.address import Address, ipv6_error, is_ipv6, plain_host
+from patterns.zeromq.resolver import addresses_of
 
 if TYPE_CHECKING:
     from requests import Session
@@ -101,9 +103,11 @@ def _members_in(hosts: str, text: str) -> Iterator[tuple[str, int]]:
     seen = set()
     for each in hosts.split(","):
         match = _MEMBER.fullmatch(each)
-        if match is None:
+        if (match is None or match[2]) and (error := ipv6_error(each)):
+            raise ConfigError(f"{text!r}: invalid etcd member: {error}")
+        if match is None or host_error(match[1]):
             raise ConfigError(f"{text!r}: invalid etcd member {each!r}: use HOST:PORT, like 192.0.2.11:2379")
-        member = match[1].strip("[]"), int(match[2] or PORT)
+        member = plain_host(match[1]), int(match[2] or PORT)
         if not 1 <= member[1] <= PORT_MAX:
             raise ConfigError(f"{text!r}: invalid port in {each!r}: it must be from 1 to {PORT_MAX}")
         if member in seen:
@@ -159,7 +163,7 @@ class _ErrorBody(Struct, frozen=True):
 
 class _Member:
     def __init__(self, host: str, port: int, protocol: str, session: "Session") -> None:
-        self.name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.name = str(Address(host, port))
         self.host = host
         self.port = port
         self.protocol = protocol
@@ -379,12 +383,13 @@ def _response_error(detail: str) -> Exception:
 
 def _is_local(host: str) -> bool:
     """Return True if `host` is a local address, which is tested by binding a socket to it."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind((host, 0))
-        except OSError:
-            return False
+    try:
+        address = addresses_of(host)[0]
+        family = socket.AF_INET6 if is_ipv6(address) else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+    except OSError:
+        return False
     return True
 
 

@@ -10,7 +10,6 @@ import shutil
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
-from urllib.parse import urlsplit
 
 import msgspec
 from msgspec import Struct
@@ -20,6 +19,7 @@ from dws.runtime.endpoints import announce
 from dws.stores.atomic_files import write_atomic
 from dws.stores.etcd import how_to_install
 from dws.supervisor.options import fault_of_port
+from patterns.address import Address
 
 HOST: Final = "127.0.0.1"
 _FILE: Final = "etcd.json"
@@ -101,12 +101,12 @@ def _free_ports(count: int) -> list[int]:
 
 def peers_of(members: tuple[EtcdMember, ...]) -> str:
     """Return the balancers' --peers value for these etcd members."""
-    return f"etcd://{','.join(f'{member.host}:{member.port}' for member in members)}"
+    return f"etcd://{','.join(str(Address(member.host, member.port)) for member in members)}"
 
 
 def flags_of(member: EtcdMember, members: tuple[EtcdMember, ...]) -> list[str]:
     """Return the `dws serve` arguments that start this etcd member."""
-    cluster = ",".join(f"{each.name}=http://{each.host}:{each.peer_port}" for each in members)
+    cluster = ",".join(f"{each.name}={Address(each.host, each.peer_port).url('http')}" for each in members)
     own = ["--name", member.name, "--port", str(member.port), "--peer-port", str(member.peer_port)]
     return ["etcd", *own, "--cluster", cluster]
 
@@ -116,7 +116,7 @@ def run(member: EtcdMember, data: Path, cluster: str) -> NoReturn:
     --initial-cluster option, which also determines this member's host."""
     check_installed()
     peer = dict(each.split("=", 1) for each in cluster.split(","))[member.name]
-    client = f"http://{urlsplit(peer).hostname}:{member.port}"
+    client = Address(Address.parse(peer).host, member.port).url("http")
     announce(data, "etcd", member.name, client)
     arguments = [
         *(_BINARY, "--name", member.name, "--data-dir", str(data / "member"), *_FLAGS),

@@ -8,12 +8,14 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import host_error
+from dws.addresses import host_error, is_wildcard
 from dws.config import REDIRECT, Config
 from dws.errors import ConfigError, DwsError
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for
+from patterns.address import is_ipv6, plain_host
+from patterns.zeromq.resolver import addresses_of
 
 #: The balancer uses consecutive ports for clients, web servers and heartbeats.
 BALANCER_PORTS: Final = 3
@@ -103,7 +105,12 @@ def check(options: ClusterOptions) -> None:
     if reason := fault_of_port(options.host, 0):
         raise ConfigError(f"host {options.host}: {reason}; --host must be an address of this host")
     # The supervisor itself connects to the announced name, so it must resolve.
-    address(announced)
+    listening, reached = address(options.host), address(announced)
+    if listening != "::" and is_ipv6(listening) != is_ipv6(reached):
+        raise ConfigError(
+            f"--advertise {announced} is reached over IPv{6 if is_ipv6(reached) else 4}, on which --host"
+            f" {options.host} does not listen; use --host :: to listen on both IPv4 and IPv6"
+        )
     if options.site is not None and not options.site.is_dir():
         raise ConfigError(f"--site: {options.site} is not a directory")
     if options.record is not None and options.record.exists() and not options.record.is_dir():
@@ -115,7 +122,7 @@ def check(options: ClusterOptions) -> None:
 
 def check_announced(host: str) -> None:
     """Raise ConfigError for a wildcard address, to which other hosts cannot connect."""
-    if host in ("0.0.0.0", "*", "::"):
+    if is_wildcard(host):
         raise ConfigError(f"cannot announce {host}: set --advertise to an address that other hosts can reach")
 
 
@@ -165,19 +172,23 @@ def check_ports(host: str, port: int) -> None:
 
 def fault_of_port(host: str, port: int) -> str:
     """Return the reason why the port cannot be bound, or "" if it can. Port 0 means any free port."""
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((address(host), port))
-        except OSError as error:
-            return (error.strerror or str(error)).lower()
+    resolved = address(host)
+    try:
+        with socket.socket(socket.AF_INET6 if is_ipv6(resolved) else socket.AF_INET) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if is_ipv6(resolved):
+                # The nodes listen on both families, whatever this host's default is.
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            probe.bind((resolved, port))
+    except OSError as error:
+        return (error.strerror or str(error)).lower()
     return ""
 
 
 def address(host: str) -> str:
-    """Resolve `host` to an IPv4 address. ZeroMQ resolves names when it connects, but not when it binds."""
+    """Resolve `host` to an IP address. ZeroMQ resolves names when it connects, but not when it binds."""
     try:
-        return socket.gethostbyname(host)
+        return addresses_of(plain_host(host) or "0.0.0.0")[0]
     except OSError as error:
         raise ConfigError(f"host {host}: {error.strerror or error}") from None
 

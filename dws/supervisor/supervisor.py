@@ -51,6 +51,7 @@ from dws.supervisor.options import (
     number_of,
     webservers_in,
 )
+from patterns.address import Address
 from patterns.zeromq import interrupts
 
 if TYPE_CHECKING:
@@ -215,7 +216,7 @@ class Supervisor:
         for node in self._balancers:
             self._await_announced(node)
             # Pin the port, so that clients and web servers still find the balancer after a restart.
-            node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
+            node.arguments[node.arguments.index("--port") + 1] = str(Address.parse(node.endpoint).port)
         self.endpoint = ",".join(map(self._address, self._balancers))
 
     def _last_ran_alone(self) -> bool:
@@ -282,7 +283,7 @@ class Supervisor:
         node.start()
         self._await_announced(node)
         # Pin the port, so that the URL stays valid after a restart.
-        node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
+        node.arguments[node.arguments.index("--port") + 1] = str(Address.parse(node.endpoint).port)
         return node.endpoint
 
     def _start_webservers(self) -> None:
@@ -446,7 +447,8 @@ class Supervisor:
         """Return a node's advertised endpoint. A balancer itself may only know its bind address."""
         if node.role != BALANCER or not node.endpoint:
             return node.endpoint
-        return f"tcp://{self.options.advertise or self.options.host}:{node.endpoint.rpartition(':')[2]}"
+        host = self.options.advertise or self.options.host
+        return Address(host, Address.parse(node.endpoint).port).endpoint
 
     def _watch(self) -> None:
         """Run the watcher thread, which restarts dead nodes, updates cluster.json and rotates large logs."""

@@ -4,8 +4,9 @@ import re
 from math import inf
 from typing import Final
 
+from patterns.address import PORT_MAX, ipv6_error
+
 _ENDPOINT: Final = re.compile(r"tcp://(?P<host>[^/\s]+):(?P<port>\d+|\*)|ipc://(?P<path>\S+)")
-_PORT_MAX: Final = 65535
 
 
 def at_least(name: str, number: object, least: int) -> int:
@@ -22,7 +23,7 @@ def seconds(name: str, number: object) -> float:
 
 def to_bind(endpoint: object) -> str:
     """Validate and return an endpoint that a socket can bind to."""
-    match = _ENDPOINT.fullmatch(endpoint) if isinstance(endpoint, str) else None
+    match = _match(endpoint)
     if match is None or _is_bad_port(match["port"]):
         raise ValueError(f"expected an endpoint such as tcp://*:5555 or ipc:///tmp/name, got {endpoint!r}")
     return match.string
@@ -30,7 +31,7 @@ def to_bind(endpoint: object) -> str:
 
 def to_connect(endpoint: object) -> str:
     """Validate and return an endpoint that a socket can connect to. Wildcards are not allowed."""
-    match = _ENDPOINT.fullmatch(endpoint) if isinstance(endpoint, str) else None
+    match = _match(endpoint)
     if match is None or "*" in (match["host"], match["port"]) or _is_bad_port(match["port"]):
         raise ValueError(
             f"expected an endpoint such as tcp://127.0.0.1:5555 or ipc:///tmp/name, got {endpoint!r}"
@@ -38,6 +39,15 @@ def to_connect(endpoint: object) -> str:
     return match.string
 
 
+def _match(endpoint: object) -> re.Match[str] | None:
+    """Return the parts of an endpoint, or None. Raise ValueError if it has a malformed IPv6 address."""
+    if not isinstance(endpoint, str):
+        return None
+    if endpoint.startswith("tcp://") and (error := ipv6_error(endpoint)):
+        raise ValueError(error)
+    return _ENDPOINT.fullmatch(endpoint)
+
+
 def _is_bad_port(port: str | None) -> bool:
     """Return True if the port is out of range. ZeroMQ would accept it and silently use another port."""
-    return port is not None and port.isdecimal() and not 0 < int(port) <= _PORT_MAX
+    return port is not None and port.isdecimal() and not 0 < int(port) <= PORT_MAX

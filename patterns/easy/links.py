@@ -26,6 +26,7 @@ from patterns.easy.values import FRAMES_MAX_BYTES, MESSAGE_MAX_BYTES
 from patterns.errors import RemoteError
 from patterns.request_reply import HEADER_BYTES, Replier, Requester
 from patterns.zeromq.calls import Calls
+from patterns.zeromq.endpoints import bind
 from patterns.zeromq.handshake import mechanism
 from patterns.zeromq.service import Answer, Service
 from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor, make_socket
@@ -66,7 +67,7 @@ def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind) 
         loop.add(handler.socket, handler.drain)
         loop.keys.listen(socket)
     try:
-        socket.bind(endpoint)
+        bind(socket, endpoint)
     except zmq.ZMQError as error:
         raise OSError(error.errno, f"cannot listen at {endpoint}: {error.strerror}") from None
 
@@ -261,7 +262,7 @@ class Links:
 
         def prepare(socket: Socket) -> None:
             socket.set_hwm(_HWM)
-            self._monitors[socket] = Monitor(socket, also=zmq.EVENT_CONNECTED)
+            self._monitors[socket] = Monitor(socket, also=zmq.EVENT_CONNECTED | zmq.EVENT_CONNECT_RETRIED)
 
         monitor = self._monitors[self._calls.link(link.endpoint, prepare)]
         self._loop.add(monitor.socket, lambda _limit: self._watch(link, monitor))
@@ -296,6 +297,9 @@ class Links:
                 link.probe_at = now + link.handshake_s
                 if not link.is_reached:
                     link.is_reached, link.log_at = True, now + _NO_REPLY_LOG_S
+            elif event == zmq.EVENT_CONNECT_RETRIED:
+                # This switches to IPv6 if the host name has turned out to have no IPv4 address.
+                self._calls.link(link.endpoint)
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 link.probe_at, link.hang_up_until = inf, 0.0
                 pending = _Pending(link.endpoint, partial(self._introduced, link))

@@ -12,6 +12,7 @@ import zmq
 from patterns.errors import RemoteError
 from patterns.request_reply import Requester
 from patterns.zeromq.curve import Secure
+from patterns.zeromq.endpoints import connect, reconsider
 from patterns.zeromq.readiness import nobody_to_tell
 from patterns.zeromq.rotation import RekeyingMonitor, Rotating
 from patterns.zeromq.sockets import COPIED_MAX_BYTES, make_socket
@@ -60,6 +61,8 @@ class Calls(Generic[Tag]):
         self._used = used
         self._secure = secure
         self._links: dict[str, zmq.Socket[bytes]] = {}
+        self._provisional: set[str] = set()
+        """The endpoints whose host name has not resolved yet, and may turn out to need IPv6."""
         self._monitors: dict[str, RekeyingMonitor] = {}
         self._monitored: dict[zmq.Socket[bytes], str] = {}
         """Maps the socket of each connection monitor to the endpoint whose connection it watches."""
@@ -106,12 +109,15 @@ class Calls(Generic[Tag]):
                     prepare(socket)
                 elif isinstance(self._secure, Rotating):
                     self._add_monitor(endpoint, socket)
-                socket.connect(endpoint)
+                if not connect(socket, endpoint):
+                    self._provisional.add(endpoint)
             except zmq.ZMQError:
                 self._remove_monitor(endpoint)
                 socket.close(0)
                 raise
             self._on_socket(socket, True)
+        elif endpoint in self._provisional and reconsider(socket, endpoint):
+            self._provisional.remove(endpoint)
         self._links[endpoint] = socket
         return socket
 
@@ -119,6 +125,7 @@ class Calls(Generic[Tag]):
         """Close the connection to an endpoint. Its pending requests expire at their deadlines."""
         socket = self._links.pop(endpoint, None)
         if socket is not None:
+            self._provisional.discard(endpoint)
             self._remove_monitor(endpoint)
             self._on_socket(socket, False)
             socket.close(0)

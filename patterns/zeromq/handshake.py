@@ -13,7 +13,9 @@ from typing import Final
 
 import zmq
 
+from patterns.address import Address
 from patterns.zeromq.curve import Secure, dial
+from patterns.zeromq.endpoints import connect
 from patterns.zeromq.sockets import DEFAULT_HWM, is_readable
 from patterns.zeromq.zap import NOBODY
 
@@ -57,7 +59,8 @@ def look(host: str, port: int, server: bytes, secure: Secure | None, timeout_s: 
     and is None if the client has no keys.
     """
     until = time.monotonic() + timeout_s
-    named = mechanism(_greeting(host, port, until))
+    address = Address(host, port)
+    named = mechanism(_greeting(address, until))
     if not named:
         return Handshake.SILENT
     is_keyed = named != "NULL"
@@ -65,7 +68,7 @@ def look(host: str, port: int, server: bytes, secure: Secure | None, timeout_s: 
         if secure is not None:
             return Handshake.HAS_NO_KEYS
         return Handshake.WANTS_KEY if is_keyed else Handshake.GOOD
-    endpoint = f"tcp://{host}:{port}"
+    endpoint = address.endpoint
     event = _event(endpoint, secure, until)
     if event in (0, zmq.EVENT_HANDSHAKE_SUCCEEDED):
         return Handshake.GOOD if event else Handshake.SILENT
@@ -104,9 +107,10 @@ class ForeignKeyMonitor:
         self.socket.close(0)
 
 
-def _greeting(host: str, port: int, until: float) -> bytes:
+def _greeting(address: Address, until: float) -> bytes:
     received = b""
-    with suppress(OSError), socket.create_connection((host, port), _remaining_s(until)) as peer:
+    target = address.host, address.port
+    with suppress(OSError), socket.create_connection(target, _remaining_s(until)) as peer:
         peer.sendall(GREETING)
         while len(received) < GREETING_BYTES:
             peer.settimeout(_remaining_s(until))
@@ -124,7 +128,7 @@ def _event(endpoint: str, secure: Secure, until: float) -> int:
         secure(dealer)
         monitor = dealer.get_monitor_socket(_EVENTS)
         try:
-            dealer.connect(endpoint)
+            connect(dealer, endpoint)
             if monitor.poll(int(1000 * _remaining_s(until))):
                 return int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
             return 0

@@ -24,6 +24,7 @@ from patterns.mutex.interface import (
     pack,
     parse,
 )
+from patterns.zeromq import endpoints
 from patterns.zeromq.sockets import make_socket
 
 FRAME_MAX_BYTES: Final = HEADER_BYTES + 2 * MEMBERS_MAX
@@ -63,11 +64,10 @@ class MutexNode:
         self._links: dict[int, zmq.Socket[bytes]] = {}
         self.socket = make_socket(context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES, hwm=HWM)
         try:
-            self.socket.bind(bind)
+            self.endpoint = endpoints.bind(self.socket, bind)
         except zmq.ZMQError:
             self.socket.close(0)
             raise
-        self.endpoint = self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def connect(self, peers: Mapping[int, str]) -> None:
         """Connect to peers, given as member id → endpoint. An existing connection to a member is replaced."""
@@ -76,7 +76,7 @@ class MutexNode:
                 self._links.pop(member).close(0)
             link = make_socket(self._context, zmq.PUSH, frame_max_bytes=FRAME_MAX_BYTES, hwm=HWM)
             try:
-                link.connect(endpoint)
+                endpoints.connect(link, endpoint)
             except zmq.ZMQError:
                 link.close(0)
                 raise

@@ -105,5 +105,8 @@ class Monitor:
 
     def close(self) -> None:
         """Stop monitoring. Call this before closing the monitored socket."""
+        # libzmq's I/O thread blocks while the monitor's queue is full, and disable_monitor would wait for it.
+        if not self.socket.closed:
+            self.events()
         self._watched.disable_monitor()
         self.socket.close(0)

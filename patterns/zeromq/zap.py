@@ -13,6 +13,7 @@ from typing import Final
 import zmq
 from zmq.utils import z85
 
+from patterns.address import plain_host
 from patterns.zeromq.curve import KeyPair
 
 #: admit(domain, Z85 public key, address) returns the User-Id for the peer's messages, or "" to reject it.
@@ -39,7 +40,7 @@ def answered(request: Sequence[bytes], admit: Admit) -> list[bytes]:
         public = z85.encode(credentials[0])
         if public == NOBODY.public:
             status = _REFUSED
-        elif user := admit(domain.decode(), public, address.decode(errors="replace")):
+        elif user := admit(domain.decode(), public, plain_host(address.decode(errors="replace"))):
             status = _GOOD
     return [_VERSION, number, status, b"", user.encode(), b""]
 

@@ -541,6 +541,8 @@ def test_nodes_get_exactly_the_supervisors_config(config: Config) -> None:
         ({"port": 65_534}, "port 65534"),
         ({"http_port": 65_536}, "HTTP port 65536"),
         ({"advertise": "0.0.0.0"}, "cannot announce 0.0.0.0"),
+        ({"host": "[::]"}, "cannot announce"),
+        ({"host": "[::1]:5600"}, "must not include a port"),
     ],
 )
 def test_impossible_options(tmp_path: Path, changes: dict[str, Any], says: str) -> None:

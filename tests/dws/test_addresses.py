@@ -1,11 +1,14 @@
 """Endpoints: which are legal, and that everybody who is given one says so in the same words."""
 
+import re
+
 import pytest
 
 import dws
-from dws.addresses import endpoint_error, host_port, is_loopback
+from dws.addresses import endpoint_error, host_error, host_port, is_loopback
 from dws.errors import ConfigError
-from dws.runtime.endpoints import endpoints_of, with_offset
+from dws.places import full_place, parse_place
+from dws.runtime.endpoints import advertised, endpoints_of, with_offset
 
 
 @pytest.mark.parametrize("text", ["tcp://127.0.0.1:1", "tcp://a-b.example_c:65535", "tcp://h:05600"])
@@ -13,10 +16,47 @@ def test_endpoints(text: str) -> None:
     assert endpoint_error(text) is None
 
 
-def test_nodes_speak_ipv4_only() -> None:
-    with pytest.raises(ConfigError, match=r"\[::1\] is an IPv6 address, but nodes support only IPv4"):
-        dws.connect("tcp://[::1]:5600")
-    assert endpoint_error("http://[::1]:8080", ("http",)) is None, "a gateway may listen on one"
+def test_ipv6_endpoints() -> None:
+    assert endpoint_error("tcp://[::1]:5600") is None
+    assert endpoint_error("http://[::1]:8080", ("http",)) is None
+    assert with_offset("tcp://[2001:DB8:0::1]:5600", 2) == "tcp://[2001:db8::1]:5602"
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("tcp://::1:5600", "has an IPv6 address without brackets; write tcp://[::1]:5600"),
+        ("tcp://[::1]", "has an IPv6 address but no port; write tcp://[::1]:PORT"),
+        ("tcp://[1.2.3.4]:5600", "has an invalid host"),
+        ("tcp://[::1]:0", "has an invalid port"),
+        ("tcp://[fe80::1%eth0]:5600", "has an IPv6 zone"),
+    ],
+)
+def test_a_malformed_ipv6_endpoint_is_explained(text: str, error: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(error)):
+        dws.connect(text)
+
+
+@pytest.mark.parametrize(
+    ("host", "error"),
+    [("::1", ""), ("[::1]", ""), ("::", ""), ("web-1", ""), ("", ""), ("h:1", "must not include a port"),
+     ("[::1]:1", "must not include a port"), ("[::1", "not a valid IPv6"), ("1:2:3", "not a valid IPv6"),
+     ("fe80::1%eth0", "has an IPv6 zone")],
+)  # fmt: skip
+def test_hosts(host: str, error: str) -> None:
+    assert error in (host_error(host) or "") if error else host_error(host) is None
+
+
+@pytest.mark.parametrize("host", ["::", "[::]", "::0", "0.0.0.0", "*"])
+def test_a_wildcard_is_not_advertised(host: str) -> None:
+    with pytest.raises(ConfigError, match="cannot advertise a wildcard address"):
+        advertised(host, "")
+    assert advertised(host, "[2001:db8::1]") == "2001:db8::1"
+
+
+def test_all_spellings_of_an_ipv6_host_are_one_failure_domain() -> None:
+    assert full_place("north", "tcp://[2001:DB8:0::1]:1") == "north/2001:db8::1"
+    assert full_place(parse_place("north/[2001:db8::0001]"), "tcp://[2001:db8::1]:2") == "north/2001:db8::1"
 
 
 @pytest.mark.parametrize(
@@ -57,7 +97,8 @@ def test_parts() -> None:
 @pytest.mark.parametrize(
     ("host", "is_so"),
     [("127.0.0.1", True), ("127.77.0.9", True), ("localhost", True), ("0.0.0.0", False), ("*", False),
-     ("192.0.2.7", False), ("web-1", False), ("", False)],
+     ("192.0.2.7", False), ("web-1", False), ("", False), ("::1", True), ("[::1]", True),
+     ("0:0:0:0:0:0:0:1", True), ("::ffff:127.0.0.1", True), ("::", False), ("2001:db8::1", False)],
 )  # fmt: skip
 def test_only_the_machine_itself_reaches_its_loopback(host: str, is_so: bool) -> None:
     assert is_loopback(host) is is_so

@@ -38,7 +38,7 @@ def test_everything_that_the_index_names_is_there(pattern: object) -> None:
 def test_every_machine_is_in_the_index() -> None:
     named = {path for pattern in PATTERNS for path in pattern.machine.split()}
     machines = {f"patterns/{path.name}" for path in (ROOT / "patterns").glob("*.py")}
-    shared = {"patterns/__init__.py", "patterns/__main__.py", "patterns/errors.py", "patterns/ids.py"}
+    shared = {f"patterns/{name}.py" for name in ("__init__", "__main__", "address", "errors", "ids")}
     assert machines - named == shared
 
 

@@ -77,6 +77,14 @@ def test_all_addresses_of_a_name_are_told_and_a_name_with_one_stays_a_name(
     assert found(30.0)[0] == "tcp://192.0.2.4:5600", "what was known may still hold"
 
 
+def test_ipv6_addresses_are_used_only_for_a_name_without_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
+    names(monkeypatch, {"both": ["2001:db8::1", "192.0.2.1"], "six": ["2001:db8::2"]})
+    addresses = Addresses(["tcp://both:1", "tcp://six:1", "tcp://[2001:db8::3]:1"])
+    assert addresses.named == ["tcp://both:1", "tcp://six:1"]
+    until(lambda: addresses.look_up(10.0) and not addresses.is_pending, "the lookup is over")
+    assert addresses.look_up(10.0) == ["tcp://both:1", "tcp://[2001:db8::2]:1", "tcp://[2001:db8::3]:1"]
+
+
 @pytest.mark.usefixtures("stuck")
 def test_addresses_are_waited_for_by_nobody() -> None:
     addresses = Addresses([PLACE])

@@ -159,6 +159,8 @@ def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
         ("etcd://", "invalid etcd member ''"),
         ("etcd://a,,b", "invalid etcd member ''"),
         ("etcd://a, b", "invalid etcd member ' b'"),
+        ("etcd://::1:2379", "without brackets"),
+        ("etcd://[1.2]", "invalid etcd member"),
         ("etcd://a:b", "invalid etcd member 'a:b'"),
         ("etcd://a:0", "invalid port in 'a:0'"),
         ("etcd://a:65536", "invalid port"),

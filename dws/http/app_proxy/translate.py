@@ -9,6 +9,7 @@ from typing import Final
 from dws.httpd.exchange import Exchange
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.messages import AppRequest
+from patterns.address import bracketed
 
 Headers = list[tuple[str, str]]
 
@@ -76,8 +77,7 @@ def _client_behind(proxies: TrustedProxies, request: Exchange) -> str:
     """Return the original client's `address:port`. The port is 0 if it came through a reverse proxy."""
     client = request.client
     peer = client.rpartition(":")[0]
-    visitor = proxies.visitor(peer, request.headers)
-    host = f"[{visitor}]" if ":" in visitor else visitor
+    host = bracketed(proxies.visitor(peer, request.headers))
     return client if host == peer else f"{host}:0"
 
 
