@@ -14,7 +14,7 @@ from dws.errors import ConfigError, DwsError
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for
-from patterns.address import is_ipv6, plain_host
+from patterns.address import bracketed, is_ipv6, plain_host
 from patterns.zeromq.resolver import addresses_of
 
 #: The balancer uses consecutive ports for clients, web servers and heartbeats.
@@ -123,7 +123,9 @@ def check(options: ClusterOptions) -> None:
 def check_announced(host: str) -> None:
     """Raise ConfigError for a wildcard address, to which other hosts cannot connect."""
     if is_wildcard(host):
-        raise ConfigError(f"cannot announce {host}: set --advertise to an address that other hosts can reach")
+        raise ConfigError(
+            f"cannot announce {bracketed(host)}: set --advertise to an address that other hosts can reach"
+        )
 
 
 def check_private(config: Config, keys: Path | None) -> None:
