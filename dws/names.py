@@ -29,12 +29,15 @@ HIDDEN_PREFIX: Final = f"{RESERVED_PREFIX}s3/"
 RESERVATIONS_PREFIX: Final = f"{RESERVED_PREFIX}apps/"
 #: The marker pages that let a bucket without settings exist while it is empty.
 S3_BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
-#: Buckets, access keys and domains; the audit log; and the time at which each access key was last used.
+#: Buckets, access keys, domains and certificates; the audit log; and when each access key was last used.
 CONFIG_PREFIX: Final = f"{RESERVED_PREFIX}config/"
 AUDIT_PREFIX: Final = f"{RESERVED_PREFIX}audit/"
 KEY_USE_PREFIX: Final = f"{RESERVED_PREFIX}key-use/"
-LOG_PREFIXES: Final = (AUDIT_PREFIX, KEY_USE_PREFIX)
-TENANCY_PREFIXES: Final = (CONFIG_PREFIX, *LOG_PREFIXES)
+#: The accounts at certificate authorities, and the progress of certificate orders.
+ACME_PREFIX: Final = f"{RESERVED_PREFIX}acme/"
+#: A listing includes these pages only if its prefix names them.
+UNLISTED_PREFIXES: Final = (ACME_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
+TENANCY_PREFIXES: Final = (CONFIG_PREFIX, *UNLISTED_PREFIXES)
 INTERNAL_PREFIXES: Final = (HIDDEN_PREFIX, RESERVATIONS_PREFIX, *TENANCY_PREFIXES)
 #: The subfolder, allowed in any folder, that stores the pages of that site's releases.
 RELEASES_FOLDER: Final = "/_dws-releases/"

@@ -97,6 +97,33 @@ groups:
           summary: "The certificate of {{ $labels.node }} has expired"
           description: Browsers reject the certificate. Renew it; new files are loaded without a restart.
 
+      - alert: DwsHostCertificateFailed
+        expr: max without (instance) (dws_host_certificate_state{state="failed"}) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.host }} has no certificate ({{ $labels.cause }})"
+          description: Run dws cert ls for the authority's reason. Often the name does not point at a gateway.
+
+      - alert: DwsHostCertificateExpiring
+        expr: max without (instance) (dws_host_certificate_state{state="expiring"}) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The certificate of {{ $labels.host }} is overdue for renewal ({{ $labels.cause }})"
+          description: The current certificate still works. Run dws cert ls for the reason and the expiry time.
+
+      - alert: DwsHostCertificateExpired
+        expr: max without (instance) (dws_host_certificate_state{state="expired"}) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The certificate of {{ $labels.host }} has expired ({{ $labels.cause }})"
+          description: Browsers reject the certificate. Run dws cert ls for the reason.
+
       - alert: DwsClockOff
         expr: abs(dws_clock_offset_seconds) > 5
         for: 10m

@@ -43,6 +43,15 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
         values[setting.field] = session.settings.of(table).get(setting.key, session.flags.get(setting.key))
     flags = {field: session.flags.get(f"config.{field}") for field in CONFIG_FLAGS}
     values["config"] = session.settings.config(flags, pairs)
+    if "mode" in values and (values["acme"] or values["is_https"]) and not values["tls_cert"]:
+        # Web servers do not use the cluster's certificates, so a redirect would lead to plain HTTP.
+        settings = session.settings.of("gateway")
+        is_chosen = (
+            session.flags.get("serve.mode") or settings.own("serve.mode") or settings.is_set("serve.mode")
+        )
+        if is_chosen and values["mode"] != PROXY:
+            raise ConfigError("--acme and --https require proxy mode, because a redirect would leave HTTPS")
+        values["mode"] = PROXY
     if values.get("sites") and values["mode"] != PROXY:
         raise ConfigError("sites by host name require proxy mode, because a redirect changes the host name")
     if values.get("max_stale_s") and values["mode"] != PROXY:

@@ -1,4 +1,4 @@
-"""The part of `dws restore` that restores buckets, access keys, domains, the audit log and key use.
+"""The part of `dws restore` that restores the configuration, the audit log, ACME state and key use.
 
 Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets come
 before all pages, so that no private page is ever public. Their quotas come after the pages, because a bucket
@@ -23,10 +23,10 @@ from dws.messages import ABSENT, Record
 from dws.names import (
     AUDIT_PREFIX,
     CONFIG_PREFIX,
-    LOG_PREFIXES,
     RELEASES_FOLDER,
     RESERVED_PREFIX,
     S3_BUCKETS,
+    UNLISTED_PREFIXES,
 )
 from dws.roles import WRITE
 from dws.sdk.audited import OLD_BALANCER, put_audited
@@ -36,7 +36,17 @@ from dws.sdk.write_order import is_headers_file
 from dws.stores.backup_archive import Archive, BackupEntry
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, is_public, top_folder
-from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, bucket_page, extra_of, page_of, setting_of
+from dws.tenancy.records import (
+    ROOT,
+    AccessKey,
+    Bucket,
+    Domain,
+    HostCertificate,
+    bucket_page,
+    extra_of,
+    page_of,
+    setting_of,
+)
 from dws.tenancy.validation import is_bucket
 
 #: This many records fit in one put, even with the largest user metadata.
@@ -111,12 +121,12 @@ class ConfigRestore:
         return False
 
     def after_pages(self) -> Iterator[PlannedRestore]:
-        """Put the quotas in force, and store the missing access keys, domains, audit entries and key use."""
+        """Put the quotas in force, and store all other records that are missing."""
         if self._entries:
             current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
             self._apply_quotas(current)
             yield from self._keys_and_domains(current)
-        for prefix in LOG_PREFIXES:
+        for prefix in UNLISTED_PREFIXES:
             entries = self._archive.entries(self._backup)
             wanted = (it for it in entries if it.name.startswith(prefix) and self._is_wanted(it.name))
             while batch := list(islice(wanted, _BATCH_PAGES)):
@@ -164,7 +174,13 @@ class ConfigRestore:
                 keys[name] = setting
             is_taken = name in current or (name in keys and keys[name].id in taken_ids)
             actions[name] = SAME if name in same else KEPT if is_taken else STORE
-        refused = self._store_config({name: wanted[name].extra for name in wanted if actions[name] == STORE})
+        contents = {}
+        for name in (name for name in wanted if actions[name] == STORE):
+            if (content := self._content_of(wanted[name])) is None:
+                actions[name] = DAMAGED
+            else:
+                contents[name] = content
+        refused = self._store_config({name: wanted[name].extra for name in contents}, contents=contents)
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
         restored = [key for name, key in keys.items() if actions[name] != KEPT and name not in refused]
@@ -173,6 +189,14 @@ class ConfigRestore:
         ):
             self.unusable_keys.append(finding.where)
             output.warn(output.printable(f"{finding.where}: {finding.text}; {finding.next}"))
+
+    def _content_of(self, entry: BackupEntry) -> bytes | None:
+        """Return a page's content from the backup, or None, with a warning, if it is damaged."""
+        try:
+            return self._archive.read(entry.digest) if entry.size else b""
+        except IntegrityError as error:
+            output.warn(f"{output.printable(entry.name)}: {error}")
+            return None
 
     def _outcome(self, page: str, action: str, refused: Iterable[str]) -> PlannedRestore:
         if action == KEPT:
@@ -184,6 +208,7 @@ class ConfigRestore:
         extras: Mapping[str, Mapping[str, str]],
         versions: Mapping[str, int] | None = None,
         what: str = "",
+        contents: Mapping[str, bytes] | None = None,
     ) -> set[str]:
         """Store configuration pages with an audit entry, and return the names of those that were refused.
 
@@ -194,7 +219,7 @@ class ConfigRestore:
             detail = what + ", ".join(page.removeprefix(CONFIG_PREFIX) for page in pages)
             complete(
                 put_audited(
-                    calls_of(self._client), dict.fromkeys(pages, b""),
+                    calls_of(self._client), {page: (contents or {}).get(page, b"") for page in pages},
                     AuditEntry(time.time(), "", "restore", f"backup {self._backup}", detail),
                     conditions={page: (versions or {}).get(page, ABSENT) for page in pages},
                     extras={page: extras[page] for page in pages},
@@ -208,16 +233,15 @@ class ConfigRestore:
         return refused
 
     def _store_log(self, entries: Sequence[BackupEntry], needs_admin: bool) -> list[PlannedRestore]:
-        """Store the missing ones among these audit entries, or among these records of a key's last use."""
+        """Store the missing ones among these audit entries, certificate orders or records of key use."""
         plan, sources = {}, {}
         for entry, page in zip(entries, self._client.stat([it.name for it in entries]), strict=True):
             action = SAME if page else EXPIRED if 0 < entry.expires <= time.time() else STORE
-            try:
-                if action == STORE:
-                    sources[entry.name] = self._archive.read(entry.digest) if entry.size else b""
-            except IntegrityError as error:
-                action = DAMAGED
-                output.warn(f"{output.printable(entry.name)}: {error}")
+            if action == STORE:
+                if (content := self._content_of(entry)) is None:
+                    action = DAMAGED
+                else:
+                    sources[entry.name] = content
             plan[entry.name] = PlannedRestore(entry, action)
 
         def put(names: Sequence[str]) -> None:
@@ -278,4 +302,6 @@ def _description(entry: BackupEntry) -> str:
             return f"record of the access key {name!r}"
         case Domain(host):
             return f"record of the domain {host!r}"
+        case HostCertificate(host):
+            return f"certificate for {host!r}"
     return output.printable(entry.name)

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
-from dws.addresses import host_error
+from dws.addresses import host_error, is_loopback, is_wildcard
+from dws.cli.https_settings import gateway_port, https_settings
 from dws.cli.node_settings import Values, build, check_http_files, node_options, resolve
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
+from dws.https.settings import HttpsSettings
 from dws.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
 from dws.runtime.optional_dependencies import has_s3, how_to_install
@@ -26,7 +28,6 @@ if TYPE_CHECKING:
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
 
-_GATEWAY_PORT: Final = 8080
 _S3_PORT: Final = 9000
 
 #: The read end of a pipe that the parent process holds open. The node exits when the pipe closes.
@@ -120,6 +121,7 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
     epilog="""\b
 Examples:
   dws serve gateway
+  dws serve gateway --bind :: --keys /etc/dws/keys --acme admin@example.org     HTTPS on port 443
   dws serve gateway --port 80 --bind 0.0.0.0 --advertise www.example.org --balancer tcp://192.0.2.10:5600
   dws serve gateway --mode proxy --public-url https://www.example.org --site www.example.org=/www
 """
@@ -131,17 +133,22 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     """Run an HTTP gateway, the entry point for browsers.
 
     The dashboard is at /_dws/. Gateways are stateless, so you can run any number of them. With --data, the
-    gateway writes its URL to node.json in that directory.
+    gateway writes its URL to node.json in that directory, and saves the cluster's certificates there.
     """
     values = resolve(session, "gateway", pairs)
+    https = https_settings("gateway", values, has_keys=values["keys"] is not None)
+    port = gateway_port(values["port"], values, https)
+    if https.is_https and not values["advertise"] and is_wildcard(values["bind"]):
+        # Visitors come by the names on the certificates, so this name matters only for the log.
+        values["advertise"] = socket.gethostname()
     check_announced(values["advertise"] or values["bind"])
     check_http_files(values)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
+    _warn_if_unreachable(https, values["bind"])
     from dws.http.gateway import GatewaySettings
     from dws.http.gateway import serve as run
 
-    port = _GATEWAY_PORT if values["port"] is None else values["port"]
-    return run(build(GatewaySettings, values, name=values["name"] or "gateway", port=port))
+    return run(build(GatewaySettings, values, name=values["name"] or "gateway", port=port, https=https))
 
 
 @serve.command(
@@ -167,10 +174,11 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     from dws.s3.process import serve as run
 
     values = resolve(session, "s3", pairs)
+    https = https_settings("s3", values, has_keys=values["keys"] is not None)
     check_http_files(values)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     port = _S3_PORT if values["port"] is None else values["port"]
-    return run(build(S3GatewaySettings, values, name=values["name"] or "s3", port=port))
+    return run(build(S3GatewaySettings, values, name=values["name"] or "s3", port=port, https=https))
 
 
 @serve.command(
@@ -272,9 +280,9 @@ def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline:
 
         gateway.serve_as_worker(decode_argument(settings, gateway.GatewaySettings), slot)
     elif role == "s3":
-        from dws.s3.process import S3GatewaySettings, serve_on
+        from dws.s3 import process
 
-        serve_on(decode_argument(settings, S3GatewaySettings), slot.listening_socket())
+        process.serve_as_worker(decode_argument(settings, process.S3GatewaySettings), slot)
     else:
         from dws.http import endpoint
         from dws.nodes.endpoint_process import EndpointProcessSettings
@@ -314,6 +322,12 @@ def _check_storage_node(values: Values) -> None:
     for host in (values["bind"], values["advertise"]):
         if reason := host_error(host):
             raise ConfigError(reason)
+
+
+def _warn_if_unreachable(https: HttpsSettings, bind: str) -> None:
+    if https.acme and not https.acme_directory and is_loopback(bind):
+        text = "the gateway listens only on %s, where Let's Encrypt cannot reach it; use --bind ::"
+        logging.getLogger("dws.https").warning(text, bind)
 
 
 def _tie_to_parent(lifeline: int | None) -> None:

@@ -36,6 +36,8 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
         )
         if any(bucket.quota_bytes for bucket in config.buckets.values()):
             yield from rules.quota_findings(config, {it.name: it.size_bytes for it in client.buckets()})
+        if key is not None:
+            yield from rules.certificate_findings(client.certificates())
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from dws.cli import exits
+from dws.cli.https_settings import gateway_port, https_settings
 from dws.cli.node_settings import check_http_files, node_options, resolve
 from dws.cli.session import Session
 from dws.settings.declarations import CLUSTER
@@ -37,6 +38,7 @@ Examples:
   dws cluster run --port 0 --site ./site     free ports, and an initial site
   dws cluster run --place north --place south
   dws cluster run --host 0.0.0.0 --advertise 192.0.2.10 --keys
+  dws cluster run --host :: --advertise host.example.org --keys --acme admin@example.org
 """,
 )
 @click.option("--webservers", default=4, show_default=True, metavar="N", help="The number of web servers.")
@@ -64,8 +66,8 @@ Examples:
     help="The first of the balancer's three ports; 0 picks free ones. Each further balancer adds 10.",
 )  # fmt: skip
 @click.option(
-    "--http-port", default="8080", show_default=True, metavar="PORT", type=parse_port,
-    help="The gateway's port, for browsers; 0 picks a free one.",
+    "--http-port", metavar="PORT", type=parse_port,
+    help="The gateway's port, for browsers; 0 picks a free one.  [default: 8080, or 443 with --acme]",
 )  # fmt: skip
 @click.option(
     "--s3-port", metavar="PORT", type=parse_port,
@@ -99,7 +101,7 @@ Examples:
 @click.make_pass_decorator(Session, ensure=True)
 def run(
     session: Session, /, webservers: int, balancers: int, places: tuple[str, ...], data: Path, host: str,
-    advertise: str, port: int, http_port: int, s3_port: int | None, no_http: bool, site: Path | None,
+    advertise: str, port: int, http_port: int | None, s3_port: int | None, no_http: bool, site: Path | None,
     restart: str, rebuild: bool, record: Path | None, keys: str | None, pairs: tuple[str, ...],
 ) -> int:  # fmt: skip
     """Run balancers, web servers and an HTTP gateway on this host, until Ctrl-C or SIGTERM.
@@ -113,6 +115,12 @@ def run(
     if no_http and s3_port is None:
         values |= {"tls_cert": None, "tls_key": None}
     check_http_files(values)
+    key_file = data / KEYS_FILE if keys == "" else settings.get("keys", keys)
+    https = https_settings(CLUSTER, values, has_keys=bool(key_file) or (data / KEYS_FILE).exists())
+    if no_http and values["dashboard"]:
+        raise click.UsageError("--dashboard needs the HTTP gateway, which --no-http turns off")
+    if no_http and s3_port is None and https.is_https:
+        raise click.UsageError("--acme and --https need a gateway, which --no-http turns off")
     supervisor = Supervisor(
         ClusterOptions(
             data=data,
@@ -122,14 +130,14 @@ def run(
             host=host,
             advertise=advertise,
             port=port,
-            http_port=None if no_http else http_port,
+            http_port=None if no_http else gateway_port(http_port, values, https),
             s3_port=s3_port,
             config=values.pop("config"),
             site=site,
             restart=restart == "always",
             rebuild=rebuild,
             record=record,
-            keys=data / KEYS_FILE if keys == "" else settings.get("keys", keys),
+            keys=key_file,
             node_settings=values,
         ),
         say=lambda line: print(line, flush=True),
@@ -158,6 +166,7 @@ def _show(supervisor: Supervisor) -> None:
         print(f"{node.name:<10} pid {node.pid:<8} {node.endpoint}")
     if supervisor.url:
         print(f"site       {supervisor.url}/")
-        print(f"dashboard  {supervisor.url}/_dws/")
+        dashboard = supervisor.options.node_settings.get("dashboard")
+        print(f"dashboard  {f'http://{dashboard}' if dashboard else supervisor.url}/_dws/")
     keys = f" --keys {shlex.quote(str(supervisor.keys))}" if supervisor.keys else ""
     print(f"up: try `dws -b {supervisor.endpoint}{keys} status`; Ctrl-C stops it", flush=True)

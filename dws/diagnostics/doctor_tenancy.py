@@ -1,7 +1,8 @@
-"""The `dws doctor` rules for buckets, access keys and domains. They perform no I/O.
+"""The `dws doctor` rules for buckets, access keys, domains and certificates. They perform no I/O.
 
-All their findings are notices. The cluster works as it was configured, and scripts that wait for a healthy
-cluster, as during an update, must not wait for a customer's full bucket.
+Their findings are notices. The cluster works as it was configured, and scripts that wait for a healthy
+cluster, as during an update, must not wait for a customer's full bucket or DNS record. Only an expired
+certificate is a problem, because a site that used to work is then down.
 """
 
 import shlex
@@ -9,7 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from dws.diagnostics.findings import Finding, notice
+from dws.diagnostics.findings import Finding, notice, problem
+from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, is_public, quota_of
 from dws.tenancy.records import ROOT, AccessKey
 
@@ -19,6 +21,14 @@ _QUOTA_PERCENT: Final = 90
 _EXPIRY_DAYS: Final = 7
 _DAY_S: Final = 86_400
 _NAMES_MAX: Final = 20
+#: What each state of a certificate means, and the remedy if nothing more specific is known.
+_CERTIFICATE_TEXTS: Final = {
+    CertificateState.NONE: ("has no certificate", "start a gateway with --acme, or use `dws cert attach`"),
+    CertificateState.PENDING: ("its certificate is being ordered", "wait, and check with `dws cert ls`"),
+    CertificateState.FAILED: ("has no certificate", ""),
+    CertificateState.EXPIRING: ("its certificate is overdue for renewal", ""),
+    CertificateState.EXPIRED: ("its certificate has expired", ""),
+}
 
 
 def public_bucket_findings(
@@ -86,6 +96,18 @@ def foreign_key_findings(keys: Iterable[AccessKey], public_key: str, now: float)
             text = "the access key is unusable, because it was created under another key file"
             remedy = "give the nodes that key file, or revoke the access key and create it again"
             yield notice("access-key-unusable", key.name, text, remedy)
+
+
+def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:
+    """Yield a finding for each certificate that is not valid, unless the cluster stores none at all."""
+    if all(it.state is CertificateState.NONE for it in infos):
+        return
+    for info in infos:
+        if info.state is not CertificateState.VALID:
+            summary, remedy = _CERTIFICATE_TEXTS[info.state]
+            text = f"{summary}: {info.reason}" if info.reason else summary
+            report = problem if info.state is CertificateState.EXPIRED else notice
+            yield report(f"host-certificate-{info.state}", info.host, text, info.remedy or remedy)
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -27,7 +27,15 @@ from dws.http.auth.key_use import KeyUseLog
 from dws.http.auth.permission import Permission
 from dws.http.content import builtin_pages
 from dws.http.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
-from dws.http.content.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_content, is_reserved, normalize_path
+from dws.http.content.urls import (
+    HEALTH,
+    HEALTH_PATHS,
+    TLS_ASK,
+    VERSIONS,
+    is_content,
+    is_reserved,
+    normalize_path,
+)
 from dws.http.deploys import DeployHandler
 from dws.http.sites.domains import host_of
 from dws.http.static.pipeline import READS, Pipeline
@@ -38,6 +46,7 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ALLOW, TEXT_HEADERS
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
+from dws.https.plain_http import CHALLENGES, answer_challenge
 from dws.limits import CACHE_BYTES
 from dws.releases import DEPLOY
 from dws.sdk.async_client import AsyncClient
@@ -69,6 +78,7 @@ class Application:
 
     calls: LeaderCalls
     runner: LoopRunner
+    client: AsyncClient
     pipeline: Pipeline
 
     def __init__(
@@ -122,16 +132,17 @@ class Application:
         secure = self._keyring.secure if self._keyring else None
         self.calls = LeaderCalls(loop, self.balancer, secure, self._max_stale_s, self.place)
         self.runner = LoopRunner(self.calls, key=self._keyring.key if self._keyring else None)
-        self._uploads = UploadHandler(AsyncClient(self.runner), self.name, permission=self.permission)
-        self._deploys = DeployHandler(AsyncClient(self.runner))
-        self._reservations = AppReservations(loop, AsyncClient(self.runner))
+        self.client = AsyncClient(self.runner)
+        self._uploads = UploadHandler(self.client, self.name, permission=self.permission)
+        self._deploys = DeployHandler(self.client)
+        self._reservations = AppReservations(loop, self.client)
         self.apps = AppRouter(
             loop, self.calls, self.balancer, self._own_hosts, self._reservations.reserve, self.proxies
         )
         self.start(loop)
         self.pipeline.proxies = self.proxies
         self.permission.config = lambda: self.pipeline.watch.config
-        self.permission.on_key_use = KeyUseLog(AsyncClient(self.runner)).note
+        self.permission.on_key_use = KeyUseLog(self.client).note
         self._tick()
 
     def ending(self) -> None:
@@ -166,7 +177,7 @@ class Application:
     def begin(self, request: Exchange, _: Exchange) -> bool:
         """Pass a read of site content to the pipeline, without a task. Return False for other requests."""
         path = normalize_path(request.path)
-        if request.method in READS and self.apps.are_known and is_content(path):
+        if request.method in READS and self.apps.are_known and is_content(path) and CHALLENGES not in path:
             run_eagerly(self.pipeline.serve(request, path))
             return True
         return False
@@ -182,6 +193,8 @@ class Application:
     async def _route(self, request: Exchange, path: str) -> None:
         """Pass on any request that `begin` did not take, and check who may make it."""
         method, pipeline = request.method, self.pipeline
+        if self._keyring is not None and await answer_challenge(request, self.client):
+            return
         if path not in HEALTH_PATHS:
             await pipeline.update_config(request, path)
         elif could_be_domain(host_of(request.known)):
@@ -227,7 +240,7 @@ class Application:
 
     async def _authorize(self, request: Exchange, path: str) -> AccessKey | None:
         """Check a request for a route below /_dws/, or raise HttpError. Return a write's access key."""
-        if path not in HEALTH_PATHS:
+        if path not in HEALTH_PATHS and path != TLS_ASK:
             self.pipeline.authorize(request, await self.pipeline.resolver.reserved(path))
         return self.permission.check_write(request, path) if request.method not in READS else None
 

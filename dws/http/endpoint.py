@@ -121,7 +121,7 @@ def serve_endpoint(settings: EndpointProcessSettings) -> int:
     certificate = certificate_of(settings.http.tls_cert, settings.http.tls_key)
 
     def on_listening(port: int) -> None:
-        url = url_of(host, port, certificate)
+        url = url_of(host, port, certificate is not None)
         _log.info("%s serves HTTP at %s", settings.name, url)
         announce(directory, ROLE, settings.name, url)
         write_atomic(directory / _PORT_FILE, f"{port}\n")

@@ -13,22 +13,25 @@ import logging
 import mmap
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time
 from typing import Final
+from urllib.parse import parse_qs, urlsplit
 
 import msgspec
 from msgspec import Struct
 
+from dws.addresses import host_name
 from dws.auth.keyring import Keyring, keyring_of
 from dws.config import REDIRECT
 from dws.errors import DwsError
 from dws.http.application import Application
 from dws.http.auth.csrf import own_hosts
 from dws.http.content.builtin_pages import JSON_HEADERS
-from dws.http.content.urls import INDEX, WHY, name_error_status, page_name_error
+from dws.http.content.urls import INDEX, TLS_ASK, WHY, name_error_status, page_name_error
 from dws.http.monitoring.choices import BY_BALANCER, FROM_CACHE, ROTATED, ChoiceSampler
 from dws.http.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
 from dws.http.monitoring.routes import PATHS as MONITORING_PATHS
@@ -42,16 +45,22 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, Headers
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.workers import Worker, run_workers
+from dws.https.front import HttpsFront, redirect_listeners
+from dws.https.settings import HTTPS_PORT, HttpsSettings
 from dws.limits import CACHE_BYTES, NAME_MAX_BYTES
 from dws.messages import Because, Ping, Why, to_plain
 from dws.names import format_version
 from dws.runtime.endpoints import advertised, announce, withdraw
 from dws.runtime.processes import AccessLogSettings
+from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.orders import ORDERS, orders_of
+from patterns.address import Address
 
 _log = logging.getLogger(__name__)
 
 ROLE: Final = "gateway"
+_DASHBOARD_PORT: Final = "dashboard"
 
 _json = msgspec.json.Encoder()
 
@@ -59,7 +68,7 @@ _json = msgspec.json.Encoder()
 class Gateway(Application):
     """The HTTP application of a gateway. See `GatewaySettings` for the arguments."""
 
-    routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}")
+    routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}", TLS_ASK)
 
     def __init__(
         self,
@@ -78,6 +87,11 @@ class Gateway(Application):
         super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place, cache_bytes)
         self.url = ""
         """The gateway's public URL, once it is known."""
+        self.https: HttpsFront | None = None
+        self.public_hosts: Collection[str] = ()
+        """The gateway's own names that need a certificate."""
+        self.has_dashboard_port = False
+        """True if the monitoring routes are served only on a port of their own."""
         self._redirects = redirects or GatewayStats()
         self.observe = self._redirects.observe
         self._mode = mode
@@ -94,13 +108,24 @@ class Gateway(Application):
         self._choices = ChoiceSampler(self.calls.directory)
         self._monitoring = MonitoringRoutes(
             self.calls, self.balancer, self.name, self.pipeline.resolver.is_private, self._redirects,
-            self._choices.recent, self._known_config,
+            self._choices.recent, self._known_config, self._certificates,
         )  # fmt: skip
+        if self.https is not None:
+            self.https.start(self.client, self.pipeline.watch)
         self._check_balancer()
 
     def _known_config(self) -> ClusterConfig | None:
         watch = self.pipeline.watch
         return watch.config if watch.generation else None
+
+    async def _certificates(self) -> list[CertificateInfo]:
+        """Return the state of the cluster's certificates, for the metrics. Raises DwsError."""
+        # Most clusters have no configuration, and a listing makes the balancer sort all page names.
+        if self._keyring is None or not (self.pipeline.watch.config.checksum or self.public_hosts):
+            return []
+        orders = orders_of([record async for record in self.client.list(ORDERS)])
+        config = await self.pipeline.watch.current()
+        return certificate_infos(config, orders, self._keyring.identity.public.decode(), time())
 
     def _check_balancer(self) -> None:
         """Warn at startup if the balancer is unreachable. Later, failing requests log their own warnings."""
@@ -127,6 +152,8 @@ class Gateway(Application):
         self._monitoring.certificate_end_s = expiry.timestamp()
 
     def ending(self) -> None:
+        if self.https is not None:
+            self.https.stop()
         super().ending()
         # Open dashboard streams would delay the shutdown.
         self._monitoring.close()
@@ -157,6 +184,9 @@ class Gateway(Application):
             return str(error)
 
     async def handle_reserved(self, path: str, request: Exchange) -> bool:
+        is_public_port = self.has_dashboard_port and request.connection.service.label != _DASHBOARD_PORT
+        if is_public_port and (path in MONITORING_PATHS or path.startswith(WHY)):
+            return False
         if await self._monitoring.handle(path, request):
             return True
         if request.method not in ("GET", "HEAD"):
@@ -167,7 +197,23 @@ class Gateway(Application):
         if path.startswith(WHY):
             await self._why(path[len(WHY) - 1 :], request)
             return True
+        if path == TLS_ASK:
+            self._answer_tls_ask(request)
+            return True
         return False
+
+    def _answer_tls_ask(self, request: Exchange) -> None:
+        """Tell a reverse proxy whether a name may get a certificate.
+
+        A wildcard domain does not count, because any visitor could then cause an unlimited number of orders.
+        """
+        host = host_name(parse_qs(request.query_string).get("domain", [""])[0])
+        if not host:
+            request.response_str(400, TEXT_HEADERS, "the query must have a host name: ?domain=NAME\n")
+        elif "*" not in host and (host in self.pipeline.watch.config.domains or host in self.public_hosts):
+            request.response_str(200, TEXT_HEADERS, "ok\n")
+        else:
+            request.response_str(404, TEXT_HEADERS, "no such domain\n")
 
     async def _why(self, name: str, request: Exchange) -> None:
         """Respond with an explanation of the replica choice for a page, in the format of `dws why --json`."""
@@ -235,7 +281,8 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
 
     Attributes:
         bind: The host to listen on. It is also advertised, unless `advertise` is set.
-        data: The directory for node.json.
+        data: The directory for node.json and the saved certificates.
+        dashboard: The HOST:PORT that alone serves the monitoring routes, or "" for the main port.
         public_urls: The origins under which browsers reach the gateway.
         sites: Maps a host name to the prefix of its pages, such as `/www`, or "" for all pages.
         max_stale_s: The maximum staleness of pages served in proxy mode.
@@ -255,6 +302,8 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
     max_stale_s: float = 0.0
     tls_cert: Path | None = None
     tls_key: Path | None = None
+    https: HttpsSettings = HttpsSettings()
+    dashboard: str = ""
     keys: Path | None = None
     place: str = ""
     access_log: AccessLogSettings = AccessLogSettings()
@@ -264,46 +313,52 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
 
 def serve(settings: GatewaySettings) -> int:
     """Run a gateway until SIGINT or SIGTERM."""
-    from dws.httpd.server import listeners_for
+    from dws.httpd.server import listen, listeners_for
 
     host = advertised(settings.bind, settings.advertise)
-    certificate = certificate_of(settings.tls_cert, settings.tls_key)
 
     def listening(port: int) -> None:
-        url = url_of(host, port, certificate)
+        url = url_of(host, port, settings.https.is_https)
         _log.info("%s serves %s at %s/", settings.name, settings.balancer, url)
         if settings.data is not None:
             announce(settings.data, ROLE, settings.name, url)
 
     # Validate the keys now: the gateway reports that it is up before its workers read them.
     keyring_of(settings.keys)
-    listeners = listeners_for(settings.workers, settings.bind, settings.port)
-    try:
-        if settings.workers == 1:
-            with listeners[0] as listener:
-                _run(settings, listener, GatewayStats(), listening)
-            return 0
-        with os.fdopen(os.memfd_create("redirects"), "wb") as table:
-            table.truncate(settings.workers * ROW_BYTES)
-            return run_workers(ROLE, settings, listeners, listening, (table.fileno(),))
-    finally:
+    with ExitStack() as stack:
+        listeners = list(
+            map(stack.enter_context, listeners_for(settings.workers, settings.bind, settings.port))
+        )
+        plain = redirect_listeners(settings.https, settings.bind, stack)
+        if settings.dashboard:
+            address = Address.parse(settings.dashboard)
+            plain[_DASHBOARD_PORT] = stack.enter_context(listen(address.host, address.port))
+            url = url_of(address.host, plain[_DASHBOARD_PORT].getsockname()[1], is_https=False)
+            _log.info("the dashboard and the metrics are served only at %s/_dws/", url)
         if settings.data is not None:
-            withdraw(settings.data)
+            stack.callback(withdraw, settings.data)
+        if settings.workers == 1:
+            _run(settings, listeners[0], plain, GatewayStats(), listening)
+            return 0
+        table = stack.enter_context(os.fdopen(os.memfd_create("redirects"), "wb"))
+        table.truncate(settings.workers * ROW_BYTES)
+        return run_workers(ROLE, settings, listeners, listening, (table.fileno(),), plain)
 
 
 def serve_as_worker(settings: GatewaySettings, worker: Worker) -> None:
     [table] = worker.shared
-    _run(settings, worker.listening_socket(), GatewayStats(memoryview(mmap.mmap(table, 0)), worker.number))
+    redirects = GatewayStats(memoryview(mmap.mmap(table, 0)), worker.number)
+    _run(settings, worker.listening_socket(), worker.plain_sockets(), redirects, is_first=worker.number == 0)
 
 
 def _run(
     settings: GatewaySettings,
     listener: socket.socket,
+    plain: Mapping[str, socket.socket],
     redirects: GatewayStats,
     listening: Callable[[int], None] = lambda port: None,
+    is_first: bool = True,
 ) -> None:
-    from dws.httpd.server import run_http
-
     host = advertised(settings.bind, settings.advertise)
     certificate = certificate_of(settings.tls_cert, settings.tls_key)
     hosts = own_hosts(host, settings.public_urls, settings.sites)
@@ -321,8 +376,17 @@ def _run(
         redirects,
         settings.cache_bytes,
     )
-    url = url_of(host, listener.getsockname()[1], certificate)
+    url = url_of(host, listener.getsockname()[1], settings.https.is_https)
     gateway.url = settings.public_urls[0].rstrip("/") if settings.public_urls else url
     gateway.proxies = TrustedProxies(settings.access_log.proxies)
+    secure_urls = [urlsplit(it) for it in settings.public_urls if it.startswith("https://")]
+    gateway.public_hosts = {*(host_name(it.netloc) for it in secure_urls), *settings.sites}
+    gateway.has_dashboard_port = _DASHBOARD_PORT in plain
+    gateway.https = HttpsFront(
+        settings.name, settings.https, keyring, settings.data, gateway.public_hosts, is_first
+    )
+    public_port = (secure_urls[0].port or HTTPS_PORT) if secure_urls else 0
     with access_log_of(settings.access_log) as gateway.access_log:
-        run_http(gateway, listener, listening, certificate=certificate, on_certificate=gateway.on_certificate)
+        gateway.https.run(
+            gateway, listener, plain, certificate, listening, gateway.on_certificate, public_port
+        )

@@ -1,28 +1,20 @@
-"""Loading and validating HTTPS certificates, detecting their renewal and warning before they expire."""
+"""The certificate files of an HTTPS server: detecting their renewal, and warning before they expire."""
 
-import binascii
 import logging
 import ssl
+import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
 
+from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError
 from patterns.address import Address
 
 _Stamp = tuple[tuple[int, int, int], ...]
 
-#: OpenSSL's error reasons for a private key that does not match the certificate.
-_KEY_MISMATCH: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
-
-
-#: Key types that OpenSSL supports but Chromium does not, by their DER object identifiers.
-_UNSUPPORTED_KEYS: Final = {bytes.fromhex("06052b81040023"): "P-521", bytes.fromhex("06032b6571"): "Ed448"}
-
-#: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python does not expose.
-_NO_CHECK_TIME: Final = 0x200000
 #: certbot renews 30 days before expiry, so by this time renewal has been failing for over a week.
 _WARN_BEFORE: Final = timedelta(days=21)
 
@@ -51,37 +43,8 @@ class Certificate(Struct, frozen=True):
 
     def load(self) -> tuple[ssl.SSLContext, datetime]:
         """Read the TLS files once. Return an SSL context and the expiry time, or raise ConfigError."""
-        chain, key = _read(self.cert), _read(self.key)
-        for path, text, marker in (
-            (self.cert, chain, "CERTIFICATE-----"),
-            (self.key, key, "PRIVATE KEY-----"),
-        ):
-            if marker not in text:
-                raise ConfigError(f"{path} contains no PEM {marker.rstrip('-').lower()}, which HTTPS needs")
-        if "ENCRYPTED" in key:
-            raise ConfigError(f"the private key in {self.key} is encrypted; remove its passphrase")
-        if kind := _unsupported_key_type(key):
-            raise ConfigError(f"unsupported key type {kind} in {self.key}; use P-256 or RSA")
-        server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        server.options |= ssl.OP_NO_RENEGOTIATION
-        server.set_alpn_protocols(["http/1.1"])
-        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        client.check_hostname = False
-        # Do not verify the issuer. Browsers decide whether they trust it.
-        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
-        try:
-            server.load_cert_chain(self.cert, self.key, password="")
-            client.load_verify_locations(cadata=chain)
-            begins, expiry = _validity(server, client)
-        except ssl.SSLCertVerificationError as error:
-            raise ConfigError(f"{self.cert}: {error.verify_message}") from None
-        except OSError as error:
-            if isinstance(error, ssl.SSLError) and error.reason in _KEY_MISMATCH:
-                raise ConfigError(f"{self.key} does not match the certificate in {self.cert}") from None
-            raise ConfigError(f"{self.cert} and {self.key} cannot be used for HTTPS: {error}") from None
-        if begins > datetime.now(UTC):
-            raise ConfigError(f"{self.cert}: certificate is not yet valid")
-        return server, expiry
+        pair = TlsPair.read(self.cert, self.key)
+        return pair.context(), datetime.fromtimestamp(pair.check(time.time()).not_after, UTC)
 
 
 class ExpiryReminder:
@@ -104,15 +67,6 @@ class ExpiryReminder:
         return logging.ERROR, f"has expired (on {when}): browsers reject it until it is renewed"
 
 
-def _unsupported_key_type(key: str) -> str:
-    """Return the algorithm name of a PEM private key if browsers do not support it, otherwise ""."""
-    try:
-        der = binascii.a2b_base64(key.partition("PRIVATE KEY-----")[2].partition("-----END")[0])
-    except binascii.Error:
-        return ""  # OpenSSL reports a corrupt key
-    return next((kind for oid, kind in _UNSUPPORTED_KEYS.items() if oid in der), "")
-
-
 def certificate_of(cert: Path | None, key: Path | None) -> Certificate | None:
     """Return the certificate for the TLS options, or None if HTTPS is not configured."""
     if cert is None and key is None:
@@ -122,34 +76,5 @@ def certificate_of(cert: Path | None, key: Path | None) -> Certificate | None:
     return Certificate(cert, key)
 
 
-def url_of(host: str, port: int, certificate: Certificate | None) -> str:
-    return Address(host, port).url("http" if certificate is None else "https")
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text("ascii", "replace")
-    except PermissionError:
-        raise ConfigError(f"cannot read {path}, which HTTPS needs: permission denied") from None
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}, which HTTPS needs: {error.strerror}") from None
-
-
-def _validity(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[datetime, datetime]:
-    """Return the certificate's validity period. Python exposes it only after a TLS handshake, run here."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    peers = [
-        client.wrap_bio(to_client, to_server),
-        server.wrap_bio(to_server, to_client, server_side=True),
-    ]
-    waiting = list(peers)
-    while waiting:
-        for peer in list(waiting):
-            try:
-                peer.do_handshake()
-                waiting.remove(peer)
-            except ssl.SSLWantReadError:
-                pass
-    info = peers[0].getpeercert() or {}
-    first_s, last_s = (ssl.cert_time_to_seconds(str(info[field])) for field in ("notBefore", "notAfter"))
-    return datetime.fromtimestamp(first_s, UTC), datetime.fromtimestamp(last_s, UTC)
+def url_of(host: str, port: int, is_https: bool) -> str:
+    return Address(host, port).url("https" if is_https else "http")

@@ -33,6 +33,7 @@ class ServerContext(Protocol):
     """The per-process state that all HTTP responses use, such as the Date header and the access log."""
 
     access_log: AccessLog | None
+    label: str
 
     def end_of_head(self) -> bytes: ...
 
@@ -66,6 +67,7 @@ class Exchange(Struct, eq=False):
         keep_alive: True if the connection can be reused for another request.
         refusal: The error to respond with, if the request could not be parsed.
         site: The prefix of the site that the request belongs to, for the access log. The application sets it.
+        extra_lines: Serialized headers that the application wants in the response, whatever that will be.
     """
 
     connection: Channel
@@ -83,6 +85,7 @@ class Exchange(Struct, eq=False):
     stream: "Stream | None" = None
     unread: bytes | bytearray = b""
     site: str = ""
+    extra_lines: bytes = b""
     _headers: HeaderFields | None = None
     _is_broken: bool = False
     _arrived: asyncio.Event | None = None
@@ -237,7 +240,7 @@ class Exchange(Struct, eq=False):
         return head
 
     def _write(self, status: int, head: ResponseHead, body: bytes | memoryview) -> None:
-        connection, lines = self.connection, head.lines
+        connection, lines = self.connection, head.lines + self.extra_lines
         service = connection.service
         size_bytes = head.length if self._has_body(status) else 0
         if size_bytes is None:

@@ -12,17 +12,21 @@ import random
 import resource
 import signal
 import socket
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+import ssl
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
+from dws.auth.tls_pair import server_context
 from dws.errors import ConfigError, Refused
 from dws.httpd.certificates import Certificate, ExpiryReminder
 from dws.httpd.connection import Connection
 from dws.httpd.service import HttpService
 from dws.runtime.optional_dependencies import how_to_install, is_installed
+from patterns.address import Address, plain_host
+from patterns.zeromq.resolver import addresses_of
 
 _log = logging.getLogger("dws.http.server")
 
@@ -43,6 +47,17 @@ _GRACE_TICK_S: Final = 0.02
 #: The garbage collection threshold, in net allocations. Requests form no cycles, so few runs are needed.
 _COLLECT_EVERY: Final = 20_000
 
+#: Returns the TLS context for the host name that a client asks for (SNI), or None if it has none.
+ContextFinder = Callable[[str], ssl.SSLContext | None]
+
+
+class PlainPort(NamedTuple):
+    """A further port of a process, without TLS. Its application gets no lifecycle calls through this port."""
+
+    label: str
+    listener: socket.socket
+    app: object
+
 
 def run_http(
     app: Any,
@@ -51,18 +66,24 @@ def run_http(
     *,
     certificate: Certificate | None = None,
     on_certificate: Callable[[datetime], None] = lambda expiry: None,
+    context_for: ContextFinder | None = None,
+    plain_ports: Sequence[PlainPort] = (),
 ) -> None:
-    """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listener.
+    """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
 
     `on_listening` receives the port. With a `certificate`, the server uses HTTPS, reloads the files when they
-    change, and passes each certificate's expiry time to `on_certificate`.
+    change, and passes each certificate's expiry time to `on_certificate`. With `context_for`, it also uses
+    HTTPS, and `certificate` serves only the names for which that function has no context.
 
     Raises ConfigError if the certificate is unusable, and any error from `app.__rsgi_init__`.
     """
     import uvloop
 
-    with listener, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_serve(app, listener, on_listening, certificate, on_certificate))
+    with ExitStack() as stack:
+        for each in (listener, *(port.listener for port in plain_ports)):
+            stack.enter_context(each)
+        runner = stack.enter_context(asyncio.Runner(loop_factory=uvloop.new_event_loop))
+        runner.run(_serve(app, listener, on_listening, certificate, on_certificate, context_for, plain_ports))
 
 
 def listeners_for(workers: int, host: str, port: int, previous_port: int = 0) -> list[socket.socket]:
@@ -79,6 +100,7 @@ def listeners_for(workers: int, host: str, port: int, previous_port: int = 0) ->
 def listen(host: str, port: int, previous_port: int = 0) -> socket.socket:
     """Return an exclusive listening socket. For port 0, try `previous_port` and then a random free port.
 
+    The host `::` means all addresses of both families, or all IPv4 addresses if the system lacks IPv6.
     Raises Refused if the port is in use, and ConfigError for a non-local address or missing HTTP packages.
     """
     if not is_installed():
@@ -101,12 +123,19 @@ def listen(host: str, port: int, previous_port: int = 0) -> socket.socket:
 
 
 def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listener = socket.socket(family, socket.SOCK_STREAM)
     try:
+        address = addresses_of(plain_host(host) or "0.0.0.0")[0]
+        if address == "::" and not socket.has_dualstack_ipv6():
+            address = "0.0.0.0"
+        listener = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
+    except OSError as error:
+        raise ConfigError(f"cannot listen on {Address(host, port)}: {error}") from None
+    try:
+        if address == "::":
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
-        listener.bind((host.strip("[]"), port))
+        listener.bind((address, port))
         listener.listen(_BACKLOG)
         listener.setblocking(False)
     except OSError as error:
@@ -114,7 +143,8 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
         if error.errno == errno.EADDRINUSE:
             text = f"port {port} on {host} is already in use; stop the other process or choose another port"
             raise Refused(text) from None
-        raise ConfigError(f"cannot listen on {host}:{port}: {error}") from None
+        advice = "; ports below 1024 need root or CAP_NET_BIND_SERVICE" if error.errno == errno.EACCES else ""
+        raise ConfigError(f"cannot listen on {Address(host, port)}: {error}{advice}") from None
     return listener
 
 
@@ -130,10 +160,18 @@ async def _serve(
     on_listening: Callable[[int], None],
     certificate: Certificate | None,
     on_certificate: Callable[[datetime], None],
+    context_for: ContextFinder | None,
+    plain_ports: Sequence[PlainPort],
 ) -> None:
     loop = asyncio.get_running_loop()
     service = HttpService(app, loop)
-    reloader = _CertificateReloader(certificate, service, on_certificate) if certificate is not None else None
+    services = {listener: service} | {it.listener: HttpService(it.app, loop, it.label) for it in plain_ports}
+
+    def use(default: ssl.SSLContext | None) -> None:
+        service.tls = _selecting(context_for, default) if context_for else default
+
+    use(None)
+    reloader = _CertificateReloader(certificate, service, use, on_certificate) if certificate else None
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, ended.set)
@@ -141,17 +179,19 @@ async def _serve(
     getattr(app, "__rsgi_init__", lambda _: None)(loop)
     tune_gc()
     try:
-        acceptor = _Acceptor(loop, listener, service)
+        acceptors = [_Acceptor(loop, *each, services.values()) for each in services.items()]
         while not ended.is_set():
-            service.tick(loop.time())
+            for each in services.values():
+                each.tick(loop.time())
             if reloader is not None:
                 reloader.tick()
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), _TICK_S)
-        await acceptor.close()
+        for acceptor in acceptors:
+            await acceptor.close()
         # This lets the application end responses that would otherwise never finish.
         getattr(app, "ending", lambda: None)()
-        await _finish(loop, service)
+        await _finish(loop, list(services.values()))
     finally:
         getattr(app, "__rsgi_del__", lambda _: None)(loop)
 
@@ -162,17 +202,33 @@ def tune_gc() -> None:
     gc.set_threshold(_COLLECT_EVERY)
 
 
-async def _finish(loop: asyncio.AbstractEventLoop, service: HttpService) -> None:
-    _end(service.connections)
+def _selecting(context_for: ContextFinder, default: ssl.SSLContext | None) -> ssl.SSLContext:
+    """Return a context that hands each handshake to the context of its host name, or else to `default`."""
+
+    def select(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: object) -> int | None:
+        if (context := (context_for(name) if name else None) or default) is None:
+            return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+        session.context = context
+        return None
+
+    selecting = server_context()
+    selecting.sni_callback = select
+    return selecting
+
+
+async def _finish(loop: asyncio.AbstractEventLoop, services: Sequence[HttpService]) -> None:
+    def connections() -> list[Connection]:
+        return [connection for service in services for connection in service.connections]
+
+    _end(connections())
     deadline = loop.time() + _GRACE_S
-    while service.connections and loop.time() < deadline:
-        service.tick(loop.time())
+    while connections() and loop.time() < deadline:
+        for service in services:
+            service.tick(loop.time())
         await asyncio.sleep(_GRACE_TICK_S)
-    if service.connections:
-        _log.warning(
-            "shutdown timed out after %g s; aborting %d responses", _GRACE_S, len(service.connections)
-        )
-    for connection in list(service.connections):
+    if left := connections():
+        _log.warning("shutdown timed out after %g s; aborting %d responses", _GRACE_S, len(left))
+    for connection in left:
         connection.abort()
 
 
@@ -182,11 +238,16 @@ def _end(connections: Iterable[Connection]) -> None:
 
 
 class _Acceptor:
-    """An accept loop that pauses at the connection limit, which asyncio's own server cannot do."""
+    """An accept loop that pauses at the connection limit, which asyncio's own server cannot do.
+
+    The limit applies to the connections of `all_services` together.
+    """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: HttpService
-    ) -> None:
+        self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: HttpService,
+        all_services: Iterable[HttpService],
+    ) -> None:  # fmt: skip
+        self._all_connections = [each.connections for each in all_services]
         self._loop = loop
         self._listener = listener
         self._service = service
@@ -209,7 +270,7 @@ class _Acceptor:
 
     def _accept(self) -> None:
         for _ in range(_ACCEPTS_AT_ONCE):
-            if len(self._service.connections) + len(self._opening) >= self._limit:
+            if sum(map(len, self._all_connections)) + len(self._opening) >= self._limit:
                 self._pause()
                 return
             try:
@@ -220,7 +281,8 @@ class _Acceptor:
                 _log.warning("cannot accept a connection: %s", error)
                 self._pause()
                 return
-            task = self._loop.create_task(self._open(client, *address[:2]))
+            # A socket for both families reports an IPv4 client as ::ffff:192.0.2.1, and this undoes that.
+            task = self._loop.create_task(self._open(client, plain_host(address[0]), address[1]))
             self._opening.add(task)
             task.add_done_callback(self._opening.discard)
 
@@ -238,14 +300,17 @@ class _CertificateReloader:
     """A watcher that reloads the TLS certificate on change. Raises ConfigError if the initial load fails."""
 
     def __init__(
-        self, certificate: Certificate, service: HttpService, on_expiry: Callable[[datetime], None]
-    ) -> None:
+        self, certificate: Certificate, service: HttpService, use: Callable[[ssl.SSLContext], None],
+        on_expiry: Callable[[datetime], None],
+    ) -> None:  # fmt: skip
+        self._use = use
         self._certificate = certificate
         self._service = service
         self._on_expiry = on_expiry
         self._reminder = ExpiryReminder()
         self._stamp = certificate.stamp()
-        service.tls, self._expiry = certificate.load()
+        context, self._expiry = certificate.load()
+        use(context)
 
     def tick(self) -> None:
         if (stamp := self._certificate.stamp()) != self._stamp:
@@ -265,5 +330,6 @@ class _CertificateReloader:
         if expiry <= datetime.now(UTC):
             raise ConfigError(f"the new certificate in {self._certificate.cert} has expired")
         _log.info("loaded a new certificate")
-        self._service.tls, self._expiry = context, expiry
+        self._use(context)
+        self._expiry = expiry
         asyncio.get_running_loop().call_later(_OLD_CERTIFICATE_S, _end, WeakSet(self._service.connections))

@@ -1,4 +1,4 @@
-"""The scheduler that runs all connections of a process and passes their requests to the application.
+"""The scheduler that runs a process's connections to one port, and passes their requests to the application.
 
 An error in one request or connection does not affect the others. An application provides:
 
@@ -25,7 +25,9 @@ _log = logging.getLogger("dws.http.service")
 
 
 class HttpService:
-    def __init__(self, app: Any, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, app: Any, loop: asyncio.AbstractEventLoop, label: str = "") -> None:
+        self.label = label
+        """Tells the application on which of its ports a request arrived. It is "" for the main port."""
         self.connections: set[Connection] = set()
         self.tls: ssl.SSLContext | None = None
         """The TLS context for new connections."""

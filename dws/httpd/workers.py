@@ -7,7 +7,7 @@ settings, so a restarted worker is not affected by later changes to the configur
 
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -24,11 +24,19 @@ class Worker(Struct, frozen=True):
     number: int
     listener: int
     shared: tuple[int, ...]
+    plain_listeners: dict[str, int] = {}
 
     def listening_socket(self) -> socket.socket:
-        listener = socket.socket(fileno=self.listener)
-        listener.setblocking(False)
-        return listener
+        return _inherited(self.listener)
+
+    def plain_sockets(self) -> dict[str, socket.socket]:
+        return {label: _inherited(descriptor) for label, descriptor in self.plain_listeners.items()}
+
+
+def _inherited(descriptor: int) -> socket.socket:
+    listener = socket.socket(fileno=descriptor)
+    listener.setblocking(False)
+    return listener
 
 
 def run_workers(
@@ -37,17 +45,20 @@ def run_workers(
     listeners: Sequence[socket.socket],
     on_listening: Callable[[int], None],
     shared: tuple[int, ...] = (),
+    plain: Mapping[str, socket.socket] | None = None,
 ) -> int:
     """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.
 
-    All workers inherit the descriptors in `shared`. Return the exit code, non-zero if they reject the
-    settings.
+    All workers inherit the descriptors in `shared`, and the listeners of the further ports in `plain`. Return
+    the exit code, which is non-zero if they reject the settings.
     """
-    slots = []
+    slots, plain = [], plain or {}
+    by_label = {label: each.fileno() for label, each in plain.items()}
     for number, listener in enumerate(listeners):
-        worker = Worker(number, listener.fileno(), shared)
+        worker = Worker(number, listener.fileno(), shared, by_label)
         command = child_command("http-worker", role, worker, settings)
-        slots.append(WorkerSlot(command, f"worker {number}", _log, [worker.listener, *shared]))
+        inherited = [worker.listener, *shared, *by_label.values()]
+        slots.append(WorkerSlot(command, f"worker {number}", _log, inherited))
     with supervise_slots(slots) as poll:
         try:
             on_listening(listeners[0].getsockname()[1])
@@ -57,5 +68,5 @@ def run_workers(
             return code
         finally:
             # Close before waiting for the last responses, because no worker would accept a new connection.
-            for listener in listeners:
+            for listener in (*listeners, *plain.values()):
                 listener.close()

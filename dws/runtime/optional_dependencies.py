@@ -27,6 +27,11 @@ def has_s3() -> bool:
     return is_installed() and importlib.util.find_spec("awscrt") is not None
 
 
+def has_acme() -> bool:
+    """Return True if the library for ordering certificates is installed. Older installations lack it."""
+    return importlib.util.find_spec("acme") is not None
+
+
 def how_to_install() -> str:
     packages = _packages()
     # If there is no package metadata, dws is running from a source checkout.

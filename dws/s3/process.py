@@ -6,7 +6,8 @@ The liveness and readiness checks need no authentication, and their paths cannot
 import asyncio
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -22,8 +23,10 @@ from dws.httpd.access_log import AccessLog, access_log_of
 from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
-from dws.httpd.server import listeners_for, run_http
-from dws.httpd.workers import run_workers
+from dws.httpd.server import listeners_for
+from dws.httpd.workers import Worker, run_workers
+from dws.https.front import HttpsFront, redirect_listeners
+from dws.https.settings import HttpsSettings
 from dws.limits import CACHE_BYTES
 from dws.messages import Ping
 from dws.runtime.endpoints import announce, withdraw
@@ -62,6 +65,7 @@ class S3GatewaySettings(Struct, frozen=True, kw_only=True):
     data: Path | None = None
     tls_cert: Path | None = None
     tls_key: Path | None = None
+    https: HttpsSettings = HttpsSettings()
     keys: Path | None = None
     place: str = ""
     access_log: AccessLogSettings = AccessLogSettings()
@@ -74,11 +78,14 @@ class S3GatewaySettings(Struct, frozen=True, kw_only=True):
 class _Application:
     """The S3 gateway as an application for the HTTP server (dws/httpd/service.py)."""
 
-    def __init__(self, settings: S3GatewaySettings, access_log: AccessLog | None) -> None:
+    def __init__(self, settings: S3GatewaySettings, access_log: AccessLog | None, is_first: bool) -> None:
         self.access_log = access_log
         self._settings = settings
         self._keyring = keyring_of(settings.keys)
         self._limits = UploadLimits()
+        self.https = HttpsFront(
+            settings.name, settings.https, self._keyring, settings.data, settings.s3_hosts, is_first
+        )
 
     def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
         settings, keyring = self._settings, self._keyring
@@ -94,6 +101,7 @@ class _Application:
         operations = Operations(storage, reader, HostCheck(storage, settings.s3_hosts, advertise))
         authenticator = Authenticator(keyring, storage.current_config, KeyUseLog(storage.client).note)
         self._gateway = S3Gateway(operations.handle, authenticator, self._limits, own_hosts(advertise))
+        self.https.start(storage.client, self._watch)
 
     async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
         if exchange.path not in (_LIVE, _READY) or exchange.method not in READS:
@@ -107,6 +115,7 @@ class _Application:
             exchange.response_str(503, [*TEXT_HEADERS, RETRY_AFTER], f"{error}\n")
 
     def ending(self) -> None:
+        self.https.stop()
         self._limits.ending()
         # Otherwise the balancer would delay writes until the leases of this process have expired.
         self._lease.release()
@@ -122,7 +131,7 @@ def serve(settings: S3GatewaySettings) -> int:
     host = settings.advertise or settings.bind
 
     def listening(port: int) -> None:
-        url = url_of(host, port, certificate_of(settings.tls_cert, settings.tls_key))
+        url = url_of(host, port, settings.https.is_https)
         _log.info("%s serves the S3 API for the cluster %s at %s", settings.name, settings.balancer, url)
         if settings.data is not None:
             announce(settings.data, _ROLE, settings.name, url)
@@ -131,21 +140,27 @@ def serve(settings: S3GatewaySettings) -> int:
         _log.info("no cluster keys are configured: any access key may read and write all public buckets")
     elif not has_tokens():
         raise ConfigError(how_to_install())
-    listeners = listeners_for(settings.workers, settings.bind, settings.port)
-    try:
-        if settings.workers > 1:
-            return run_workers(_ROLE, settings, listeners, listening)
-        serve_on(settings, listeners[0], listening)
-        return 0
-    finally:
+    with ExitStack() as stack:
+        listeners = list(
+            map(stack.enter_context, listeners_for(settings.workers, settings.bind, settings.port))
+        )
+        plain = redirect_listeners(settings.https, settings.bind, stack)
         if settings.data is not None:
-            withdraw(settings.data)
+            stack.callback(withdraw, settings.data)
+        if settings.workers > 1:
+            return run_workers(_ROLE, settings, listeners, listening, plain=plain)
+        _run(settings, listeners[0], plain, listening)
+        return 0
 
 
-def serve_on(
-    settings: S3GatewaySettings, listener: socket.socket, listening: Callable[[int], None] = lambda port: None
-) -> None:
-    """Serve S3 requests on `listener`, as the only process or as one of several workers."""
-    with listener, access_log_of(settings.access_log) as access_log:
-        certificate = certificate_of(settings.tls_cert, settings.tls_key)
-        run_http(_Application(settings, access_log), listener, listening, certificate=certificate)
+def serve_as_worker(settings: S3GatewaySettings, worker: Worker) -> None:
+    _run(settings, worker.listening_socket(), worker.plain_sockets(), is_first=worker.number == 0)
+
+
+def _run(
+    settings: S3GatewaySettings, listener: socket.socket, plain: Mapping[str, socket.socket],
+    listening: Callable[[int], None] = lambda port: None, is_first: bool = True,
+) -> None:  # fmt: skip
+    with access_log_of(settings.access_log) as access_log:
+        app = _Application(settings, access_log, is_first)
+        app.https.run(app, listener, plain, certificate_of(settings.tls_cert, settings.tls_key), listening)

@@ -18,6 +18,7 @@ from dws.sdk.arguments import (
     checked_place,
 )
 from dws.sdk.calls import ClientCalls, ClientState
+from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.site_calls import SiteCalls
@@ -155,8 +156,13 @@ class Client(ClientState):
     access_keys = _blocking(ConfigCalls.access_keys)
     add_domain = _blocking(ConfigCalls.add_domain)
     check_domain = _blocking(ConfigCalls.check_domain)
+    set_domain = _blocking(ConfigCalls.set_domain)
     remove_domain = _blocking(ConfigCalls.remove_domain)
     domains = _blocking(ConfigCalls.domains)
+    certificates = _blocking(CertificateCalls.certificates)
+    attach_certificate = _blocking(CertificateCalls.attach_certificate)
+    remove_certificate = _blocking(CertificateCalls.remove_certificate)
+    retry_certificate = _blocking(CertificateCalls.retry_certificate)
     audit_log = _blocking(ConfigCalls.audit_log)
     sites = _blocking(SiteCalls.sites)
 

@@ -25,9 +25,10 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import is_public, quota_of, top_folder
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, Setting
 
-_Setting = TypeVar("_Setting", Bucket, AccessKey, Domain)
+_Setting = TypeVar("_Setting", bound=Setting)
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
+_HSTS_MAX_S: Final = 10 * 365 * 86_400
 
 
 class BucketInfo(Struct, frozen=True):
@@ -260,7 +261,8 @@ class ConfigCalls(ClientCalls):
                 " A cluster without keys checks no credentials"
             )
         try:
-            from dws.auth.access_keys import new_credentials, seal
+            from dws.auth.access_keys import new_credentials
+            from dws.auth.sealing import seal
         except ImportError:
             raise ConfigError(how_to_install()) from None
         key_id, secret = imported or new_credentials()
@@ -322,16 +324,31 @@ class ConfigCalls(ClientCalls):
             raise Refused(f"the domain {host} already leads to {existing.target}; {advice}")
         return existing, None
 
+    async def set_domain(self, host: str, *, hsts_s: int, by: str = "") -> Domain:
+        """Make browsers insist on HTTPS for a domain, for `hsts_s` seconds after each visit; 0 ends that.
+
+        Raises NotFound.
+        """
+        if type(hsts_s) is not int or not 0 <= hsts_s <= _HSTS_MAX_S:
+            raise BadRequest(f"HSTS must last a whole number of seconds from 0 to ten years, got {hsts_s!r}")
+        domain, version = await self._existing_domain(host)
+        domain = replace(domain, hsts_s=hsts_s)
+        await self._change(domain, version, by, "domain set", domain.host, f"HSTS {hsts_s} s")
+        return domain
+
     async def remove_domain(self, host: str, *, by: str = "") -> Domain:
         """Stop serving a domain, and return it. Raises NotFound."""
+        domain, version = await self._existing_domain(host)
+        removed = replace(domain, removed_at=time.time())
+        await self._change(removed, version, by, "domain rm", domain.host, domain.target)
+        return domain
+
+    async def _existing_domain(self, host: str) -> tuple[Domain, int]:
         host = validation.checked_host(host)
         domain, version = await self._setting(records.DOMAINS + host, Domain)
         if domain is None or domain.removed_at:
             raise NotConfigured(f"no such domain: {host}")
-        await self._change(
-            replace(domain, removed_at=time.time()), version, by, "domain rm", host, domain.target
-        )
-        return domain
+        return domain, version
 
     async def domains(self) -> list[Domain]:
         """Return all domains, sorted by host name."""

@@ -15,7 +15,7 @@ from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import DEAD, SUSPECT, Listing
 from dws.names import RELEASES_FOLDER, RESERVED_PREFIX, checked_site, is_in_releases, name_error, site_of
 from dws.releases import Release, SiteState, read_state, state_name
-from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.certificate_calls import CertificateCalls
 from dws.tenancy.config import top_folder
 
 #: The most listing requests in one search.
@@ -51,7 +51,7 @@ class SiteListing(Struct, frozen=True):
     warnings: list[str]
 
 
-class SiteCalls(ConfigCalls):
+class SiteCalls(CertificateCalls):
     async def sites(self, prefix: str = "/") -> SiteListing:
         """Return the sites at or below `prefix`, with their domains, active releases, sizes and traffic."""
         prefix = f"{checked_site(prefix)}/"

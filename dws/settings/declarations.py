@@ -23,6 +23,7 @@ CLUSTER: Final = "cluster"
 
 _STORAGE: Final = ("balancer", "webserver")
 _HTTP: Final = ("webserver", "gateway", "s3")
+_GATEWAYS: Final = ("gateway", "s3", CLUSTER)
 _ALL_BUT_BALANCER: Final = ROLES[1:]
 
 
@@ -76,8 +77,8 @@ DECLARATIONS: Final = (
     Setting("serve.advertise", "DWS_ADVERTISE", "--advertise ADDRESS", str, "",
         "The address that others connect to, if it differs from --bind.", ROLES),
     Setting("serve.port", "DWS_PORT", "--port PORT", parsers.parse_port, None,
-        "The port to listen on; 0 picks a free one. The default is 5600 for a balancer, 8080 for a gateway,"
-        " 9000 for S3, and otherwise 0.", ROLES),
+        "The port to listen on; 0 picks a free one. The default is 5600 for a balancer, 8080 for a gateway"
+        " (443 with --acme or --https), 9000 for S3, and otherwise 0.", ROLES),
     Setting("serve.jobs_port", "DWS_JOBS_PORT", "--jobs-port PORT", parsers.parse_port, 0,
         "The port that receives jobs from the balancer. By default, a free one is picked.", ("webserver",)),
     Setting("serve.http_port", "DWS_HTTP_PORT", "--http-port PORT", parsers.parse_http_port, -1,
@@ -109,6 +110,22 @@ DECLARATIONS: Final = (
         "Serve HTTPS with this PEM file, which holds the certificate and its chain.", (*_HTTP, CLUSTER)),
     Setting("serve.tls_key", "DWS_TLS_KEY", "--tls-key FILE", Path, None,
         "The PEM file with the certificate's private key.", (*_HTTP, CLUSTER)),
+    Setting("serve.acme", "DWS_ACME", "--acme EMAIL", parsers.parse_email, "",
+        "Serve HTTPS, and order and renew a certificate for every domain. This accepts the authority's terms"
+        " of service, with EMAIL as the contact. Requires keys.", _GATEWAYS),
+    Setting("serve.acme_directory", "DWS_ACME_DIRECTORY", "--acme-directory URL", parsers.parse_directory, "",
+        "The ACME directory of the certificate authority. The default is Let's Encrypt.", _GATEWAYS),
+    Setting("serve.acme_ca", "DWS_ACME_CA", "--acme-ca FILE", Path, None,
+        "The PEM root certificate for connecting to a private authority.", _GATEWAYS),
+    Setting("serve.https", "DWS_HTTPS", "--https", parsers.parse_bool, False,
+        "Serve HTTPS with the certificates that are stored in the cluster, without ordering any. Requires"
+        " keys.", _GATEWAYS, alias="is_https"),
+    Setting("serve.redirect_port", "DWS_REDIRECT_PORT", "--redirect-port PORT", parsers.parse_http_port, None,
+        "A plain HTTP port that redirects to HTTPS and answers ACME challenges; -1 turns it off. The default"
+        " is 80 for an HTTP gateway with --acme or --https.", _GATEWAYS),
+    Setting("serve.dashboard", "DWS_DASHBOARD", "--dashboard ADDRESS", parsers.parse_listen_address, "",
+        "Also serve plain HTTP at this address, such as 127.0.0.1:8080, and show the dashboard, status and"
+        " metrics only there.", ("gateway", CLUSTER)),
     Setting("serve.access_log", "DWS_ACCESS_LOG", "--access-log FILE", os.path.expanduser, "",
         "Log each HTTP request to this file, in the combined format. Use - for standard output.",
         (*_HTTP, CLUSTER)),
@@ -119,10 +136,10 @@ DECLARATIONS: Final = (
         " apps.", (*_HTTP, CLUSTER)),
     Setting("serve.public_url", "DWS_PUBLIC_URL", "--public-url URL...", parsers.parse_public_urls, (),
         "The URL at which browsers reach the gateway, such as https://www.example.org.",
-        ("gateway", CLUSTER), alias="public_urls", cluster_usage=""),
+        ("gateway", CLUSTER), alias="public_urls"),
     Setting("serve.s3_hostname", "DWS_S3_HOSTNAME", "--s3-hostname NAME...", parsers.parse_hosts, (),
         "A host name at which clients reach the S3 gateway. Requests for other names are then refused,"
-        " because they may contain a bucket.", ("s3", CLUSTER), alias="s3_hosts", cluster_usage=""),
+        " because they may contain a bucket.", ("s3", CLUSTER), alias="s3_hosts"),
     Setting("sites", "DWS_SITES", "--site HOST=PREFIX...", parsers.parse_sites, {},
         "Serve a domain from the pages below a prefix, such as www.example.org=/www. Requires proxy mode.",
         ("gateway", CLUSTER), cluster_usage=""),

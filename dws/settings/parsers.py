@@ -10,7 +10,7 @@ from dws.addresses import endpoints_error, host_name, origin_of, split_list
 from dws.errors import ConfigError
 from dws.limits import CACHE_MIN_BYTES, GIB, MIB
 from dws.units import parse_duration, parse_size
-from patterns.address import bracketed
+from patterns.address import Address, bracketed
 
 if TYPE_CHECKING:
     from dws.auth.keys import ClientKey
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 _HOST: Final = re.compile(r"(?!-)[a-z0-9_-]+(?<!-)(\.(?!-)[a-z0-9_-]+(?<!-))*|[0-9a-f.]*:[0-9a-f:.]+")
 #: The comma between two HOST=PREFIX items. A prefix may itself contain commas.
 _SITE_SEPARATOR: Final = re.compile(r",(?=[^,=/]*=)")
+_URL_MAX_CHARS: Final = 500
 _DAY_S: Final = 86_400
 _LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 _WORKERS_MAX: Final = 32
@@ -137,6 +138,28 @@ def _network(text: str) -> str:
 def parse_public_urls(text: str) -> tuple[str, ...]:
     """Parse comma-separated URLs into origins such as `https://www.example.org`."""
     return tuple(dict.fromkeys(parse_origin(url) for url in text.split(",") if url.strip()))
+
+
+def parse_email(text: str) -> str:
+    address = text.strip().removeprefix("mailto:")
+    local, _, domain = address.rpartition("@")
+    if not re.fullmatch(r"[\w.+'=-]+", local, re.ASCII) or "." not in domain or ":" in domain:
+        raise ValueError(f"{text!r} is not an e-mail address, such as admin@example.org")
+    return f"{local}@{_host(domain)}"
+
+
+def parse_directory(text: str) -> str:
+    url = text.strip()
+    parts = urlsplit(url)
+    if parts.scheme != "https" or not parts.hostname or len(url) > _URL_MAX_CHARS:
+        raise ValueError(f"{url[:80]!r} is not an HTTPS URL, such as https://ca.example.org/directory")
+    return url
+
+
+def parse_listen_address(text: str) -> str:
+    """Parse HOST:PORT. A port alone means that port on 127.0.0.1."""
+    given = text.strip().removeprefix("http://").removesuffix("/")
+    return str(Address("127.0.0.1", parse_port(given)) if given.isdigit() else Address.parse(given))
 
 
 def parse_hosts(text: str) -> tuple[str, ...]:

@@ -222,6 +222,8 @@ def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]
     values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}
     values["access_log_site"] = log.has_site
     values |= options.node_settings
+    if role == "s3" and options.http_port is not None:
+        values["redirect_port"] = None  # the HTTP gateway has that port, and answers the challenges of both
     values["place"] = places[(number - 1) % len(places)] if places else None
     return flags_for(role, values) + config_flags(options.config)
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from dws.messages import Record
 from dws.names import is_below
-from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, checksum_of, setting_of
+from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, HostCertificate, checksum_of, setting_of
 
 _DEFAULTS: Final = Bucket(ROOT)
 
@@ -26,8 +26,13 @@ def quota_of(buckets: Mapping[str, Bucket], folder: str) -> int:
     return buckets.get(folder, _DEFAULTS).quota_bytes or buckets.get(ROOT, _DEFAULTS).quota_bytes
 
 
+def wildcard_for(host: str) -> str:
+    """Return the wildcard name that covers a host name: `*.example.org` for `shop.example.org`."""
+    return f"*.{host.partition('.')[2]}"
+
+
 class ClusterConfig:
-    """The buckets, access keys and domains of a cluster. Treat it as immutable.
+    """The buckets, access keys, domains and certificates of a cluster. Treat it as immutable.
 
     Args:
         records: The pages below CONFIG_PREFIX.
@@ -41,6 +46,7 @@ class ClusterConfig:
         self.keys: dict[str, AccessKey] = {}
         """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
         self.domains: dict[str, Domain] = {}
+        certificates: list[HostCertificate] = []
         for record in records:
             self.checksum ^= checksum_of(record.name, record.version)
             setting = setting_of(record)
@@ -50,6 +56,12 @@ class ClusterConfig:
                 self.keys[setting.id] = setting
             elif isinstance(setting, Domain) and not setting.removed_at:
                 self.domains[setting.host] = setting
+            elif isinstance(setting, HostCertificate) and not setting.removed_at:
+                certificates.append(setting)
+        self.certificates = {
+            it.host: it for it in certificates if it.host in self.domains or not it.for_domain
+        }
+        """The certificates in use. That of a removed domain is used again if the domain is added again."""
         self.has_private = bool(self.private) or any(it.public is False for it in self.buckets.values())
 
     def bucket(self, name: str) -> Bucket | None:
@@ -59,7 +71,7 @@ class ClusterConfig:
 
     def domain_of(self, host: str) -> Domain | None:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
-        return self.domains.get(host) or self.domains.get(f"*.{host.partition('.')[2]}")
+        return self.domains.get(host) or self.domains.get(wildcard_for(host))
 
     def needs_token(self, name: str, host: str = "") -> bool:
         """Return True if reading a page or folder over HTTP takes a credential when `host` is requested.

@@ -1,7 +1,8 @@
-"""The stored form of buckets, access keys and domains.
+"""The stored form of buckets, access keys, domains and certificates.
 
-Each is an empty page below CONFIG_PREFIX whose user metadata holds a JSON document. It is therefore
-replicated, backed up and rebuilt like any page, and the balancer can read it without fetching any content.
+Each is a page below CONFIG_PREFIX whose user metadata holds a JSON document. It is therefore replicated,
+backed up and rebuilt like any page, and the balancer can read it without fetching any content. Only the page
+of a certificate has content.
 Revoking or removing one only marks its record, so that an older copy can never take its place.
 """
 
@@ -19,6 +20,7 @@ ROOT: Final = "/"
 BUCKETS: Final = f"{CONFIG_PREFIX}buckets/"
 KEYS: Final = f"{CONFIG_PREFIX}keys/"
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
+CERTIFICATES: Final = f"{CONFIG_PREFIX}certificates/"
 _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
 #: The start of an access key's bearer token. It also lets secret scanners recognize one.
 TOKEN_PREFIX: Final = "dwskey:"
@@ -108,6 +110,8 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     Attributes:
         host: The name in lower-case ASCII. A leading `*.` stands for any one label.
         prefix: A page name prefix with a trailing slash, or "" for a redirect.
+        hsts_s: How long browsers must insist on HTTPS for this host. 0 makes them forget an earlier period,
+            and None sends no such header.
     """
 
     host: str
@@ -115,14 +119,52 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     redirect_to: str = ""
     created_at: float = 0.0
     removed_at: float = 0.0
+    hsts_s: Annotated[int, Meta(ge=0)] | None = None
 
     @property
     def target(self) -> str:
         return self.prefix or self.redirect_to
 
 
-Setting = Bucket | AccessKey | Domain
-_Setting = TypeVar("_Setting", Bucket, AccessKey, Domain)
+class HostCertificate(Struct, frozen=True, omit_defaults=True):
+    """The TLS certificate for a host name. Its page's content is a `SealedPair`. Times are Unix timestamps.
+
+    Attributes:
+        host: The name in lower-case ASCII. A leading `*.` stands for any one label.
+        sealed_for: The public key of the key file that can decrypt the private key.
+        directory: The ACME directory that it came from, or "" if an operator attached it.
+        for_domain: True if it is used only while `host` is one of the cluster's domains.
+    """
+
+    host: str
+    not_before: float = 0.0
+    not_after: float = 0.0
+    issuer: str = ""
+    sealed_for: str = ""
+    directory: str = ""
+    for_domain: bool = False
+    created_at: float = 0.0
+    removed_at: float = 0.0
+
+    @property
+    def lifetime_s(self) -> float:
+        return self.not_after - self.not_before
+
+    @property
+    def renew_at(self) -> float:
+        """The time at which a third of the certificate's lifetime is left."""
+        return self.not_after - self.lifetime_s / 3
+
+
+class SealedPair(Struct, frozen=True):
+    """A PEM certificate chain and its PEM private key, which only the cluster's key file can decrypt."""
+
+    chain: str
+    sealed_key: bytes
+
+
+Setting = Bucket | AccessKey | Domain | HostCertificate
+_Setting = TypeVar("_Setting", bound=Setting)
 
 
 def token_of(key_id: str, secret: str) -> str:
@@ -135,14 +177,16 @@ def bucket_page(name: str) -> str:
 
 
 def page_of(setting: Setting) -> str:
-    """Return the name of the page that stores a bucket, access key or domain."""
+    """Return the name of the page that stores a record."""
     if isinstance(setting, Bucket):
         return bucket_page(setting.name)
+    if isinstance(setting, HostCertificate):
+        return CERTIFICATES + setting.host
     return KEYS + setting.name if isinstance(setting, AccessKey) else DOMAINS + setting.host
 
 
 def extra_of(setting: Setting) -> dict[str, str]:
-    """Return the user metadata of the page that stores a bucket, access key or domain."""
+    """Return the user metadata of the page that stores a record."""
     return {_DOCUMENT: msgspec.json.encode(setting).decode()}
 
 
@@ -162,6 +206,8 @@ def setting_of(record: Record) -> Setting | None:
         return _decoded(record, Bucket) or Bucket(bucket, public=False)
     if record.name.startswith(KEYS):
         return _decoded(record, AccessKey)
+    if record.name.startswith(CERTIFICATES):
+        return _decoded(record, HostCertificate)
     return _decoded(record, Domain) if record.name.startswith(DOMAINS) else None
 
 

@@ -19,8 +19,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from dws import errors
-from dws.auth.access_keys import seal
 from dws.auth.keys import ClusterKeys
+from dws.auth.sealing import seal
 from dws.httpd.parser import RequestParser
 from dws.limits import MIB
 from dws.s3.access_keys import issue

@@ -17,7 +17,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.effects import Answer, Effects
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List, Listing
-from dws.names import LOG_PREFIXES
+from dws.names import UNLISTED_PREFIXES
 
 _LAST_CHARACTER: Final = "\U0010ffff"
 
@@ -75,7 +75,7 @@ class Listings:
     def _names(self, prefix: str, after: str, limit: int, delimiter: str) -> tuple[list[str], bool]:
         """Return the next names and whether there are more, skipping the logs that `prefix` does not name."""
         names, more = self._catalog.names_from(prefix, after, limit, delimiter)
-        for log in LOG_PREFIXES:
+        for log in UNLISTED_PREFIXES:
             first = bisect_left(names, log)
             if first < len(names) and names[first].startswith(log) and not prefix.startswith(log):
                 rest, more = self._names(prefix, log + _LAST_CHARACTER, limit - first, delimiter)

@@ -39,7 +39,6 @@ def admit_config(
         text = "buckets, access keys and domains need dws 0.2.0 or later on every node"
         return Error(Refused.code, f"{text}; first upgrade {', '.join(old[:_NAMES_SHOWN])}")
     if new and catalog.tenants.config_pages + new > CONFIG_MAX_PAGES:
-        return Error(
-            OverBound.code, f"too many buckets, access keys and domains (limit: {CONFIG_MAX_PAGES:,})"
-        )
+        text = f"too many buckets, access keys, domains and certificates (limit: {CONFIG_MAX_PAGES:,})"
+        return Error(OverBound.code, text)
     return request

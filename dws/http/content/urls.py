@@ -20,6 +20,8 @@ SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
 HEALTH: Final = "/health"
 VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"
+#: A reverse proxy asks here whether to order a certificate. It cannot send a token.
+TLS_ASK: Final = "/_dws/tls/ask"
 #: Health checks never require a token.
 HEALTH_PATHS: Final = frozenset({HEALTH, "/_dws/livez", "/_dws/readyz"})
 

@@ -41,6 +41,7 @@ from dws.messages import (
     ServerStatus,
     SilentPair,
 )
+from dws.tenancy.certificates import CertificateInfo
 
 if TYPE_CHECKING:
     from dws.http.monitoring.counters import GatewayStats
@@ -115,13 +116,33 @@ def exposition(
     redirects: "GatewayStats",
     certificate_end_s: float | None = None,
     buckets: Sequence[BucketSize] = (),
+    certificates: Sequence[CertificateInfo] = (),
 ) -> bytes:
     """Render all metrics as Prometheus text. `status` is None if the balancer did not reply."""
     registry = CollectorRegistry()
     registry.register(_Families(status, stats, gateway, redirects, certificate_end_s, buckets))
+    registry.register(_HostCertificates(certificates))
     registry.register(ProcessCollector(registry=None) if redirects.workers == 1 else _AllWorkers())
     text: bytes = generate_latest(registry)
     return text
+
+
+class _HostCertificates(Collector):
+    """The state and the expiry of the certificates that are stored in the cluster, by host name."""
+
+    def __init__(self, infos: Sequence[CertificateInfo]) -> None:
+        self._infos = infos
+
+    def collect(self) -> Iterator[Metric]:
+        text = "1 for the current state of the host name's certificate, with the cause of any failure."
+        states = GaugeMetricFamily("dws_host_certificate_state", text, labels=["host", "state", "cause"])
+        text = "Unix time at which the host name's certificate expires."
+        expiries = GaugeMetricFamily("dws_host_certificate_expiry_timestamp_seconds", text, labels=["host"])
+        for info in self._infos:
+            states.add_metric([info.host, info.state.value, info.cause], 1)
+            if info.certificate is not None:
+                expiries.add_metric([info.host], info.certificate.not_after)
+        yield from (states, expiries)
 
 
 class _AllWorkers(Collector):

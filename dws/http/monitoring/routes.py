@@ -9,9 +9,10 @@ An event stream ends after a time or size limit. The page then reconnects and re
 import asyncio
 import base64
 import hashlib
+import logging
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,7 +38,10 @@ from dws.messages import (
 )
 from dws.response_times import quantile
 from dws.sdk.transport.asyncio_rpc import LoopCalls
+from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig
+
+_log = logging.getLogger("dws.http.monitoring")
 
 PREFIX: Final = "/_dws/"
 PATHS: Final = ("/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events")
@@ -52,6 +56,7 @@ STREAM_MAX_S: Final = 120.0
 _POLL_S: Final = 1.0
 _KEEP_POLLING_S: Final = 60.0
 _QUERY_TIMEOUT_S: Final = 0.8
+_CERTIFICATES_TIMEOUT_S: Final = 3.0
 #: The servers queried per dashboard poll, in rotation. A metrics request queries all servers.
 _SERVERS_PER_POLL: Final = 50
 #: The most visited pages are requested only on every fifth poll, because servers must sort to find them.
@@ -78,6 +83,7 @@ class StatsSnapshot(Struct):
     status: ClusterStatus
     stats: list[NodeStatsAre]
     buckets: list[BucketSize]
+    certificates: list[CertificateInfo]
 
 
 class MonitoringRoutes:
@@ -95,6 +101,7 @@ class MonitoringRoutes:
         redirects: GatewayStats | None = None,
         own_choices: Callable[[ClusterStatus, float], list[RecentChoice]] = lambda status, now: [],
         config: Callable[[], ClusterConfig | None] = lambda: None,
+        certificates: Callable[[], Awaitable[list[CertificateInfo]]] | None = None,
     ) -> None:
         self.name = name
         self.redirects = redirects or GatewayStats()
@@ -105,6 +112,7 @@ class MonitoringRoutes:
         self._is_private = is_private
         self._own_choices = own_choices
         self._config = config
+        self._certificates = certificates
         self._page, self._page_headers = _load_page()
         self._subscribers = 0
         self._poller: asyncio.Task[None] | None = None
@@ -162,8 +170,19 @@ class MonitoringRoutes:
         self._hide_private_sites(stats, config)
         buckets = await query_bucket_sizes(self._ask_balancer, config) if config else []
         stats += [balancer] if balancer else []
-        self._snapshot = StatsSnapshot(time.monotonic(), status, stats, buckets)
+        self._snapshot = StatsSnapshot(
+            time.monotonic(), status, stats, buckets, await self._query_certificates()
+        )
         return self._snapshot
+
+    async def _query_certificates(self) -> list[CertificateInfo]:
+        """Return the states of the certificates. The status is still shown if they cannot be read."""
+        try:
+            async with asyncio.timeout(_CERTIFICATES_TIMEOUT_S):
+                return await self._certificates() if self._certificates else []
+        except (DwsError, TimeoutError) as error:
+            _log.debug("the metrics lack the certificates: %r", error)
+            return []
 
     def _hide_private_sites(self, stats: list[NodeStatsAre], config: ClusterConfig | None) -> None:
         """Keep only the sites that anyone may read, on a domain or on the gateway's own address."""
@@ -318,8 +337,10 @@ class MonitoringRoutes:
         except DwsError:
             snapshot = None
         status, stats = (snapshot.status, snapshot.stats) if snapshot else (None, [])
-        buckets = snapshot.buckets if snapshot else []
-        body = exposition(status, stats, self.name, self.redirects, self.certificate_end_s, buckets)
+        buckets, certificates = (snapshot.buckets, snapshot.certificates) if snapshot else ([], [])
+        body = exposition(
+            status, stats, self.name, self.redirects, self.certificate_end_s, buckets, certificates
+        )
         request.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
 
 

@@ -174,13 +174,16 @@ class Pipeline:
                 await self.update_config(request, path)
             while True:
                 root, host, domain = self.site_of(request)
-                if domain is not None and domain.redirect_to:
-                    redirect_domain(request, domain)
-                    return
-                root_app = apps.root_route(root, path) if apps.generation else None
                 fields, is_https = request.known, request.connection.tls is not None
                 if (proto := fields.x_forwarded_proto) and self.proxies.trusts(request.connection.host):
                     is_https = says_https(proto)
+                if domain is not None:
+                    if is_https and domain.hsts_s is not None:
+                        request.extra_lines = b"strict-transport-security: max-age=%d\r\n" % domain.hsts_s
+                    if domain.redirect_to:
+                        redirect_domain(request, domain)
+                        return
+                root_app = apps.root_route(root, path) if apps.generation else None
                 key = RouteKey(
                     root, host, path, query, visitor_of(fields, is_https), request.method in READS,
                     root_app is not None, apps.generation, watch.generation,

@@ -1,0 +1,128 @@
+"""The `dws cert` commands, which show and manage the TLS certificates that the gateways share."""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from dws.cli import output
+from dws.cli.session import Session, client_options, json_option, pass_session
+
+if TYPE_CHECKING:
+    from dws.tenancy.certificates import CertificateInfo
+
+
+@click.group(
+    epilog="""\b
+Examples:
+  dws cert ls
+  dws cert attach '*.example.org' fullchain.pem privkey.pem
+  dws cert retry shop.example.org
+"""
+)
+def cert() -> None:
+    """List, attach and remove TLS certificates.
+
+    A gateway that runs with --acme orders and renews the certificates of all domains by itself. Changes need
+    the admin key.
+    """
+
+
+@cert.command(epilog="\b\nExamples:\n  dws cert ls\n")
+@json_option
+@client_options
+@pass_session
+def ls(session: Session, /) -> None:
+    """List each host name's certificate, and the reason if it has none."""
+    with session.client() as client:
+        infos = client.certificates()
+    if session.json:
+        output.emit_json_list({"host": it.host, **certificate_document(it)} for it in infos)
+    elif infos:
+        output.data(output.table(("HOST", "STATE", "EXPIRES (UTC)", "ISSUER", "RENEWAL"), map(_row, infos)))
+        explain_certificates(infos)
+    else:
+        output.say("there are no certificates; start a gateway with --acme EMAIL, and add a domain")
+
+
+@cert.command(
+    epilog="""\b
+Examples:
+  dws cert attach shop.example.org fullchain.pem privkey.pem
+  dws cert attach '*.example.org' wildcard.pem
+"""
+)
+@click.argument("host")
+@click.argument("chain", type=click.Path(path_type=Path))
+@click.argument("private_key", required=False, type=click.Path(path_type=Path))
+@client_options
+@pass_session
+def attach(session: Session, /, host: str, chain: Path, private_key: Path | None) -> None:
+    """Serve your own certificate for a host name or a wildcard.
+
+    CHAIN is a PEM file with the certificate and its chain. PRIVATE_KEY is a PEM file too, and can be left
+    out if CHAIN contains the key. dws does not renew this certificate: attach its successor in time.
+    """
+    with session.client() as client:
+        attached = client.attach_certificate(host, chain, private_key or chain)
+    until = output.time_text(attached.not_after)
+    output.say(f"attached the certificate for {attached.host}, valid until {until} UTC")
+
+
+@cert.command(epilog="\b\nExamples:\n  dws cert rm shop.example.org\n")
+@click.argument("host")
+@client_options
+@pass_session
+def rm(session: Session, /, host: str) -> None:
+    """Delete a certificate and its private key, without revoking it.
+
+    If the name is still in use, HTTPS fails for it until a gateway with --acme has ordered a new certificate.
+    """
+    with session.client() as client:
+        client.remove_certificate(host)
+    output.say(f"removed the certificate for {output.printable(host)}")
+
+
+@cert.command(epilog="\b\nExamples:\n  dws cert retry shop.example.org\n")
+@click.argument("host")
+@client_options
+@pass_session
+def retry(session: Session, /, host: str) -> None:
+    """Repeat a failed order now, for example after correcting a DNS record."""
+    with session.client() as client:
+        client.retry_certificate(host)
+    output.say(f"a gateway now orders a certificate for {output.printable(host)}; see `dws cert ls`")
+
+
+def certificate_document(info: "CertificateInfo") -> dict[str, object]:
+    """Return the JSON form of a host name's certificate state."""
+    certificate = info.certificate
+    return {
+        "state": info.state.value,
+        "expires_at": certificate and certificate.not_after,
+        "issuer": certificate and certificate.issuer,
+        "automatic": certificate and bool(certificate.directory),
+        "cause": info.cause or None,
+        "reason": info.reason or None,
+        "retry_at": info.retry_at or None,
+    }
+
+
+def explain_certificates(infos: "Iterable[CertificateInfo]") -> None:
+    """Print the reason and the remedy for each certificate that needs attention."""
+    for info in infos:
+        if info.reason:
+            retry = f" (next attempt: {output.time_text(info.retry_at)} UTC)" if info.retry_at else ""
+            output.say(output.printable(f"{info.host}: {info.reason}{retry}"))
+            output.say(output.printable(f"  next: {info.remedy}"))
+
+
+def _row(info: "CertificateInfo") -> tuple[str, ...]:
+    if (certificate := info.certificate) is None:
+        return info.host, info.state, "-", "-", "-"
+    renewal = "automatic" if certificate.directory else "manual"
+    if certificate.host != info.host:
+        renewal += f", as {certificate.host}"
+    expiry = output.time_text(certificate.not_after)
+    return info.host, info.state, expiry, output.printable(certificate.issuer), renewal

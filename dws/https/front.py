@@ -1,0 +1,164 @@
+"""The HTTPS side of one gateway process, which is the same for the HTTP gateway and the S3 gateway."""
+
+import asyncio
+import hashlib
+import logging
+import os
+import socket
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import ExitStack
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Protocol
+
+from dws.addresses import host_name
+from dws.auth.keyring import Keyring
+from dws.errors import DwsError
+from dws.httpd.access_log import AccessLog
+from dws.httpd.certificates import Certificate
+from dws.httpd.exchange import Exchange
+from dws.httpd.server import PlainPort, listen, run_http
+from dws.https.plain_http import RedirectApplication
+from dws.https.settings import NO_PORT, HttpsSettings
+from dws.runtime.optional_dependencies import has_tokens
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.tenancy.validation import could_be_domain
+
+if TYPE_CHECKING:
+    from dws.https.issuer import Issuer
+    from dws.https.store import CertificateStore
+
+_log = logging.getLogger("dws.https")
+
+REDIRECT_PORT: Final = "redirect"
+#: How often a gateway looks for new certificates and for orders that are due.
+_INTERVAL_S: Final = 0.5
+#: An error that persists, as while the balancer is down, is logged this often.
+_WARN_EVERY_S: Final = 60.0
+
+
+class _Application(Protocol):
+    access_log: AccessLog | None
+
+    async def __rsgi__(self, request: Exchange, _: Exchange, /) -> None: ...
+
+
+def redirect_listeners(settings: HttpsSettings, bind: str, stack: ExitStack) -> dict[str, socket.socket]:
+    """Open the redirect port, if there is one, until `stack` closes. Return it by its label."""
+    if settings.redirect_port == NO_PORT:
+        return {}
+    listener = stack.enter_context(listen(bind, settings.redirect_port))
+    _log.info("redirecting HTTP on port %d to HTTPS", listener.getsockname()[1])
+    return {REDIRECT_PORT: listener}
+
+
+class HttpsFront:
+    """Keeps a process's certificates current, orders missing ones, and redirects plain HTTP.
+
+    Args:
+        name: The gateway's name.
+        data: The gateway's data directory. Without one, certificates are saved in the user's cache.
+        own_hosts: The gateway's own names, which get certificates as the cluster's domains do.
+        is_first: True for the one worker of a gateway that places orders and saves certificates.
+    """
+
+    def __init__(
+        self, name: str, settings: HttpsSettings, keyring: Keyring | None, data: Path | None,
+        own_hosts: Iterable[str], is_first: bool,
+    ) -> None:  # fmt: skip
+        self._name = name
+        self._settings = settings
+        self._keyring = keyring
+        self._own_hosts = frozenset(filter(could_be_domain, own_hosts))
+        self._is_first = is_first
+        self._store: CertificateStore | None = None
+        self._issuer: Issuer | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        # A cluster without keys stores no certificates. An installation that lacks the packages to decrypt
+        # them still serves its certificate files.
+        if keyring is not None and settings.is_https and has_tokens():
+            from dws.https import store
+
+            file = data / "certificates.json" if data else _cache_file(name, keyring.identity.public)
+            self._store = store.CertificateStore(keyring.identity, file, is_first)
+
+    def run(
+        self, app: _Application, listener: socket.socket, plain: Mapping[str, socket.socket],
+        certificate: Certificate | None, on_listening: Callable[[int], None],
+        on_certificate: Callable[[datetime], None] = lambda expiry: None, public_port: int = 0,
+    ) -> None:  # fmt: skip
+        """Serve `app` until SIGINT or SIGTERM, as `run_http` does. The app must call `start` and `stop`.
+
+        Args:
+            plain: The ports without TLS, by label. REDIRECT_PORT redirects, and any other serves `app`.
+            certificate: The certificate files, for the names that have no certificate in the cluster.
+            public_port: The port to redirect to, if it differs from that of `listener`.
+        """
+        redirects = RedirectApplication(
+            lambda: self._client, lambda host: bool(certificate or self._context_for(host)),
+            public_port or listener.getsockname()[1], app.__rsgi__, app.access_log,
+        )  # fmt: skip
+        ports = [
+            PlainPort(label, it, redirects if label == REDIRECT_PORT else app) for label, it in plain.items()
+        ]
+        run_http(
+            app, listener, on_listening, certificate=certificate, on_certificate=on_certificate,
+            context_for=self._context_for if self._store else None, plain_ports=ports,
+        )  # fmt: skip
+
+    def _context_for(self, server_name: str) -> ssl.SSLContext | None:
+        return self._store.context_for(host_name(server_name)) if self._store else None
+
+    def start(self, client: AsyncClient, watch: ConfigWatch) -> None:
+        """Begin the background work. Call this on the event loop, before any request."""
+        self._client = client
+        store, keyring = self._store, self._keyring
+        if store is None or keyring is None:
+            return
+
+        async def update() -> None:
+            await store.update(await watch.current(), client)
+
+        self._tasks.append(asyncio.create_task(_repeat(update, "update the certificates")))
+        if self._settings.acme and self._is_first:
+            from dws.https import issuer
+
+            _log.info("ordering certificates from %s", self._settings.directory)
+            self._issuer = issuer.Issuer(
+                self._name, self._settings, self._own_hosts, keyring.identity, client, watch
+            )
+            self._tasks.append(
+                asyncio.create_task(_repeat(self._issuer.start_due_orders, "order certificates"))
+            )
+
+    def stop(self) -> None:
+        """Cancel the background work. Another gateway continues an unfinished order."""
+        for task in self._tasks:
+            task.cancel()
+        if self._issuer is not None:
+            self._issuer.stop()
+
+
+async def _repeat(work: Callable[[], Awaitable[None]], purpose: str) -> None:
+    warn_at = 0.0
+    while True:
+        try:
+            await work()
+            warn_at = 0.0
+        except Exception as error:
+            if time.monotonic() >= warn_at:
+                warn_at = time.monotonic() + _WARN_EVERY_S
+                _log.warning(
+                    "cannot %s: %s; retrying", purpose, error, exc_info=not isinstance(error, DwsError)
+                )
+        await asyncio.sleep(_INTERVAL_S)
+
+
+def _cache_file(name: str, public_key: bytes) -> Path:
+    """Return a file in the user's cache directory that belongs to one gateway of one cluster."""
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    digest = hashlib.sha256(public_key + name.encode()).hexdigest()
+    return Path(cache, "dws", f"certificates-{digest[:16]}.json")

@@ -1,0 +1,198 @@
+"""The I/O layer of issuance.py: it finds the names that need a certificate, and carries out their orders."""
+
+import asyncio
+import hashlib
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from functools import partial
+from importlib import import_module
+from random import Random
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from dws.auth.sealing import seal, unseal
+from dws.auth.tls_pair import TlsPair
+from dws.errors import ConfigError, Conflict, DwsError, IntegrityError
+from dws.https.issuance import TICK_S, Applicant, Ask, Effect, Install, Issuance, OrderFailed, Progress, Save
+from dws.https.settings import HttpsSettings
+from dws.messages import ABSENT
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.certificate_calls import install_certificate, read_orders, save_order
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.tenancy.certificates import certificate_for, usable_certificates
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.orders import ACCOUNTS, Order
+from dws.tenancy.records import HostCertificate
+from patterns.zeromq.curve import KeyPair
+
+if TYPE_CHECKING:
+    from dws.https.authority import Authority
+
+_log = logging.getLogger("dws.https")
+
+_Result = TypeVar("_Result")
+
+_CONCURRENT_ORDERS: Final = 4
+#: After an error in the cluster, such as a full disk, the gateway leaves the host name alone for this long.
+_ERROR_PAUSE_S: Final = 5.0
+
+
+class Issuer:
+    """Orders and renews the certificates of all domains and of `own_hosts`.
+
+    Use it only on the event loop's thread.
+
+    Args:
+        name: The gateway's name.
+        identity: The cluster's key pair, for which secrets are encrypted.
+    """
+
+    def __init__(
+        self, name: str, settings: HttpsSettings, own_hosts: Collection[str], identity: KeyPair,
+        client: AsyncClient, watch: ConfigWatch,
+    ) -> None:  # fmt: skip
+        # A backup of another cluster may bring an account whose key this cluster cannot decrypt.
+        account = hashlib.sha256(settings.directory.encode() + identity.public).hexdigest()[:32]
+        self._applicant = Applicant(name, settings.directory, account, time.time())
+        self._settings = settings
+        self._own_hosts = own_hosts
+        self._identity = identity
+        self._client = client
+        self._watch = watch
+        self._rng = Random()
+        self._running: dict[str, asyncio.Task[None]] = {}
+
+    def stop(self) -> None:
+        for task in self._running.values():
+            task.cancel()
+
+    async def start_due_orders(self) -> None:
+        """Begin the orders that are due, up to the limit of concurrent orders. Raises DwsError."""
+        if len(self._running) >= _CONCURRENT_ORDERS or not (due := self._due(await self._watch.current())):
+            return
+        orders = await read_orders(self._client, list(due))
+        # Another gateway may have installed a certificate meanwhile. If it does so from now on, it changes
+        # the order's page, and this gateway's claim fails.
+        due, now = self._due(await self._watch.current()), time.time()
+        # In a random order, gateways rarely compete for the same name.
+        self._rng.shuffle(orders)
+        for order, version in orders:
+            if len(self._running) >= _CONCURRENT_ORDERS:
+                return
+            if (host := order.host) in due and self._applicant.may_claim(order, now):
+                self._running[host] = asyncio.create_task(self._attempt(order, version, due[host]))
+
+    def _due(self, config: ClusterConfig) -> dict[str, HostCertificate | None]:
+        """Return the names that need an order and have none running here, with their current certificates."""
+        usable, now = usable_certificates(config, self._identity.public.decode()), time.time()
+        hosts = {*config.domains, *self._own_hosts} - self._running.keys()
+        current = ((host, certificate_for(usable, host)) for host in hosts)
+        return {host: it for host, it in current if self._applicant.needs_order(host, it, now)}
+
+    async def _attempt(self, order: Order, version: int, current: HostCertificate | None) -> None:
+        for_domain = order.host not in self._own_hosts
+        try:
+            await _in_thread(partial(import_module, "dws.https.authority"))
+            from dws.https.authority import Authority, new_private_key
+
+            settings, account_key = self._settings, await self._account_key(new_private_key())
+            issuance = Issuance(self._applicant, order, current, self._rng)
+            first = issuance.start(seal(new_private_key(), self._identity.public), for_domain, time.time())
+            authority = Authority(settings.directory, settings.acme, settings.acme_ca, account_key)
+            with closing(authority):
+                await self._carry_out(issuance, first, version, authority)
+        except Conflict:
+            _log.debug("someone else has taken over the certificate order for %s", order.host)
+        except Exception as error:
+            text = "cannot order a certificate for %s: %s; retrying"
+            _log.warning(text, order.host, error, exc_info=not isinstance(error, DwsError))
+            await asyncio.sleep(_ERROR_PAUSE_S)
+        finally:
+            del self._running[order.host]
+
+    async def _account_key(self, new_key: str) -> str:
+        """Return the private key of the cluster's account. If there is none yet, store `new_key` as that."""
+        page = ACCOUNTS + self._applicant.account
+        if await self._client.stat([page]) == [None]:
+            with suppress(Conflict):  # another order was faster, and its key is read below
+                await self._client.put(
+                    {page: seal(new_key, self._identity.public)}, conditions={page: ABSENT}
+                )
+        return unseal(await self._client.get(page), self._identity)
+
+    async def _carry_out(
+        self, issuance: Issuance, first: list[Effect], version: int, authority: "Authority"
+    ) -> None:
+        """Run an attempt's effects until there are none left. `version` is that of the order's page."""
+        effects = deque(first)
+        request: asyncio.Task[Progress] | None = None
+        try:
+            while effects or request is not None:
+                try:
+                    match effects.popleft() if effects else None:
+                        case Save(order):
+                            version = await save_order(self._client, order, version)
+                            if not order.claimed_until:
+                                _log.warning("the order for %s failed: %s", order.host, order.error)
+                        case Ask() as ask:
+                            request = asyncio.create_task(self._ask(authority, ask))
+                        case Install() as install:
+                            await self._install(install, version)
+                        case None if request is not None and request.done():
+                            finished, request = request, None
+                            effects += issuance.on_progress(finished.result(), time.time())
+                        case None if request is not None:
+                            await asyncio.wait([request], timeout=TICK_S)
+                            effects += issuance.on_tick(time.time())
+                except OrderFailed as failure:
+                    effects += issuance.on_failure(failure, time.time())
+        finally:
+            if request is not None and not request.cancel():
+                _log.debug("dropped the authority's reply: %s", request.exception() or request.result().stage)
+
+    async def _ask(self, authority: "Authority", ask: Ask) -> Progress:
+        await asyncio.sleep(ask.after_s)
+        order, key = ask.order, self._key_of(ask.order)
+        return await _in_thread(partial(authority.ask, ask.step, order.host, order.url, key))
+
+    def _key_of(self, order: Order) -> str:
+        try:
+            return unseal(order.sealed_key, self._identity)
+        except IntegrityError as error:
+            raise OrderFailed("invalidOrder", str(error)) from None
+
+    async def _install(self, install: Install, version: int) -> None:
+        order, directory = install.order, self._settings.directory
+        try:
+            pair = TlsPair(install.chain, self._key_of(order), "the authority's reply", "the order's key")
+            details = pair.details()
+            if time.time() >= HostCertificate(order.host, details.not_before, details.not_after).renew_at:
+                # Installing it would start the next order at once, without any backoff.
+                raise ConfigError("the new certificate is already due for renewal; check this host's clock")
+            certificate = await install_certificate(
+                self._client, order, version, pair, details, self._identity.public, directory,
+                by=self._applicant.name,
+            )  # fmt: skip
+        except ConfigError as error:
+            raise OrderFailed("badCertificate", str(error)) from None
+        until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(certificate.not_after))
+        _log.info("obtained a certificate for %s from %s, valid until %s", order.host, directory, until)
+
+
+async def _in_thread(call: Callable[[], _Result]) -> _Result:
+    """Run a blocking call in a daemon thread, so that a slow authority cannot delay the gateway's exit."""
+    future: Future[_Result] = Future()
+
+    def run() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(call())
+            except Exception as error:
+                future.set_exception(error)
+
+    threading.Thread(target=run, name="acme", daemon=True).start()
+    return await asyncio.wrap_future(future)

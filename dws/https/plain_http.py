@@ -1,0 +1,82 @@
+"""The requests that a gateway with HTTPS still takes over plain HTTP: ACME challenges, and redirects."""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from dws.addresses import host_name, origin_of
+from dws.errors import BadName, DwsError
+from dws.httpd.access_log import AccessLog
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import TEXT_HEADERS, Headers
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.certificate_calls import read_orders
+from dws.tenancy.validation import checked_host, could_be_domain
+from patterns.address import Address
+
+CHALLENGES: Final = "/.well-known/acme-challenge/"
+#: A load balancer has no host name for its health checks, so it could not complete a TLS handshake.
+_HEALTH_CHECKS: Final = ("/_dws/livez", "/_dws/readyz")
+_RETRY: Final[Headers] = [*TEXT_HEADERS, ("retry-after", "5")]
+
+
+async def answer_challenge(request: Exchange, client: AsyncClient) -> bool:
+    """Respond if the request is for the HTTP-01 challenge of a current order, whichever gateway placed it.
+
+    Return False for any other request, so that a site can still hold the files of another ACME client.
+    Raises DwsError.
+    """
+    if request.method not in ("GET", "HEAD") or not request.path.startswith(CHALLENGES):
+        return False
+    try:
+        host = checked_host(_host_of(request))
+    except BadName:
+        return False
+    [(order, _)] = await read_orders(client, [host])
+    if not order.challenge or request.path != CHALLENGES + order.challenge.partition(".")[0]:
+        return False
+    request.response_str(200, TEXT_HEADERS, order.challenge)
+    return True
+
+
+class RedirectApplication:
+    """The application (dws/httpd/service.py) for the port that sends browsers to HTTPS.
+
+    Args:
+        client: Returns the gateway's client for the cluster.
+        has_certificate: Returns True if the gateway can complete a TLS handshake for a host name.
+        main: The handler of the gateway's HTTPS port, which answers the health checks.
+    """
+
+    def __init__(
+        self, client: Callable[[], AsyncClient], has_certificate: Callable[[str], bool], https_port: int,
+        main: Callable[[Exchange, Exchange], Awaitable[None]], access_log: AccessLog | None,
+    ) -> None:  # fmt: skip
+        self.access_log = access_log
+        self._client = client
+        self._has_certificate = has_certificate
+        self._https_port = https_port
+        self._main = main
+
+    async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
+        host = _host_of(request)
+        try:
+            if await answer_challenge(request, self._client()):
+                return
+        except DwsError:
+            request.response_str(503, _RETRY, "the cluster's balancer is not responding\n")
+            return
+        if request.path in _HEALTH_CHECKS and not could_be_domain(host):
+            await self._main(request, request)
+        elif not (host and self._has_certificate(host)):
+            # A redirect would end in a TLS error, which explains nothing.
+            request.response_str(503, _RETRY, "this host name has no certificate yet; see `dws cert ls`\n")
+        else:
+            query = f"?{request.query_string}" if request.query_string else ""
+            path = request.raw_path if request.raw_path.startswith("/") else "/"
+            origin = origin_of("https", str(Address(host, self._https_port)))
+            status = 301 if request.method in ("GET", "HEAD") else 308
+            request.response_empty(status, [("location", f"{origin}{path}{query}")])
+
+
+def _host_of(request: Exchange) -> str:
+    return host_name(request.headers.get("host", ""))

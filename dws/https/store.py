@@ -1,0 +1,122 @@
+"""A gateway's copy of the cluster's certificates, from which it selects one for each TLS handshake.
+
+The copy is also kept in a file, so a gateway that starts while the balancer is down completes handshakes.
+Private keys stay encrypted in that file. A key is decrypted and loaded into OpenSSL at the first handshake
+that needs it, so the number of certificates hardly affects the start time.
+"""
+
+import asyncio
+import logging
+import ssl
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from dws.auth.sealing import unseal
+from dws.auth.tls_pair import TlsPair
+from dws.errors import ConfigError, DwsError, IntegrityError
+from dws.sdk.async_client import AsyncClient
+from dws.stores.atomic_files import write_atomic
+from dws.stores.store_directory import make_directory
+from dws.tenancy.certificates import certificate_for, usable_certificates
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import HostCertificate, SealedPair, page_of
+from patterns.zeromq.curve import KeyPair
+
+_log = logging.getLogger("dws.https")
+
+#: The most certificates that are loaded into OpenSSL at a time. The least recently used one is unloaded.
+_LOADED_MAX: Final = 4_000
+_CONCURRENT_READS: Final = 200
+
+
+class _Copy(Struct):
+    """The certificates and their encrypted keys, by host name."""
+
+    certificates: dict[str, HostCertificate] = {}
+    pairs: dict[str, SealedPair] = {}
+
+
+class CertificateStore:
+    """The certificates of one process. Use it only on the event loop's thread.
+
+    Args:
+        file: Where the copy is kept across restarts.
+        may_write: True for the one process of a gateway that updates that file.
+    """
+
+    def __init__(self, identity: KeyPair, file: Path, may_write: bool) -> None:
+        self._identity = identity
+        self._file = file
+        self._may_write = may_write
+        self._copy = _read(file)
+        self._config: ClusterConfig | None = None
+        """The configuration that the copy matches."""
+        self._context_of = lru_cache(_LOADED_MAX)(self._load)
+
+    def context_for(self, host: str) -> ssl.SSLContext | None:
+        """Return the TLS context for a normalized host name, or None if it has no usable certificate."""
+        if (certificate := certificate_for(self._copy.certificates, host)) is None:
+            return None
+        return self._context_of(certificate.host, self._copy.pairs[certificate.host])
+
+    def _load(self, host: str, pair: SealedPair) -> ssl.SSLContext | None:
+        try:
+            return TlsPair(pair.chain, unseal(pair.sealed_key, self._identity)).context()
+        except (ConfigError, IntegrityError) as error:
+            _log.error("cannot use the certificate for %s: %s", host, error)
+            return None
+
+    async def update(self, config: ClusterConfig, client: AsyncClient) -> None:
+        """Fetch the certificates that are new in `config`, and drop those that it lacks.
+
+        Raises DwsError if one cannot be read. The others are updated, and that one keeps its predecessor.
+        """
+        if config is self._config:
+            return
+        wanted, old = usable_certificates(config, self._identity.public.decode()), self._copy
+        kept = [host for host in old.certificates if host in wanted]
+        new = _Copy({host: old.certificates[host] for host in kept}, {host: old.pairs[host] for host in kept})
+        changed = [it for it in wanted.values() if old.certificates.get(it.host) != it]
+        errors: list[DwsError] = []
+
+        async def fetch(certificate: HostCertificate) -> None:
+            try:
+                pair = msgspec.json.decode(await client.get(page_of(certificate)), type=SealedPair)
+                new.certificates[certificate.host], new.pairs[certificate.host] = certificate, pair
+            except (DwsError, msgspec.DecodeError) as error:
+                errors.append(DwsError(f"cannot read the certificate for {certificate.host}: {error}"))
+
+        for start in range(0, len(changed), _CONCURRENT_READS):
+            await asyncio.gather(*map(fetch, changed[start : start + _CONCURRENT_READS]))
+        if new != old:
+            self._copy = new
+            if self._may_write:
+                await asyncio.to_thread(_write, self._file, new)
+        if errors:
+            raise errors[0]
+        self._config = config
+
+
+def _read(file: Path) -> _Copy:
+    try:
+        copy = msgspec.json.decode(file.read_bytes(), type=_Copy)
+        if copy.certificates.keys() != copy.pairs.keys():
+            raise msgspec.DecodeError("a certificate lacks its key")
+        return copy
+    except FileNotFoundError:
+        return _Copy()
+    except (OSError, msgspec.DecodeError) as error:
+        _log.warning("cannot read the saved certificates in %s, so they are fetched again: %s", file, error)
+        return _Copy()
+
+
+def _write(file: Path, copy: _Copy) -> None:
+    try:
+        make_directory(file.parent)
+        write_atomic(file, msgspec.json.encode(copy).decode(), mode=0o600)
+    except (OSError, DwsError) as error:
+        _log.warning("cannot save the certificates in %s for the next start: %s", file, error)

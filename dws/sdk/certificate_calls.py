@@ -1,0 +1,178 @@
+"""The client methods for TLS certificates, and the writes that they share with gateways."""
+
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from dws.errors import ConfigError, Conflict, NotConfigured, Refused
+from dws.limits import KIB
+from dws.messages import ABSENT
+from dws.names import CONFIG_PREFIX
+from dws.runtime.optional_dependencies import has_tokens, how_to_install
+from dws.sdk.audited import put_audited
+from dws.sdk.calls import ClientCalls
+from dws.sdk.config_calls import ConfigCalls
+from dws.tenancy import records, validation
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.certificates import CertificateInfo, certificate_infos
+from dws.tenancy.config import ClusterConfig, wildcard_for
+from dws.tenancy.orders import ORDERS, Order, order_of, orders_of
+from dws.tenancy.records import Domain, HostCertificate, SealedPair
+
+if TYPE_CHECKING:
+    from dws.auth.tls_pair import CertificateDetails, TlsPair
+
+#: Every gateway process keeps all certificates in memory. Usual chains have 3 to 6 KiB.
+_CHAIN_MAX_BYTES: Final = 32 * KIB
+#: A running order changes its page every few seconds, so an operator's write may lose the race.
+_WRITE_TRIES: Final = 5
+_NAMES_SHOWN: Final = 5
+
+
+class CertificateCalls(ConfigCalls):
+    """Changes need a cluster with keys and the admin role. Gateways apply them within about a second."""
+
+    async def certificates(self) -> list[CertificateInfo]:
+        """Return the state of HTTPS for every domain and every other name with a certificate, by name."""
+        # Orders come first, so that one that ends meanwhile does not appear to have left no certificate.
+        orders = orders_of(await self._records(ORDERS))
+        config = ClusterConfig(await self._records(CONFIG_PREFIX))
+        public_key = self._runner.cluster_public_key() or b""
+        return certificate_infos(config, orders, public_key.decode(), time.time())
+
+    async def attach_certificate(
+        self, host: str, chain: str | Path, key: str | Path, *, by: str = ""
+    ) -> HostCertificate:
+        """Serve your own certificate for a host name or a wildcard. dws does not renew it or order another.
+
+        Args:
+            chain: The path of a PEM file with the certificate, followed by its chain.
+            key: The path of a PEM file with the unencrypted private key.
+
+        Raises:
+            ConfigError: The files are unusable, the certificate has expired, or it is not for `host`.
+        """
+        from dws.auth.tls_pair import TlsPair
+
+        host, now = validation.checked_host(host), time.time()
+        if (public_key := self._runner.cluster_public_key()) is None:
+            raise ConfigError(
+                "certificates need a cluster with keys, which encrypt their private keys, and a client with"
+                " its admin key (--keys or --key)"
+            )
+        if not has_tokens():
+            raise ConfigError(how_to_install())
+        pair = await self._runner.offload(TlsPair.read, Path(chain), Path(key))
+        details = pair.check(now)
+        if details.not_after <= now:
+            raise ConfigError(f"the certificate in {chain} has expired")
+        if host not in details.names and wildcard_for(host) not in details.names:
+            names = ", ".join(map(ascii, details.names[:_NAMES_SHOWN])) or "no DNS name"
+            raise ConfigError(f"the certificate in {chain} is not valid for {host}: it is for {names}")
+        domain, _ = await self._setting(records.DOMAINS + host, Domain)
+        # A wildcard may also serve other names than the wildcard domain.
+        for_domain = domain is not None and not domain.removed_at and not host.startswith("*.")
+        for _ in range(_WRITE_TRIES):
+            [(_, version)] = await read_orders(self, [host])
+            try:
+                order = Order(host, for_domain=for_domain)
+                return await install_certificate(self, order, version, pair, details, public_key, by=by)
+            except Conflict:
+                continue
+        raise _contended(host)
+
+    async def remove_certificate(self, host: str, *, by: str = "") -> None:
+        """Delete a certificate with its key, or a failed order. If the name needs one, a new order follows.
+
+        Raises NotFound if the name has neither.
+        """
+        host = validation.checked_host(host)
+        certificate, _ = await self._setting(records.CERTIFICATES + host, HostCertificate)
+        for _ in range(_WRITE_TRIES):
+            [(order, version)] = await read_orders(self, [host])
+            if not order.account and (certificate is None or certificate.removed_at):
+                raise NotConfigured(f"no certificate is stored for {host}")
+            _check_not_blocked(order)
+            try:
+                entry = AuditEntry(time.time(), by, "cert rm", host)
+                return await _store(self, HostCertificate(host, removed_at=entry.at), b"", version, entry)
+            except Conflict:
+                continue
+        raise _contended(host)
+
+    async def retry_certificate(self, host: str) -> None:
+        """End the backoff after a failed order, so that a gateway tries again now.
+
+        Raises Refused if no order has failed, or if the authority has demanded a longer delay.
+        """
+        host = validation.checked_host(host)
+        [(order, version)] = await read_orders(self, [host])
+        if not order.error:
+            raise Refused(f"there is no failed certificate order for {host}; see `dws cert ls`")
+        _check_not_blocked(order)
+        if order.claimed_until <= time.time():
+            await save_order(self, replace(order, retry_at=0.0), version)
+
+
+async def read_orders(client: ClientCalls, hosts: Sequence[str]) -> list[tuple[Order, int]]:
+    """Return each host's order, with the version of its page."""
+    stats = await client.stat([ORDERS + host for host in hosts])
+    return [
+        (order_of(host, stat.record), stat.record.version) if stat else (Order(host), ABSENT)
+        for host, stat in zip(hosts, stats, strict=True)
+    ]
+
+
+async def save_order(client: ClientCalls, order: Order, version: int) -> int:
+    """Write an order's page and return its new version. Raises Conflict unless it still has `version`."""
+    page = order.page
+    return (await client.put({page: b""}, conditions={page: version}, extras={page: order.extra})).version
+
+
+async def install_certificate(
+    client: ClientCalls, order: Order, version: int, pair: "TlsPair", details: "CertificateDetails",
+    public_key: bytes, directory: str = "", *, by: str = "",
+) -> HostCertificate:  # fmt: skip
+    """Store the certificate that completes an order. Raises Conflict unless the order still has `version`."""
+    from dws.auth.sealing import seal
+
+    if len(pair.chain) > _CHAIN_MAX_BYTES:
+        size = f"{len(pair.chain):,} bytes (limit: {_CHAIN_MAX_BYTES:,})"
+        raise ConfigError(f"the certificate chain is too large: {size}")
+    now = time.time()
+    certificate = HostCertificate(
+        order.host, details.not_before, details.not_after, details.issuer[:100], public_key.decode(),
+        directory, order.for_domain, now,
+    )  # fmt: skip
+    content = msgspec.json.encode(SealedPair(pair.chain, seal(pair.key, public_key)))
+    action = "cert order" if directory else "cert attach"
+    await _store(
+        client, certificate, content, version, AuditEntry(now, by, action, order.host, details.issuer)
+    )
+    return certificate
+
+
+async def _store(
+    client: ClientCalls, certificate: HostCertificate, content: bytes, version: int, entry: AuditEntry
+) -> None:
+    """Write a certificate's page and reset its order, which ends any attempt that is under way."""
+    page, order = records.page_of(certificate), Order(certificate.host)
+    # The time makes the content new, because a put skips unchanged pages and their versions would stay.
+    pages = {page: content, order.page: repr(entry.at).encode()}
+    extras = {page: records.extra_of(certificate), order.page: order.extra}
+    await put_audited(client, pages, entry, conditions={order.page: version}, extras=extras)
+
+
+def _check_not_blocked(order: Order) -> None:
+    if (left_s := order.blocked_until - time.time()) > 0:
+        raise Refused(
+            f"the authority allows no order for {order.host} for {left_s:,.0f} s more: {order.error}"
+        )
+
+
+def _contended(host: str) -> Conflict:
+    return Conflict(f"a gateway keeps changing the certificate order for {host}; try again")

@@ -1,0 +1,75 @@
+"""The stored progress of a certificate order, through which gateways cooperate.
+
+Each host name has one order page. Whoever orders, attaches or removes the host's certificate writes that page
+conditionally, so only one of them succeeds. The page is never removed. It is not part of the configuration,
+so the steps of an order do not make gateways reload anything.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from dws.messages import Record
+from dws.names import ACME_PREFIX
+
+ORDERS: Final = f"{ACME_PREFIX}orders/"
+ACCOUNTS: Final = f"{ACME_PREFIX}accounts/"
+_DOCUMENT: Final = "order"
+
+
+class Order(Struct, frozen=True, omit_defaults=True):
+    """The attempts to get a certificate for `host` since the last success. Times are Unix timestamps.
+
+    Attributes:
+        account: Identifies the authority and the cluster's account there. It is "" before the first attempt.
+        for_domain: True if the order matters only while `host` is one of the cluster's domains.
+        claimed_by: The name of the gateway that works on the order.
+        claimed_until: When another gateway may take the order over, or 0 if nobody works on it.
+        url: The authority's URL for the order, once it has been placed.
+        sealed_key: The private key of the certificate to be, encrypted for the cluster.
+        challenge: The response to the HTTP-01 challenge: its token, a dot, and the account key's thumbprint.
+        failures: The number of consecutive failed attempts.
+        error_kind: The last failure's ACME error type, such as `dns`, or one of dws's own.
+        retry_at: The end of the backoff after the last failure.
+        blocked_until: The end of the delay that the authority demanded with Retry-After.
+    """
+
+    host: str
+    account: str = ""
+    for_domain: bool = False
+    claimed_by: str = ""
+    claimed_until: float = 0.0
+    url: str = ""
+    sealed_key: bytes = b""
+    challenge: str = ""
+    failures: int = 0
+    failed_at: float = 0.0
+    error_kind: str = ""
+    error: str = ""
+    retry_at: float = 0.0
+    blocked_until: float = 0.0
+
+    @property
+    def page(self) -> str:
+        return ORDERS + self.host
+
+    @property
+    def extra(self) -> dict[str, str]:
+        """The user metadata of the order's page."""
+        return {_DOCUMENT: msgspec.json.encode(self).decode()}
+
+
+def order_of(host: str, record: Record | None) -> Order:
+    """Decode a host's order page. A missing or unreadable page counts as an order without any attempt."""
+    try:
+        order = msgspec.json.decode(record.extra.get(_DOCUMENT, "") if record else "", type=Order)
+    except msgspec.DecodeError:
+        return Order(host)
+    return order if order.host == host else Order(host)
+
+
+def orders_of(records: Iterable[Record]) -> dict[str, Order]:
+    """Decode a listing of ORDERS by host name."""
+    return {(host := it.name.removeprefix(ORDERS)): order_of(host, it) for it in records}
