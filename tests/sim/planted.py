@@ -619,7 +619,7 @@ PLANTED = [
         name="the-host-is-no-place",
         breaks="two servers of one host are known to be together",
         module="dws/places.py",
-        old='    host = host_name(endpoint.partition("://")[2])',
+        old='    host = plain_host(host_name(endpoint.partition("://")[2]))',
         new='    host = endpoint.partition("://")[2]',
         found_by={"apart"},
         said={"places": "hosts", "servers": 4},
