@@ -46,6 +46,10 @@ class TlsPair:
     ) -> None:
         self.chain = _pem_blocks(chain, "CERTIFICATE", chain_source)
         self.key = _pem_blocks(key, "PRIVATE KEY", key_source)
+        if "ENCRYPTED" in self.key:
+            raise ConfigError(f"the private key in {key_source} is encrypted; remove its passphrase")
+        if kind := _unsupported_key_type(self.key):
+            raise ConfigError(f"unsupported key type {kind} in {key_source}; use P-256 or RSA")
         self._chain_source = chain_source
         self._key_source = key_source
 
@@ -75,10 +79,6 @@ class TlsPair:
 
     def details(self) -> CertificateDetails:
         """Return the first certificate's details. Python exposes them only after a handshake, run here."""
-        if "ENCRYPTED" in self.key:
-            raise ConfigError(f"the private key in {self._key_source} is encrypted; remove its passphrase")
-        if kind := _unsupported_key_type(self.key):
-            raise ConfigError(f"unsupported key type {kind} in {self._key_source}; use P-256 or RSA")
         server, client = self.context(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = False
         # Do not verify the issuer. Browsers decide whether they trust it.

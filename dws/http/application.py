@@ -193,7 +193,7 @@ class Application:
     async def _route(self, request: Exchange, path: str) -> None:
         """Pass on any request that `begin` did not take, and check who may make it."""
         method, pipeline = request.method, self.pipeline
-        if self._keyring is not None and await answer_challenge(request, self.client):
+        if self._keyring and path.startswith(CHALLENGES) and await answer_challenge(request, self.client):
             return
         if path not in HEALTH_PATHS:
             await pipeline.update_config(request, path)

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from loadgen.bench import table
 from loadgen.bench.browsers import BROWSER_STAGES
+from loadgen.bench.certificates import CERTIFICATE_STAGES
 from loadgen.bench.figures import Result, conclude
 from loadgen.bench.growth import measure_growth
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
@@ -61,7 +62,8 @@ def _measure(run: Run, options: Options) -> None:
     for number in range(1, options.rounds + 1):
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
-        measure_round(run, (*STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *S3_STAGES))
+        web_stages = (*BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES)
+        measure_round(run, (*STAGES, *web_stages, *S3_STAGES))
         if run.wants(*table.GROWTH):
             measure_growth(run)
         run.end_round()

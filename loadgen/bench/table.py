@@ -118,6 +118,16 @@ TENANTS: Final = {
     "tenants-one": ("dws proxy gateway: 4,000 pages of one site", "requests/s"),
     "tenants-many": ("dws proxy gateway: 4,000 pages of 1,000 sites", "requests/s"),
 }
+_TLS_ROWS: Final = {
+    "restart": ("restart until the first page", "ms"),
+    "new": ("first start until the first page", "ms"),
+    "rate": ("TLS connections per second of its CPU time", "requests/s"),
+}
+CERTIFICATES: Final = {
+    f"tls-{kind}-{size}": (f"dws gateway, {count}: {title}", unit)
+    for kind, (title, unit) in _TLS_ROWS.items()
+    for size, count in (("one", "1 certificate"), ("many", "1,000 certificates"))
+}
 APPS_DWS: Final = {
     "app": ("dws: hello-world WSGI app through a proxy gateway, wrk -t1 -c32", "requests/s"),
     "app-p99": ("dws: hello-world app at half its maximum rate: p99", "µs"),
@@ -152,7 +162,7 @@ GROWTH: Final = {
 }
 ROUNDS: Final = {
     **BARE, **CLUSTER, **CALLERS, **WEED, **HTTP_DWS, **HTTP_NGINX, **APPS_DWS, **APPS_PEER, **BROWSERS,
-    **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL, **TENANTS,
+    **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL, **TENANTS, **CERTIFICATES,
 }  # fmt: skip
 ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **GROWTH}
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
@@ -255,6 +265,9 @@ GOALS: Final = (
     Goal("keys-down", "keys-chunks", None, "1 GiB download with keys vs an encrypted ZeroMQ stream"),
     *_RELEASE_GOALS,
     Goal("tenants-many", "tenants-one", 0.9, "1,000 buckets, domains and keys vs one site"),
+    Goal("tls-restart-many", "tls-restart-one", 1.2, "restart with 1,000 certificates vs one", at_most=True),
+    Goal("tls-new-many", "tls-new-one", 1.2, "first start with 1,000 certificates vs one", at_most=True),
+    Goal("tls-rate-many", "tls-rate-one", 0.8, "TLS handshakes with 1,000 certificates vs one"),
     Goal("s3-put", "weed-s3-put", 1.2, "S3 PUT of 4 KiB objects (fsynced) vs weed s3 (not fsynced)"),
     Goal("s3-up", "weed-s3-up", 1, "1 GiB multipart upload (fsynced) vs weed s3 (not fsynced)"),
     Goal("s3-down", "weed-s3-down", 1, "1 GiB ranged download vs weed s3"),
@@ -305,6 +318,7 @@ GROUPS: Final = {
     "keys": (*_PAIRED, *KEYED),
     "releases": _sides(*_RELEASE_GOALS),
     "tenants": tuple(TENANTS),
+    "certificates": tuple(CERTIFICATES),
     "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL),
     "growth": tuple(GROWTH),
 }

@@ -86,7 +86,7 @@ def test_one_that_this_user_may_not_read_is_refused(
         raise PermissionError(13, "Permission denied")
 
     # Root, who may run this, can read everything.
-    monkeypatch.setattr(Path, "read_text", refuse)
+    monkeypatch.setattr(Path, "open", refuse)
     with pytest.raises(ConfigError, match=r"cannot read .*one\.pem.*permission denied"):
         Certificate(all_of_them / "one.pem", all_of_them / "one.key").check()
 

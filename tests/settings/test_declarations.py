@@ -10,6 +10,7 @@ from dws.cli.serve import serve
 from dws.cli.session import Session
 from dws.cli.settings import Settings
 from dws.http.gateway import GatewaySettings
+from dws.https.settings import HttpsSettings
 from dws.nodes.balancer import BalancerSettings
 from dws.nodes.endpoint_process import HttpSettings
 from dws.nodes.webserver import WebServerSettings
@@ -23,8 +24,8 @@ ACCESS_LOG = {"trust_proxy", "access_log_site"}
 RECEIVERS = {
     "balancer": ([BalancerSettings], {"record_max"}),
     "webserver": ([WebServerSettings, HttpSettings], {"record_max", "http_port", *ACCESS_LOG}),
-    "gateway": ([GatewaySettings], ACCESS_LOG),
-    "s3": ([S3GatewaySettings], ACCESS_LOG),
+    "gateway": ([GatewaySettings, HttpsSettings], ACCESS_LOG),
+    "s3": ([S3GatewaySettings, HttpsSettings], ACCESS_LOG),
     "app": ([AppNodeSettings], {"data"}),
 }
 SHARED = {
@@ -32,7 +33,9 @@ SHARED = {
     "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"),
     "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"), "access_log_site": True,
     "public_urls": ("https://a.test", "https://b.test"), "s3_hosts": ("s3.a.test", "s3.b.test"),
-    "sites": {"a.test": "/a,b", "b.test": ""}, "cache_bytes": 2**30,
+    "sites": {"a.test": "/a,b", "b.test": ""}, "cache_bytes": 2**30, "dashboard": "[::1]:8080",
+    "acme": "ann@a.test", "acme_directory": "https://ca.test/dir", "acme_ca": Path("ca.pem"),
+    "is_https": True, "redirect_port": -1,
 }  # fmt: skip
 
 

@@ -20,10 +20,11 @@ NO_COPY = 'dws_pages_by_copies{copies="0"}'
 ONE_COPY = 'dws_pages_by_copies{copies="1"}'
 END = 'dws_certificate_end_timestamp_seconds{node="web-1"}'
 CLOCK = 'dws_clock_offset_seconds{node="web-1"}'
+HOST = 'dws_host_certificate_state{host="a.test",state="valid",cause=""}'
 HEALTHY = {
     "up{}": 1, "dws_balancer_up{}": 1, "dws_shared_log_trouble{}": 0, "dws_copies_wanted{}": 2,
     'dws_server_stored_bytes{server="web-1"}': 89, FREE: 11, ALIVE: 1, AWAY: 0, NO_COPY: 0, ONE_COPY: 0,
-    END: 22 * DAY_S, CLOCK: -1,
+    END: 22 * DAY_S, CLOCK: -1, HOST: 1,
 }  # fmt: skip
 #: What two gateways tell otherwise than of a healthy cluster → all alerts, and how many of each.
 CASES: list[tuple[dict[str, int], dict[str, int]]] = [
@@ -40,6 +41,10 @@ CASES: list[tuple[dict[str, int], dict[str, int]]] = [
     ({FREE: 9}, {"DwsDiskLow": 1}),
     ({END: 20 * DAY_S}, {"DwsCertificateEndsSoon": 1}),
     ({END: 0}, {"DwsCertificateExpired": 1}),
+    ({HOST.replace("valid", "pending"): 1, HOST.replace("valid", "none"): 1}, {}),
+    ({HOST.replace("valid", "failed"): 1}, {"DwsHostCertificateFailed": 1}),
+    ({HOST.replace("valid", "expiring"): 1}, {"DwsHostCertificateExpiring": 1}),
+    ({HOST.replace("valid", "expired"): 1}, {"DwsHostCertificateExpired": 1}),
     ({CLOCK: -6}, {"DwsClockOff": 2}),
     ({'dws_pair_silence_seconds{server="web-1",other="web-2"}': 30}, {"DwsPairCut": 1}),
 ]
