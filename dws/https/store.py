@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from dws.auth.sealing import unseal
 from dws.auth.tls_pair import TlsPair
-from dws.errors import ConfigError, DwsError, IntegrityError
+from dws.errors import ConfigError, DwsError, IntegrityError, NotFound, Unavailable
 from dws.sdk.async_client import AsyncClient
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import make_directory
@@ -30,7 +30,6 @@ _log = logging.getLogger("dws.https")
 
 #: The most certificates that are loaded into OpenSSL at a time. The least recently used one is unloaded.
 _LOADED_MAX: Final = 4_000
-_CONCURRENT_READS: Final = 200
 
 
 class _Copy(Struct):
@@ -81,24 +80,30 @@ class CertificateStore:
         kept = [host for host in old.certificates if host in wanted]
         new = _Copy({host: old.certificates[host] for host in kept}, {host: old.pairs[host] for host in kept})
         changed = [it for it in wanted.values() if old.certificates.get(it.host) != it]
-        errors: list[DwsError] = []
-
-        async def fetch(certificate: HostCertificate) -> None:
-            try:
-                pair = msgspec.json.decode(await client.get(page_of(certificate)), type=SealedPair)
-                new.certificates[certificate.host], new.pairs[certificate.host] = certificate, pair
-            except (DwsError, msgspec.DecodeError) as error:
-                errors.append(DwsError(f"cannot read the certificate for {certificate.host}: {error}"))
-
-        for start in range(0, len(changed), _CONCURRENT_READS):
-            await asyncio.gather(*map(fetch, changed[start : start + _CONCURRENT_READS]))
+        errors = await _fetch(client, changed, new)
         if new != old:
             self._copy = new
             if self._may_write:
                 await asyncio.to_thread(_write, self._file, new)
         if errors:
-            raise errors[0]
+            raise Unavailable(errors[0])
         self._config = config
+
+
+async def _fetch(client: AsyncClient, certificates: list[HostCertificate], copy: _Copy) -> list[str]:
+    """Add these certificates to `copy`, and return an error message for each one that cannot be read."""
+    try:
+        contents = await client.get_many([page_of(it) for it in certificates])
+        for it in certificates:
+            copy.pairs[it.host] = msgspec.json.decode(contents[page_of(it)], type=SealedPair)
+            copy.certificates[it.host] = it
+        return []
+    except (Unavailable, NotFound, IntegrityError, msgspec.DecodeError) as error:
+        if len(certificates) == 1:
+            return [f"cannot read the certificate for {certificates[0].host}: {error}"]
+    # One page fails the whole request, so narrow it down.
+    half = len(certificates) // 2
+    return await _fetch(client, certificates[:half], copy) + await _fetch(client, certificates[half:], copy)
 
 
 def _read(file: Path) -> _Copy:

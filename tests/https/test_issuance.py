@@ -1,0 +1,262 @@
+"""The decisions about certificate orders: tables, and several gateways against a model of the authority."""
+
+from dataclasses import dataclass, field
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from dws.https import issuance
+from dws.https.issuance import (
+    ATTEMPT_MAX_S,
+    CLAIM_S,
+    Applicant,
+    Ask,
+    Effect,
+    Install,
+    Issuance,
+    OrderFailed,
+    Progress,
+    Save,
+    Stage,
+    Step,
+)
+from dws.tenancy.orders import Order
+from dws.tenancy.records import HostCertificate
+
+HOST, DAY_S = "shop.example.org", 86_400
+GATEWAY = Applicant("gateway", "https://ca", "account", started_at=100.0)
+CLAIMED = Order(HOST, "account", True, "gateway", CLAIM_S, sealed_key=b"new")
+PLACED = replace(CLAIMED, url="url", challenge="token.print")
+ISSUED = HostCertificate(HOST, 0.0, 900.0, directory="https://ca")
+OUTAGE, REJECTION = OrderFailed("unreachable", "down", is_temporary=True), OrderFailed("dns", "no record")
+
+
+def started(order: Order, current: HostCertificate | None = None) -> tuple[Issuance, list[Effect]]:
+    attempt = Issuance(GATEWAY, order, current, Random(0))
+    return attempt, attempt.start(b"new", True, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("host", "certificate", "now", "expected"),
+    [
+        (HOST, None, 0, True),
+        ("*.example.org", None, 0, False),
+        (HOST, ISSUED, 599, False),
+        (HOST, ISSUED, 600, True),
+        (HOST, replace(ISSUED, directory=""), 1000, False),
+        (HOST, replace(ISSUED, directory="https://staging", created_at=99), 200, True),
+        (HOST, replace(ISSUED, directory="https://staging", created_at=101), 200, False),
+    ],
+)
+def test_when_a_name_needs_an_order(
+    host: str, certificate: HostCertificate | None, now: float, expected: bool
+) -> None:
+    assert GATEWAY.needs_order(host, certificate, now) == expected
+
+
+@pytest.mark.parametrize(
+    ("order", "expected"),
+    [
+        (Order(HOST), True),
+        (Order(HOST, "account", claimed_until=201), False),
+        (Order(HOST, "account", claimed_until=200), True),
+        (Order(HOST, "account", retry_at=201), False),
+        (Order(HOST, "account", blocked_until=201), False),
+        (Order(HOST, "other", failed_at=99, retry_at=999, blocked_until=999), True),
+        (Order(HOST, "other", failed_at=101, retry_at=999), False),
+        (Order(HOST, "other", claimed_until=201), False),
+    ],
+)
+def test_when_an_order_may_be_claimed(order: Order, expected: bool) -> None:
+    assert GATEWAY.may_claim(order, 200.0) == expected
+
+
+def test_each_result_is_saved_before_the_next_step() -> None:
+    attempt, effects = started(Order(HOST))
+    assert effects == [Save(CLAIMED), Ask(Step.PLACE, CLAIMED)]
+    for progress, expected in [
+        (Progress("url", Stage.CHALLENGE, "token.print"), [Save(PLACED), Ask(Step.VALIDATE, PLACED)]),
+        (Progress("url", Stage.WAITING), [Ask(Step.FETCH, PLACED, 0.25)]),
+        (Progress("url", Stage.WAITING), [Ask(Step.FETCH, PLACED, 0.5)]),
+        (Progress("url", Stage.READY), [Ask(Step.FINALIZE, PLACED)]),
+        (Progress("url", Stage.WAITING, retry_after_s=30), [Ask(Step.FETCH, PLACED, 30)]),
+        (Progress("url", Stage.ISSUED, chain="chain"), [Install(PLACED, "chain")]),
+    ]:
+        assert attempt.on_progress(progress, 0.0) == expected
+
+
+def test_an_abandoned_order_is_continued_with_its_key_but_only_at_its_authority() -> None:
+    abandoned = replace(PLACED, claimed_by="dead", claimed_until=-1, sealed_key=b"old")
+    taken = replace(PLACED, sealed_key=b"old")
+    assert started(abandoned)[1] == [Save(taken), Ask(Step.FETCH, taken)]
+    assert started(replace(abandoned, account="other"))[1] == [Save(CLAIMED), Ask(Step.PLACE, CLAIMED)]
+
+
+def test_the_claim_is_renewed_while_the_authority_is_slow() -> None:
+    attempt, _ = started(Order(HOST))
+    assert attempt.on_tick(3.0) == []
+    assert attempt.on_tick(4.0) == [Save(replace(CLAIMED, claimed_until=4.0 + CLAIM_S))]
+
+
+def test_an_attempt_ends_at_its_deadline_and_keeps_the_order() -> None:
+    attempt, _ = started(PLACED)
+    [save] = attempt.on_progress(Progress("url", Stage.WAITING, retry_after_s=ATTEMPT_MAX_S), 1.0)
+    assert (save.order.error_kind, save.order.url, save.order.claimed_until) == ("timeout", "url", 0)
+    assert save.order.blocked_until == 1.0 + ATTEMPT_MAX_S
+
+
+@pytest.mark.parametrize(
+    ("failure", "failures", "current", "backoff_s", "url"),
+    [
+        (OUTAGE, 0, None, 5, "url"),
+        (OUTAGE, 3, None, 40, "url"),
+        (REJECTION, 0, None, 120, ""),
+        (REJECTION, 10_000, None, 6 * 3600, ""),
+        (REJECTION, 5, ISSUED, 30, ""),
+    ],
+)
+def test_backoff(
+    failure: OrderFailed, failures: int, current: HostCertificate | None, backoff_s: float, url: str
+) -> None:
+    [save] = started(replace(PLACED, failures=failures), current)[0].on_failure(failure, 0.0)
+    assert backoff_s <= save.order.retry_at <= 1.2 * backoff_s
+    assert (save.order.url, save.order.failures, save.order.claimed_until) == (url, failures + 1, 0)
+
+
+def test_hostile_replies_fit_into_the_order() -> None:
+    failure = OrderFailed("k" * 9999, "\x1b[2J\r\n" + "\N{PILE OF POO}" * 9999, retry_after_s=1e300)
+    [save] = started(PLACED)[0].on_failure(failure, 0.0)
+    assert save.order.error.isprintable()
+    assert len(save.order.extra["order"].encode()) < 3000
+    assert save.order.blocked_until == 8 * DAY_S
+
+
+@dataclass
+class Worker:
+    """One gateway in the model. It acts once per second, unless it is paused."""
+
+    applicant: Applicant
+    attempt: Issuance | None = None
+    version: int = 0
+    effects: list[Effect] = field(default_factory=list)
+    asked_at: float = 0.0
+    paused_until: float = 0.0
+
+
+class World:
+    """Three gateways, the stored order and certificate, and an authority that checks every request."""
+
+    def __init__(self, seed: int, lifetime_s: float = 6 * DAY_S) -> None:
+        self.rng, self.now, self.lifetime_s = Random(seed), 1000.0, lifetime_s
+        self.workers = [Worker(replace(GATEWAY, name=name)) for name in "abc"]
+        self.order, self.version = Order(HOST), 0
+        self.certificate: HostCertificate | None = None
+        self.stages: dict[str, Stage] = {}
+        self.signed: dict[str, bytes] = {}
+        self.down_until = self.blocked_until = 0.0
+        self.refusals = self.lost = 0
+
+    def second(self, fault_share: float = 0.0) -> None:
+        self.now += 1
+        for worker in self.rng.sample(self.workers, 3):
+            if worker.attempt and self.rng.random() < fault_share:
+                self.lost += 1
+                if self.rng.random() < 0.5:
+                    worker.attempt = None
+                else:
+                    worker.paused_until = self.now + self.rng.uniform(0, 3 * CLAIM_S)
+            if self.now >= worker.paused_until:
+                self._act(worker)
+
+    def _act(self, worker: Worker) -> None:
+        if worker.attempt is None:
+            applicant, now = worker.applicant, self.now
+            if applicant.needs_order(HOST, self.certificate, now) and applicant.may_claim(self.order, now):
+                worker.attempt = Issuance(applicant, self.order, self.certificate, self.rng)
+                worker.version, worker.asked_at = self.version, now
+                worker.effects = worker.attempt.start(self.rng.randbytes(8), True, now)
+            return
+        effect = worker.effects[0]
+        if not isinstance(effect, Ask):
+            self._write(worker, worker.effects.pop(0))
+        elif self.now < worker.asked_at + effect.after_s:
+            for save in worker.attempt.on_tick(self.now):
+                self._write(worker, save)
+        else:
+            worker.asked_at = self.now
+            try:
+                worker.effects = worker.attempt.on_progress(self._authority(effect), self.now)
+            except OrderFailed as failure:
+                worker.effects = worker.attempt.on_failure(failure, self.now)
+        if not worker.effects:
+            worker.attempt = None
+
+    def _write(self, worker: Worker, effect: Save | Install) -> None:
+        if worker.version != self.version:
+            worker.attempt = None
+            return
+        worker.version = self.version = self.version + 1
+        self.order = effect.order if isinstance(effect, Save) else Order(HOST)
+        if isinstance(effect, Install):
+            assert self.signed[effect.chain] == effect.order.sealed_key, "the certificate has another key"
+            self.certificate = replace(ISSUED, not_before=self.now, not_after=self.now + self.lifetime_s)
+
+    def _authority(self, ask: Ask) -> Progress:
+        assert self.now >= self.blocked_until, "Retry-After was ignored"
+        if self.now < self.down_until:
+            self.refusals += 1
+            self.blocked_until = self.now + (retry_after_s := self.rng.choice((0, 0, 3600)))
+            raise OrderFailed("serverInternal", "down", True, retry_after_s)
+        url = f"order-{len(self.stages)}" if ask.step is Step.PLACE else ask.order.url
+        stage = self.stages.setdefault(url, Stage.CHALLENGE)
+        if ask.step is Step.VALIDATE and stage is Stage.CHALLENGE:
+            assert self.order.challenge == f"{url}.print", "no gateway could answer the challenge"
+            self.stages[url] = Stage.READY
+        elif ask.step is Step.FINALIZE and stage is Stage.READY:
+            self.stages[url], self.signed[url] = Stage.ISSUED, ask.order.sealed_key
+        if ask.step is not Step.PLACE and self.rng.random() < 0.5:
+            return Progress(url, Stage.WAITING, retry_after_s=self.rng.choice((0, 1, 2 * CLAIM_S)))
+        return Progress(url, self.stages[url], f"{url}.print", url)
+
+    def run_until_replaced(self, fault_share: float = 0.0) -> None:
+        old, give_up = self.certificate, self.now + self.lifetime_s
+        while self.certificate is old:
+            assert self.now < give_up, "no certificate"
+            if not any(worker.attempt for worker in self.workers):
+                self.now = max(self.now, self.order.retry_at - 2, (old.renew_at if old else 0) - 2)
+            self.second(fault_share)
+
+
+def test_healthy_gateways_place_one_order_per_certificate(seed: int) -> None:
+    world = World(seed)
+    for _ in range(20):
+        world.run_until_replaced()
+    assert len(world.stages) == 20
+
+
+def test_crashes_and_pauses_never_cost_a_second_certificate(seed: int) -> None:
+    world = World(seed)
+    for _ in range(100):
+        world.run_until_replaced(fault_share=0.15)
+    assert world.lost > 20
+    assert len(world.signed) == 100
+    assert len(world.stages) <= 100 + world.lost
+
+
+@pytest.mark.parametrize("lifetime_s", [6 * DAY_S, 90 * DAY_S])
+def test_a_renewal_outlasts_an_outage_of_most_of_its_period(seed: int, lifetime_s: float) -> None:
+    world = World(seed, lifetime_s)
+    world.run_until_replaced()
+    old = world.certificate
+    world.down_until = old.renew_at + 0.85 * (old.not_after - old.renew_at)
+    world.run_until_replaced()
+    assert world.down_until < world.now < old.not_after
+    assert 5 < world.refusals < 15 + (world.down_until - old.renew_at) / (4 * 3600)
+
+
+def test_the_model_notices_an_unsaved_challenge(monkeypatch: pytest.MonkeyPatch) -> None:
+    correct = Issuance.on_progress
+    monkeypatch.setattr(issuance.Issuance, "on_progress", lambda *arguments: correct(*arguments)[-1:])
+    with pytest.raises(AssertionError, match="no gateway could answer"):
+        World(1).run_until_replaced()

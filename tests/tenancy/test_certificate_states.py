@@ -1,0 +1,77 @@
+"""Which certificate a name gets, and the state that commands, `dws doctor` and the metrics report for it."""
+
+import pytest
+from msgspec.structs import replace
+
+from dws.diagnostics.doctor_tenancy import certificate_findings
+from dws.extras import pack_extra
+from dws.messages import Record
+from dws.tenancy.certificates import CertificateInfo, certificate_for, certificate_infos
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.orders import Order
+from dws.tenancy.records import Domain, HostCertificate, Setting, extra_of, page_of
+
+HOST, DAY_S = "shop.example.org", 86_400
+DOMAIN = Domain(HOST, "/shop/")
+ORDERED = HostCertificate(HOST, 0, 90 * DAY_S, sealed_for="key", directory="https://ca", for_domain=True)
+ATTACHED = replace(ORDERED, directory="")
+WILDCARD = replace(ATTACHED, host="*.example.org", for_domain=False)
+BEGUN = Order(HOST, "account", for_domain=True)
+FAILED = replace(BEGUN, error_kind="dns", error="no record", retry_at=5, blocked_until=7)
+
+
+def infos(settings: list[Setting], order: Order | None = None, day: float = 0) -> list[CertificateInfo]:
+    config = ClusterConfig(
+        Record(page_of(it), 1, b"", 0, b"", b"", "", 0.0, 0, packed_extra=pack_extra(extra_of(it)))
+        for it in settings
+    )
+    return certificate_infos(config, {HOST: order} if order else {}, "key", day * DAY_S)
+
+
+@pytest.mark.parametrize(
+    ("certificate", "order", "day", "state", "cause", "level"),
+    [
+        (None, None, 0, "none", "", None),
+        (None, BEGUN, 0, "pending", "", "notice"),
+        (None, FAILED, 0, "failed", "dns", "notice"),
+        (ORDERED, None, 59, "valid", "", None),
+        (ORDERED, BEGUN, 61, "valid", "", None),
+        (ORDERED, FAILED, 61, "expiring", "dns", "notice"),
+        (ORDERED, None, 75, "expiring", "notRenewed", "notice"),
+        (ORDERED, FAILED, 90, "expired", "dns", "problem"),
+        (ATTACHED, FAILED, 68, "valid", "", None),
+        (ATTACHED, None, 69, "expiring", "attached", "notice"),
+        (ATTACHED, None, 90, "expired", "attached", "problem"),
+        (replace(ORDERED, sealed_for="other"), None, 0, "failed", "otherKeyFile", "notice"),
+        (replace(ORDERED, removed_at=1), None, 0, "none", "", None),
+    ],
+)
+def test_states(
+    certificate: HostCertificate | None, order: Order | None, day: int, state: str, cause: str,
+    level: str | None,
+) -> None:  # fmt: skip
+    [info] = infos([DOMAIN, certificate] if certificate else [DOMAIN], order, day)
+    assert (info.state, info.cause) == (state, cause)
+    findings = list(certificate_findings([info]))
+    assert [it.level for it in findings] == ([level] if level else [])
+    assert all(it.next and info.reason in it.text for it in findings)
+
+
+def test_a_removed_domain_leaves_no_state_but_a_gateways_own_name_has_one() -> None:
+    assert infos([replace(DOMAIN, removed_at=1), ORDERED], FAILED) == []
+    [info] = infos([], replace(FAILED, for_domain=False))
+    assert (info.host, info.state, info.retry_at) == (HOST, "failed", 7)
+
+
+@pytest.mark.parametrize(
+    ("stored", "host", "expected"),
+    [
+        ([ORDERED, WILDCARD], HOST, WILDCARD),
+        ([ATTACHED, WILDCARD], HOST, ATTACHED),
+        ([WILDCARD], "example.org", None),
+        ([WILDCARD], "a.shop.example.org", None),
+        ([ORDERED], "blog.example.org", None),
+    ],
+)
+def test_precedence(stored: list[HostCertificate], host: str, expected: HostCertificate | None) -> None:
+    assert certificate_for({it.host: it for it in stored}, host) == expected
