@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from dws.httpd.exchange import Exchange
-from dws.httpd.trusted_proxies import TrustedProxies
+from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.messages import AppRequest
 from patterns.address import bracketed
 
@@ -38,6 +38,7 @@ def app_request(
         root: The app's prefix in the client's URL.
         path: The rest of the URL path.
         own_origins: This process's public origins. They reveal that a reverse proxy has terminated HTTPS.
+        proxies: The reverse proxies that may report the client's address and scheme.
     """
     host = connection = ""
     size = 0
@@ -57,7 +58,9 @@ def app_request(
     if connection and connection not in _PLAIN_OPTIONS:
         kept = _end_to_end(kept, connection)
     scheme = request.scheme
-    if own_origins and scheme == "http" and f"https://{host}" in own_origins:
+    if proxies and (proto := request.known.x_forwarded_proto) and proxies.trusts(request.connection.host):
+        scheme = "https" if says_https(proto) else "http"
+    elif own_origins and scheme == "http" and f"https://{host}" in own_origins:
         scheme = "https"
     client = _client_behind(proxies, request) if proxies else request.client
     host_part = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""

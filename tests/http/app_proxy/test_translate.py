@@ -7,7 +7,7 @@ from urllib.parse import unquote
 import pytest
 
 from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
-from dws.httpd.request_fields import HeaderFields
+from dws.httpd.request_fields import HeaderFields, known_fields
 from dws.httpd.trusted_proxies import TrustedProxies
 
 
@@ -15,7 +15,8 @@ def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") ->
     headers = SimpleNamespace(items=lambda: list(fields))
     return SimpleNamespace(
         headers=headers, method=method, scheme="http", client="192.0.2.7:5001", query_string="a=1&a=2",
-        raw_path=raw_path, path=unquote(raw_path),
+        raw_path=raw_path, path=unquote(raw_path), known=known_fields(dict(fields)),
+        connection=SimpleNamespace(host="192.0.2.7"),
     )  # fmt: skip
 
 
@@ -104,3 +105,22 @@ def test_only_a_trusted_proxy_names_the_visitor(proxy: str, forwarded: str, clie
     request = app_request(asked, "", "/", frozenset(), TrustedProxies([proxy]))
     assert request.client == client
     assert request.headers[-1] == ("forwarded", f'for="{client}";proto=http')
+
+
+@pytest.mark.parametrize(
+    ("proxy", "proto", "own_origin", "scheme"),
+    [
+        ("192.0.2.7", "https", "", "https"),
+        ("192.0.2.7", "HTTPS, http", "", "https"),
+        ("192.0.2.7", "http", "https://www.example.org", "http"),
+        ("192.0.2.7", "", "https://www.example.org", "https"),
+        ("192.0.2.8", "https", "", "http"),
+    ],
+)
+def test_only_a_trusted_proxy_names_the_scheme(proxy: str, proto: str, own_origin: str, scheme: str) -> None:
+    fields = {"host": "www.example.org"} | ({"x-forwarded-proto": proto} if proto else {})
+    asked = scope(*fields.items())
+    asked.headers = HeaderFields(fields)
+    request = app_request(asked, "", "/", frozenset({own_origin}), TrustedProxies([proxy]))
+    assert request.scheme == scheme
+    assert request.headers[-1][1].endswith(f";proto={scheme}")
