@@ -360,6 +360,12 @@ def _copies(status: ClusterStatus) -> Iterator[Finding]:
             "too-few-copies", "cluster", f"{few:,} pages have fewer live copies than required{where}",
             _repair_remedy(status),
         )  # fmt: skip
+    if status.copies == 1:
+        add = "" if len(here) > 1 else "make backups with `dws backup`; add a web server, then "
+        yield notice(
+            "single-copy", "cluster", "stores one copy of each page: if a disk fails, its pages are lost",
+            f"{add}run `dws setup --copies 2` on the balancer's host, or raise the balancer's --copies",
+        )  # fmt: skip
 
 
 def _repair_remedy(status: ClusterStatus) -> str:

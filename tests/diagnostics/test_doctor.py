@@ -151,6 +151,9 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
         [("problem", "too-few-copies", "cluster")],
     ),
     "one copy, and no more was wanted": (status(page_copies=[0, 2, 8, 0]), []),
+    "one copy by default": (
+        status(server(1), copies=1, page_copies=[0, 10, 0, 0]), [("notice", "single-copy", "cluster")],
+    ),
     "two copies, and more were wanted": (
         status(repair=RepairStatus(missing=2)), [("problem", "too-few-copies", "cluster")],
     ),
