@@ -8,6 +8,7 @@ from typing import Final
 import click
 
 from dws.cli import exits, exposure, output, released, site_checks, times
+from dws.cli.certificate_wait import wait_for_certificates
 from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
 from dws.cli.site_urls import SiteUrls
 from dws.cli.uploads import tree_options
@@ -95,6 +96,7 @@ def deploy(
                 preview=preview if preview_name is None else preview_name,
             )  # fmt: skip
         serving = _domains_after_deploy(site)
+    wait_for_certificates(session, domains)
     urls = SiteUrls(session, prefix, serving)
     _report(session, prefix, result, urls)
     if urls.is_port_guessed:

@@ -21,7 +21,8 @@ class SiteUrls:
     @property
     def is_port_guessed(self) -> bool:
         """True if the URLs on domains have the default port only because no setting names the gateway's."""
-        return bool(self._domains) and not (self.gateway or self._settings.get("serve.port"))
+        is_known = self.gateway or self._settings.get("serve.port") or self._uses_cluster_certificates
+        return bool(self._domains) and not is_known
 
     def live(self) -> list[str]:
         """Return the URL of the site's front page on each of its domains, except for wildcards."""
@@ -36,10 +37,15 @@ class SiteUrls:
             url = urlsplit(self.gateway)
             scheme, port = url.scheme, url.port
         else:
-            scheme = "https" if self._settings.get("serve.tls_cert") else "http"
+            is_https = self._uses_cluster_certificates or self._settings.get("serve.tls_cert")
+            scheme = "https" if is_https else "http"
             port = self._settings.get("serve.port")
         suffix = f":{port}" if port and (scheme, port) not in (("http", 80), ("https", 443)) else ""
         return f"{scheme}://{domain.host}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
+
+    @property
+    def _uses_cluster_certificates(self) -> bool:
+        return bool(self._settings.get("serve.acme") or self._settings.get("serve.https"))
 
     @cached_property
     def _fallback(self) -> str:
