@@ -43,6 +43,7 @@ COMMANDS: Final = {
     "doctor": ("doctor", "Check the cluster for problems and suggest how to fix them."),
     "keys": ("keys", "Create, show and rotate the keys of a cluster."),
     "token": ("token", "Create an HTTP access token or an S3 access key."),
+    "setup": ("setup.command", "Set up this host as a server, with keys, settings and systemd services."),
     "serve": ("serve", "Run a single node."),
     "cluster": ("whole_cluster", "Run a whole cluster on this host."),
     "sim": ("sim", "Simulate a cluster in virtual time, or replay a node's recording."),

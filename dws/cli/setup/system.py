@@ -1,0 +1,102 @@
+"""The changes that `dws setup` makes to the operating system: a user, files and systemd services."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from dws.errors import ConfigError, DwsError
+from dws.runtime.optional_dependencies import has_tokens, how_to_install, is_installed
+from dws.stores.atomic_files import write_atomic
+
+#: The virtual environment that the systemd units start dws from.
+PREFIX: Final = Path("/opt/dws")
+SHIPPED: Final = PREFIX / "share/dws/systemd"
+USER: Final = "dws"
+
+_UNITS: Final = Path("/etc/systemd/system")
+_COMMAND: Final = Path("/usr/local/bin/dws")
+#: This directory exists only if systemd is the init system; see sd_booted(3).
+_SYSTEMD_RUNS: Final = Path("/run/systemd/system")
+_LOG_LINES: Final = 10
+
+
+def check_host() -> None:
+    """Raise an error if the services cannot be installed on this host."""
+    if os.geteuid() != 0:
+        raise DwsError("dws setup must run as root, because it creates a user and systemd services; use sudo")
+    if not _SYSTEMD_RUNS.is_dir():
+        raise DwsError("dws setup needs systemd, which is not running here; use `dws cluster run` instead")
+    if Path(sys.prefix).resolve() != PREFIX.resolve() or not SHIPPED.is_dir():
+        raise ConfigError(
+            f"the systemd services run {PREFIX}/bin/dws, but this dws is in {sys.prefix} or is an editable"
+            f" install. Create a virtual environment in {PREFIX}, install dws there, and run its `dws setup`"
+        )
+    if not (is_installed() and has_tokens()):
+        raise ConfigError(how_to_install())
+    if not all(path.stat().st_mode & os.X_OK for path in (PREFIX, PREFIX / "bin/dws", SHIPPED)):
+        raise DwsError(f"the user {USER} cannot run {PREFIX}/bin/dws; run: chmod -R a+rX {PREFIX}")
+
+
+def install() -> None:
+    """Create the user, the systemd units and the `dws` command, as far as they are missing."""
+    _run("systemd-sysusers", str(SHIPPED / "dws.sysusers"))
+    for unit in SHIPPED.glob("*.service"):
+        if not os.path.lexists(_UNITS / unit.name):
+            write(_UNITS / unit.name, unit.read_text("utf-8"))
+    systemctl("daemon-reload")
+    if not os.path.lexists(_COMMAND):
+        _COMMAND.parent.mkdir(parents=True, exist_ok=True)
+        _COMMAND.symlink_to(PREFIX / "bin/dws")
+
+
+def read(path: Path) -> str:
+    """Return a file's text, or "" if the file does not exist."""
+    return path.read_text("utf-8-sig") if path.exists() else ""
+
+
+def write(path: Path, text: str) -> None:
+    """Write a file atomically. An existing file keeps its owner and mode; a new one is readable by all."""
+    write_atomic(path, text, mode=path.stat().st_mode & 0o777 if path.exists() else 0o644, keep_owner=True)
+
+
+def give_to_services(path: Path) -> None:
+    """Make the user that runs the services the owner of a file, and let that user enter its directory."""
+    shutil.chown(path, USER, USER)
+    if path.parent.owner() != USER and path.parent.group() != USER:
+        path.parent.chmod(path.parent.stat().st_mode | 0o111)
+
+
+def enabled_units() -> list[str]:
+    """Return the dws services that start at boot, such as `dws-webserver@web-1`."""
+    return sorted(path.stem for path in (_UNITS / "multi-user.target.wants").glob("dws-*.service"))
+
+
+def is_active(unit: str) -> bool:
+    return _property(unit, "ActiveState") == "active"
+
+
+def has_exited(unit: str) -> bool:
+    """Return True if the service's process has ended, even if systemd is about to restart it."""
+    return _property(unit, "SubState") in ("auto-restart", "failed", "dead")
+
+
+def log_tail(unit: str) -> str:
+    return _run("journalctl", "--quiet", "--output=cat", f"--lines={_LOG_LINES}", f"--unit={unit}")
+
+
+def systemctl(*arguments: str) -> str:
+    return _run("systemctl", *arguments)
+
+
+def _property(unit: str, name: str) -> str:
+    return systemctl("show", "--value", f"--property={name}", unit)
+
+
+def _run(*command: str) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode:
+        raise DwsError(f"`{' '.join(command)}` exited with status {done.returncode}: {done.stderr.strip()}")
+    return done.stdout.strip()
