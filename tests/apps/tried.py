@@ -29,6 +29,8 @@ def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable
         body = f"{size} {digest.hexdigest()}"
     elif what == "address":
         body = environ["REMOTE_ADDR"]
+    elif what == "scheme":
+        body = environ["wsgi.url_scheme"]
     else:
         body = f"{os.getpid()} {environ['REQUEST_METHOD']} {environ['SCRIPT_NAME']} {environ['PATH_INFO']}"
     start_response("200 OK", [("Content-Type", "text/plain"), ("Set-Cookie", "a=1"), ("Set-Cookie", "b=2")])
