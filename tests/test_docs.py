@@ -181,7 +181,7 @@ def parse(line: str, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
     lexer = shlex.shlex(re.split(r"\s{2,}", line)[0], posix=True, punctuation_chars="|<>")
     lexer.whitespace_split = True
     words = list(takewhile(lambda word: not set(word) <= set("|<>"), lexer))
-    words = [word for word in words if word not in ("python", "-m")]
+    words = [word.removeprefix("/opt/") for word in words if word not in ("python", "-m")]
     command = PROGRAMS[words[0]]
     with suppress(click.exceptions.Exit), command.make_context(words[0], words[1:]) as context:
         command.invoke(context)
