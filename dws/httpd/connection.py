@@ -18,6 +18,7 @@ from dws.httpd.parser import RequestParser
 from dws.httpd.tls import Tls
 from dws.httpd.writer import PIECE_BYTES, ResponseWriter
 from dws.limits import KIB
+from patterns.address import bracketed
 
 _log = logging.getLogger("dws.http.connection")
 
@@ -59,7 +60,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, service: Scheduler, socket: int, host: str, port: int) -> None:
         self.service = service
-        self.host = f"[{host}]" if ":" in host else host
+        self.host = bracketed(host)
         self.port = port
         self.tls = Tls(service.tls) if service.tls is not None else None
         self.left = asyncio.Event()

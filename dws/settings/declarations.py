@@ -132,11 +132,11 @@ DECLARATIONS: Final = (
     Setting("serve.access_log_site", "DWS_ACCESS_LOG_SITE", "--access-log-site", parsers.parse_bool, False,
         "End each line of the access log with the request's site, such as /shop/.", (*_HTTP, CLUSTER)),
     Setting("serve.trust_proxy", "DWS_TRUST_PROXY", "--trust-proxy ADDRESS...", parsers.parse_proxies, (),
-        "Trust X-Forwarded-For from this address or network, such as 10.0.0.0/8, for the access log and for"
-        " apps.", (*_HTTP, CLUSTER)),
+        "Trust X-Forwarded-For and X-Forwarded-Proto from this address or network, such as 10.0.0.0/8.",
+        (*_HTTP, CLUSTER)),
     Setting("serve.public_url", "DWS_PUBLIC_URL", "--public-url URL...", parsers.parse_public_urls, (),
-        "The URL at which browsers reach the gateway, such as https://www.example.org.",
-        ("gateway", CLUSTER), alias="public_urls"),
+        "The URL at which browsers reach the gateway, such as https://www.example.org. With --acme, its host"
+        " name gets a certificate.", ("gateway", CLUSTER), alias="public_urls"),
     Setting("serve.s3_hostname", "DWS_S3_HOSTNAME", "--s3-hostname NAME...", parsers.parse_hosts, (),
         "A host name at which clients reach the S3 gateway. Requests for other names are then refused,"
         " because they may contain a bucket.", ("s3", CLUSTER), alias="s3_hosts"),

@@ -13,6 +13,7 @@ import idna
 from dws.errors import BadName, BadRequest
 from dws.names import normalize_prefix, site_name_error
 from dws.tenancy.records import ROOT
+from patterns.address import bracketed
 
 NEW_BUCKET_RULE: Final = "3 to 63 lowercase letters and digits, with hyphens or single dots between them"
 _NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
@@ -125,5 +126,5 @@ def checked_redirect(text: str) -> str:
         raise BadRequest(problem)
     if url.query or url.fragment or url.username is not None:
         raise BadRequest(f"{problem}, without a query, fragment or user name")
-    host = f"[{url.hostname}]" if ":" in url.hostname else _ascii_host(url.hostname)
+    host = bracketed(url.hostname) if ":" in url.hostname else _ascii_host(url.hostname)
     return f"{url.scheme}://{host}{port}{quote(url.path, safe='/%~').rstrip('/')}"
