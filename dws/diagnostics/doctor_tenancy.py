@@ -26,6 +26,7 @@ _CERTIFICATE_TEXTS: Final = {
     CertificateState.NONE: ("has no certificate", "start a gateway with --acme, or use `dws cert attach`"),
     CertificateState.PENDING: ("its certificate is being ordered", "wait, and check with `dws cert ls`"),
     CertificateState.FAILED: ("has no certificate", ""),
+    CertificateState.VALID: ("its certificate is still from the previous authority", ""),
     CertificateState.EXPIRING: ("its certificate is overdue for renewal", ""),
     CertificateState.EXPIRED: ("its certificate has expired", ""),
 }
@@ -99,11 +100,11 @@ def foreign_key_findings(keys: Iterable[AccessKey], public_key: str, now: float)
 
 
 def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:
-    """Yield a finding for each certificate that is not valid, unless the cluster stores none at all."""
+    """Yield a finding for each certificate that needs attention, unless the cluster stores none at all."""
     if all(it.state is CertificateState.NONE for it in infos):
         return
     for info in infos:
-        if info.state is not CertificateState.VALID:
+        if info.state is not CertificateState.VALID or info.reason:
             summary, remedy = _CERTIFICATE_TEXTS[info.state]
             text = f"{summary}: {info.reason}" if info.reason else summary
             report = problem if info.state is CertificateState.EXPIRED else notice

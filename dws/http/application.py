@@ -37,13 +37,13 @@ from dws.http.content.urls import (
     normalize_path,
 )
 from dws.http.deploys import DeployHandler
-from dws.http.sites.domains import host_of
 from dws.http.static.pipeline import READS, Pipeline
 from dws.http.uploads import UploadHandler
 from dws.httpd.access_log import AccessLog
 from dws.httpd.eager import run_eagerly
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ALLOW, TEXT_HEADERS
+from dws.httpd.request_fields import host_of
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
 from dws.https.plain_http import CHALLENGES, answer_challenge

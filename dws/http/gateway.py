@@ -325,10 +325,10 @@ def serve(settings: GatewaySettings) -> int:
 
     # Validate the keys now: the gateway reports that it is up before its workers read them.
     keyring_of(settings.keys)
+    listeners = listeners_for(settings.workers, settings.bind, settings.port)
     with ExitStack() as stack:
-        listeners = list(
-            map(stack.enter_context, listeners_for(settings.workers, settings.bind, settings.port))
-        )
+        for listener in listeners:
+            stack.enter_context(listener)
         plain = redirect_listeners(settings.https, settings.bind, stack)
         if settings.dashboard:
             address = Address.parse(settings.dashboard)
@@ -382,11 +382,9 @@ def _run(
     secure_urls = [urlsplit(it) for it in settings.public_urls if it.startswith("https://")]
     gateway.public_hosts = {*(host_name(it.netloc) for it in secure_urls), *settings.sites}
     gateway.has_dashboard_port = _DASHBOARD_PORT in plain
-    gateway.https = HttpsFront(
+    gateway.https = front = HttpsFront(
         settings.name, settings.https, keyring, settings.data, gateway.public_hosts, is_first
     )
     public_port = (secure_urls[0].port or HTTPS_PORT) if secure_urls else 0
     with access_log_of(settings.access_log) as gateway.access_log:
-        gateway.https.run(
-            gateway, listener, plain, certificate, listening, gateway.on_certificate, public_port
-        )
+        front.run(gateway, listener, plain, certificate, listening, gateway.on_certificate, public_port)

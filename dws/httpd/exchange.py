@@ -105,6 +105,12 @@ class Exchange(Struct, eq=False):
         return "http" if self.connection.tls is None else "https"
 
     @property
+    def path_and_query(self) -> str:
+        """The request's path and query as received, for a redirect to another host."""
+        path = self.raw_path if self.raw_path.startswith("/") else "/"
+        return f"{path}?{self.query_string}" if self.query_string else path
+
+    @property
     def client(self) -> str:
         return f"{self.connection.host}:{self.connection.port}"
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from dws.addresses import host_name
 from dws.httpd.headers import HttpProtocolError
 
 _HOST: Final = re.compile(rb"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?")
@@ -143,6 +144,11 @@ def _check_codings(version: str, transfer_encodings: list[str]) -> None:
         raise HttpProtocolError(400, "Transfer-Encoding requires HTTP/1.1 and must end with chunked")
     if others:
         raise HttpProtocolError(501, "unsupported Transfer-Encoding; only chunked is supported")
+
+
+def host_of(fields: KnownFields) -> str:
+    """Return a request's host name in lower case and without the port, or "" if it has none."""
+    return host_name(fields.host.decode()) if fields.host else ""
 
 
 def origin_form(method: str, target: bytes, known: KnownFields) -> bytes:

@@ -3,11 +3,12 @@
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from dws.addresses import host_name, origin_of
+from dws.addresses import origin_of
 from dws.errors import BadName, DwsError
 from dws.httpd.access_log import AccessLog
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS, Headers
+from dws.httpd.request_fields import host_of
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import read_orders
 from dws.tenancy.validation import checked_host, could_be_domain
@@ -28,7 +29,7 @@ async def answer_challenge(request: Exchange, client: AsyncClient) -> bool:
     if request.method not in ("GET", "HEAD") or not request.path.startswith(CHALLENGES):
         return False
     try:
-        host = checked_host(_host_of(request))
+        host = checked_host(host_of(request.known))
     except BadName:
         return False
     [(order, _)] = await read_orders(client, [host])
@@ -58,7 +59,7 @@ class RedirectApplication:
         self._main = main
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
-        host = _host_of(request)
+        host = host_of(request.known)
         try:
             if await answer_challenge(request, self._client()):
                 return
@@ -71,12 +72,6 @@ class RedirectApplication:
             # A redirect would end in a TLS error, which explains nothing.
             request.response_str(503, _RETRY, "this host name has no certificate yet; see `dws cert ls`\n")
         else:
-            query = f"?{request.query_string}" if request.query_string else ""
-            path = request.raw_path if request.raw_path.startswith("/") else "/"
             origin = origin_of("https", str(Address(host, self._https_port)))
             status = 301 if request.method in ("GET", "HEAD") else 308
-            request.response_empty(status, [("location", f"{origin}{path}{query}")])
-
-
-def _host_of(request: Exchange) -> str:
-    return host_name(request.headers.get("host", ""))
+            request.response_empty(status, [("location", origin + request.path_and_query)])

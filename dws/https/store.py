@@ -60,9 +60,10 @@ class CertificateStore:
         """Return the TLS context for a normalized host name, or None if it has no usable certificate."""
         if (certificate := certificate_for(self._copy.certificates, host)) is None:
             return None
-        return self._context_of(certificate.host, self._copy.pairs[certificate.host])
+        return self._context_of(certificate.host)
 
-    def _load(self, host: str, pair: SealedPair) -> ssl.SSLContext | None:
+    def _load(self, host: str) -> ssl.SSLContext | None:
+        pair = self._copy.pairs[host]
         try:
             return TlsPair(pair.chain, unseal(pair.sealed_key, self._identity)).context()
         except (ConfigError, IntegrityError) as error:
@@ -83,6 +84,7 @@ class CertificateStore:
         errors = await _fetch(client, changed, new)
         if new != old:
             self._copy = new
+            self._context_of.cache_clear()
             if self._may_write:
                 await asyncio.to_thread(_write, self._file, new)
         if errors:

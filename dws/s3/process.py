@@ -140,10 +140,10 @@ def serve(settings: S3GatewaySettings) -> int:
         _log.info("no cluster keys are configured: any access key may read and write all public buckets")
     elif not has_tokens():
         raise ConfigError(how_to_install())
+    listeners = listeners_for(settings.workers, settings.bind, settings.port)
     with ExitStack() as stack:
-        listeners = list(
-            map(stack.enter_context, listeners_for(settings.workers, settings.bind, settings.port))
-        )
+        for listener in listeners:
+            stack.enter_context(listener)
         plain = redirect_listeners(settings.https, settings.bind, stack)
         if settings.data is not None:
             stack.callback(withdraw, settings.data)

@@ -96,10 +96,13 @@ class CertificateCalls(ConfigCalls):
             [(order, version)] = await read_orders(self, [host])
             if not order.account and (certificate is None or certificate.removed_at):
                 raise NotConfigured(f"no certificate is stored for {host}")
-            _check_not_blocked(order)
+            entry = AuditEntry(time.time(), by, "cert rm", host)
+            # The next order must still honour the authority's Retry-After.
+            order = order if order.blocked_until > entry.at else Order(host)
             try:
-                entry = AuditEntry(time.time(), by, "cert rm", host)
-                return await _store(self, HostCertificate(host, removed_at=entry.at), b"", version, entry)
+                return await _store(
+                    self, HostCertificate(host, removed_at=entry.at), b"", order, version, entry
+                )
             except Conflict:
                 continue
         raise _contended(host)
@@ -113,7 +116,8 @@ class CertificateCalls(ConfigCalls):
         [(order, version)] = await read_orders(self, [host])
         if not order.error:
             raise Refused(f"there is no failed certificate order for {host}; see `dws cert ls`")
-        _check_not_blocked(order)
+        if (left_s := order.blocked_until - time.time()) > 0:
+            raise Refused(f"the authority allows no order for {host} for {left_s:,.0f} s more: {order.error}")
         if order.claimed_until <= time.time():
             await save_order(self, replace(order, retry_at=0.0), version)
 
@@ -149,29 +153,21 @@ async def install_certificate(
         directory, order.for_domain, now,
     )  # fmt: skip
     content = msgspec.json.encode(SealedPair(pair.chain, seal(pair.key, public_key)))
-    action = "cert order" if directory else "cert attach"
-    await _store(
-        client, certificate, content, version, AuditEntry(now, by, action, order.host, details.issuer)
-    )
+    entry = AuditEntry(now, by, "cert order" if directory else "cert attach", order.host, details.issuer)
+    await _store(client, certificate, content, Order(order.host), version, entry)
     return certificate
 
 
 async def _store(
-    client: ClientCalls, certificate: HostCertificate, content: bytes, version: int, entry: AuditEntry
-) -> None:
-    """Write a certificate's page and reset its order, which ends any attempt that is under way."""
-    page, order = records.page_of(certificate), Order(certificate.host)
+    client: ClientCalls, certificate: HostCertificate, content: bytes, order: Order, version: int,
+    entry: AuditEntry,
+) -> None:  # fmt: skip
+    """Write a certificate's page together with its order's, which ends any attempt that is under way."""
+    page = records.page_of(certificate)
     # The time makes the content new, because a put skips unchanged pages and their versions would stay.
     pages = {page: content, order.page: repr(entry.at).encode()}
     extras = {page: records.extra_of(certificate), order.page: order.extra}
     await put_audited(client, pages, entry, conditions={order.page: version}, extras=extras)
-
-
-def _check_not_blocked(order: Order) -> None:
-    if (left_s := order.blocked_until - time.time()) > 0:
-        raise Refused(
-            f"the authority allows no order for {order.host} for {left_s:,.0f} s more: {order.error}"
-        )
 
 
 def _contended(host: str) -> Conflict:

@@ -161,6 +161,7 @@ def test_failed_orders_are_explained_and_back_off(pebble: Pebble, site: Site) ->
     assert order.error == "the authority reports: too many [2J orders"
     assert order.blocked_until == order.failed_at + 7200
     assert "allows no order" in site.dws("cert", "retry", BLOG).stderr
+    assert site.dws("cert", "rm", BLOG).exit_code == 0
 
     pebble.before = lambda path: None
     pebble.point(SHOP, "127.0.0.1")

@@ -34,7 +34,7 @@ from dws.http.content.conditional import ConditionResult, content_range, evaluat
 from dws.http.content.encodings import accepted_encodings
 from dws.http.content.release_affinity import visitor_of
 from dws.http.content.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
-from dws.http.sites.domains import host_of, redirect_domain
+from dws.http.sites.domains import redirect_domain
 from dws.http.sites.site_files import SiteFiles
 from dws.http.static.attribution import assign_site, site_of_host
 from dws.http.static.bodies import PAGE_MAX, Bodies
@@ -45,7 +45,7 @@ from dws.http.static.variants import VariantSelector, is_in_future, response_hea
 from dws.http.static.visits import VisitLog
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import Headers, ResponseHead, response_head, url_path
-from dws.httpd.request_fields import NO_FIELDS
+from dws.httpd.request_fields import NO_FIELDS, host_of
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.httpd.writer import ClientGone, send_stream
 from dws.sdk.transport.asyncio_runner import LoopRunner
