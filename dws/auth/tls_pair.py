@@ -30,6 +30,8 @@ class CertificateDetails(Struct, frozen=True):
     not_after: float
     issuer: str
     names: tuple[str, ...]
+    lacks_chain: bool
+    """True if the certificate stands alone, although it is not self-signed."""
 
 
 class TlsPair:
@@ -50,6 +52,7 @@ class TlsPair:
             raise ConfigError(f"the private key in {key_source} is encrypted; remove its passphrase")
         if kind := _unsupported_key_type(self.key):
             raise ConfigError(f"unsupported key type {kind} in {key_source}; use P-256 or RSA")
+        self._count = self.chain.count("-----BEGIN")
         self._chain_source = chain_source
         self._key_source = key_source
 
@@ -96,6 +99,7 @@ class TlsPair:
         return CertificateDetails(
             begins, ends, issuer.get("organizationName") or issuer.get("commonName", ""),
             tuple(name.lower() for kind, name in names if kind == "DNS"),
+            self._count == 1 and info["issuer"] != info["subject"],
         )  # fmt: skip
 
     def _unusable(self, error: OSError) -> ConfigError:

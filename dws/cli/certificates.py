@@ -22,7 +22,7 @@ Examples:
 """
 )
 def cert() -> None:
-    """List, attach and remove TLS certificates.
+    """List, attach, renew and remove TLS certificates.
 
     A gateway that runs with --acme orders and renews the certificates of all domains by itself. Changes need
     the admin key.
@@ -82,6 +82,28 @@ def rm(session: Session, /, host: str) -> None:
     with session.client() as client:
         client.remove_certificate(host)
     output.say(f"removed the certificate for {output.printable(host)}")
+
+
+@cert.command(epilog="\b\nExamples:\n  dws cert renew shop.example.org\n  dws cert renew --all\n")
+@click.argument("hosts", metavar="[HOST]...", nargs=-1)
+@click.option("--all", "wants_all", is_flag=True, help="Renew every certificate that was ordered.")
+@client_options
+@pass_session
+def renew(session: Session, /, hosts: tuple[str, ...], wants_all: bool) -> None:
+    """Replace ordered certificates before they are due, for example after a change of authority.
+
+    The current certificates are served until the new ones arrive. Authorities limit how often you can do this.
+    """
+    if bool(hosts) == wants_all:
+        raise click.UsageError("pass either host names or --all")
+    with session.client() as client:
+        if wants_all:
+            hosts = tuple(
+                it.host for it in client.certificates() if it.certificate and it.certificate.directory
+            )
+        for host in hosts:
+            client.renew_certificate(host)
+    output.say(f"requested the renewal of {output.counted(len(hosts), 'certificate')}; see `dws cert ls`")
 
 
 @cert.command(epilog="\b\nExamples:\n  dws cert retry shop.example.org\n")

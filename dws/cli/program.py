@@ -30,7 +30,7 @@ COMMANDS: Final = {
     "bucket": ("buckets", "Create, show, change and remove buckets."),
     "access-key": ("access_keys", "Create, list and revoke access keys for S3, HTTP and deploys."),
     "domain": ("domains", "Add, list, change and remove the domains of sites."),
-    "cert": ("certificates", "List, attach and remove TLS certificates."),
+    "cert": ("certificates", "List, attach, renew and remove TLS certificates."),
     "audit": ("audit", "Show who changed buckets, access keys, domains and releases."),
     "sites": ("sites", "List the sites with their domains, releases, sizes and traffic."),
     "backup": ("backup", "Back up every page of a running cluster."),

@@ -103,29 +103,28 @@ class Install(Struct, frozen=True):
 Effect = Save | Ask | Install
 
 
+def needs_order(host: str, certificate: HostCertificate | None, now: float) -> bool:
+    """Return True if a host that has this certificate, or none, should get a new one.
+
+    Its authority does not matter. Otherwise one trial with a staging server would replace every certificate.
+    """
+    if certificate is None:
+        return not host.startswith("*.")
+    return bool(certificate.directory) and now >= certificate.renew_at
+
+
 class Applicant(Struct, frozen=True):
     """A gateway that orders certificates.
 
     Attributes:
-        directory: The URL of its authority's ACME directory.
-        account: Identifies that authority and the cluster's account there.
-        started_at: When the gateway started. It overrides only earlier results of another authority, so two
-            gateways with different authorities cannot keep replacing each other's certificates.
+        account: Identifies its authority and the cluster's account there.
+        started_at: When the gateway started. It ignores the backoff of another authority only for failures
+            before that time, so two gateways with different authorities cannot keep each other retrying.
     """
 
     name: str
-    directory: str
     account: str
     started_at: float
-
-    def needs_order(self, host: str, certificate: HostCertificate | None, now: float) -> bool:
-        """Return True if a host that has this certificate, or none, should get a new one."""
-        if certificate is None:
-            return not host.startswith("*.")
-        if not certificate.directory:
-            return False
-        has_moved = certificate.directory != self.directory and certificate.created_at < self.started_at
-        return has_moved or now >= certificate.renew_at
 
     def may_claim(self, order: Order, now: float) -> bool:
         """Return True if nobody works on the order, and its backoff has ended."""

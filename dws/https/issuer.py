@@ -17,7 +17,18 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from dws.auth.sealing import seal, unseal
 from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError, Conflict, DwsError, IntegrityError
-from dws.https.issuance import TICK_S, Applicant, Ask, Effect, Install, Issuance, OrderFailed, Progress, Save
+from dws.https.issuance import (
+    TICK_S,
+    Applicant,
+    Ask,
+    Effect,
+    Install,
+    Issuance,
+    OrderFailed,
+    Progress,
+    Save,
+    needs_order,
+)
 from dws.https.settings import HttpsSettings
 from dws.messages import ABSENT
 from dws.sdk.async_client import AsyncClient
@@ -57,7 +68,7 @@ class Issuer:
     ) -> None:  # fmt: skip
         # A backup of another cluster may bring an account whose key this cluster cannot decrypt.
         account = hashlib.sha256(settings.directory.encode() + identity.public).hexdigest()[:32]
-        self._applicant = Applicant(name, settings.directory, account, time.time())
+        self._applicant = Applicant(name, account, time.time())
         self._settings = settings
         self._own_hosts = own_hosts
         self._identity = identity
@@ -91,7 +102,7 @@ class Issuer:
         usable, now = usable_certificates(config, self._identity.public.decode()), time.time()
         hosts = {*config.domains, *self._own_hosts} - self._running.keys()
         current = ((host, certificate_for(usable, host)) for host in hosts)
-        return {host: it for host, it in current if self._applicant.needs_order(host, it, now)}
+        return {host: it for host, it in current if needs_order(host, it, now)}
 
     async def _attempt(self, order: Order, version: int, current: HostCertificate | None) -> None:
         for_domain = order.host not in self._own_hosts

@@ -107,6 +107,24 @@ class CertificateCalls(ConfigCalls):
                 continue
         raise _contended(host)
 
+    async def renew_certificate(self, host: str, *, by: str = "") -> None:
+        """Have a gateway replace an ordered certificate now. The current one is served until then.
+
+        Raises NotFound if the name has no certificate of its own, and Refused if that one was attached.
+        """
+        host = validation.checked_host(host)
+        page = records.CERTIFICATES + host
+        certificate, version = await self._setting(page, HostCertificate)
+        if certificate is None or certificate.removed_at:
+            raise NotConfigured(f"no certificate is stored for {host}")
+        if not certificate.directory:
+            raise Refused(f"the certificate for {host} was attached; replace it with `dws cert attach`")
+        entry = AuditEntry(time.time(), by, "cert renew", host)
+        extras = {page: records.extra_of(replace(certificate, renewal_requested_at=entry.at))}
+        await put_audited(
+            self, {page: await self.get(page)}, entry, conditions={page: version}, extras=extras
+        )
+
     async def retry_certificate(self, host: str) -> None:
         """End the backoff after a failed order, so that a gateway tries again now.
 
@@ -147,13 +165,13 @@ async def install_certificate(
     if len(pair.chain) > _CHAIN_MAX_BYTES:
         size = f"{len(pair.chain):,} bytes (limit: {_CHAIN_MAX_BYTES:,})"
         raise ConfigError(f"the certificate chain is too large: {size}")
-    now = time.time()
     certificate = HostCertificate(
         order.host, details.not_before, details.not_after, details.issuer[:100], public_key.decode(),
-        directory, order.for_domain, now,
+        directory, order.for_domain, details.lacks_chain,
     )  # fmt: skip
     content = msgspec.json.encode(SealedPair(pair.chain, seal(pair.key, public_key)))
-    entry = AuditEntry(now, by, "cert order" if directory else "cert attach", order.host, details.issuer)
+    action = "cert order" if directory else "cert attach"
+    entry = AuditEntry(time.time(), by, action, order.host, details.issuer)
     await _store(client, certificate, content, Order(order.host), version, entry)
     return certificate
 

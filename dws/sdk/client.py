@@ -162,6 +162,7 @@ class Client(ClientState):
     certificates = _blocking(CertificateCalls.certificates)
     attach_certificate = _blocking(CertificateCalls.attach_certificate)
     remove_certificate = _blocking(CertificateCalls.remove_certificate)
+    renew_certificate = _blocking(CertificateCalls.renew_certificate)
     retry_certificate = _blocking(CertificateCalls.retry_certificate)
     audit_log = _blocking(ConfigCalls.audit_log)
     sites = _blocking(SiteCalls.sites)

@@ -85,9 +85,8 @@ def _with_certificate(host: str, certificate: HostCertificate, order: Order, now
             reason = "dws does not renew a certificate that was attached"
             remedy = f"replace it with `dws cert attach`, or remove it: dws cert rm '{certificate.host}'"
             return CertificateInfo(host, state, certificate, "attached", reason, remedy)
-    elif order.error:
-        # Before the renewal is due, an order is the attempt to move to another authority.
-        return _failed(order, state if now >= certificate.renew_at else CertificateState.VALID, certificate)
+    elif order.error and now >= certificate.renew_at:
+        return _failed(order, state, certificate)
     elif now >= (certificate.renew_at + certificate.not_after) / 2:
         remedy = f"start a gateway with --acme, or if the name is no longer used: dws cert rm {host}"
         return CertificateInfo(host, state, certificate, "notRenewed", "no gateway has renewed it", remedy)

@@ -134,6 +134,8 @@ class HostCertificate(Struct, frozen=True, omit_defaults=True):
         sealed_for: The public key of the key file that can decrypt the private key.
         directory: The ACME directory that it came from, or "" if an operator attached it.
         for_domain: True if it is used only while `host` is one of the cluster's domains.
+        lacks_chain: True if it came without its issuer's certificate, which most clients need.
+        renewal_requested_at: When an operator asked for an early renewal, or 0.
     """
 
     host: str
@@ -143,17 +145,15 @@ class HostCertificate(Struct, frozen=True, omit_defaults=True):
     sealed_for: str = ""
     directory: str = ""
     for_domain: bool = False
-    created_at: float = 0.0
+    lacks_chain: bool = False
+    renewal_requested_at: float = 0.0
     removed_at: float = 0.0
 
     @property
-    def lifetime_s(self) -> float:
-        return self.not_after - self.not_before
-
-    @property
     def renew_at(self) -> float:
-        """The time at which a third of the certificate's lifetime is left."""
-        return self.not_after - self.lifetime_s / 3
+        """The time at which a third of the certificate's lifetime is left, unless an operator asked earlier."""
+        due_at = self.not_after - (self.not_after - self.not_before) / 3
+        return min(due_at, self.renewal_requested_at or due_at)
 
 
 class SealedPair(Struct, frozen=True):

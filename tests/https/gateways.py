@@ -12,14 +12,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from click.testing import CliRunner, Result
-from msgspec.structs import replace
 
 from dws.cli.program import program
 from dws.roles import ADMIN
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.sdk.client import Client
 from dws.tenancy.orders import ORDERS, Order, order_of
-from dws.tenancy.records import CERTIFICATES, extra_of, setting_of
 from patterns.address import Address
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.test_keys import new_keys
@@ -139,13 +137,6 @@ class Site:
         with self.cluster.client() as client:  # other threads call this too
             [stat] = client.stat([ORDERS + host])
         return order_of(host, stat.record if stat else None)
-
-    def make_due(self, host: str) -> None:
-        """Move the recorded start of a certificate back, so that less than a third of it seems to be left."""
-        page = CERTIFICATES + host
-        certificate = setting_of(self.client.stat([page])[0].record)
-        aged = replace(certificate, not_before=certificate.not_before - 2.1 * certificate.lifetime_s)
-        self.client.put({page: self.client.get(page)}, extras={page: extra_of(aged)})
 
     def _stop_gateways(self) -> None:
         for node in self.gateways.values():

@@ -97,7 +97,7 @@ def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(pebble: Pebble
             # Once in a hundred orders, pebble reuses an authorization and asks for no challenge.
             while not killed:
                 pebble.requests.clear()
-                site.make_due(SHOP)
+                assert site.dws("cert", "renew", "--all").exit_code == 0
                 serial = secure_visit(front, SHOP, pebble.root, unlike=serial).serial
             # Only an order whose URL never reached the cluster is placed again.
             assert (pebble.count(NEW_ORDER), pebble.count(FINALIZE)) == (1 + (step == NEW_ORDER), 1), step

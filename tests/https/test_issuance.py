@@ -20,12 +20,13 @@ from dws.https.issuance import (
     Save,
     Stage,
     Step,
+    needs_order,
 )
 from dws.tenancy.orders import Order
 from dws.tenancy.records import HostCertificate
 
 HOST, DAY_S = "shop.example.org", 86_400
-GATEWAY = Applicant("gateway", "https://ca", "account", started_at=100.0)
+GATEWAY = Applicant("gateway", "account", started_at=100.0)
 CLAIMED = Order(HOST, "account", True, "gateway", CLAIM_S, sealed_key=b"new")
 PLACED = replace(CLAIMED, url="url", challenge="token.print")
 ISSUED = HostCertificate(HOST, 0.0, 900.0, directory="https://ca")
@@ -45,14 +46,14 @@ def started(order: Order, current: HostCertificate | None = None) -> tuple[Issua
         (HOST, ISSUED, 599, False),
         (HOST, ISSUED, 600, True),
         (HOST, replace(ISSUED, directory=""), 1000, False),
-        (HOST, replace(ISSUED, directory="https://staging", created_at=99), 200, True),
-        (HOST, replace(ISSUED, directory="https://staging", created_at=101), 200, False),
+        (HOST, replace(ISSUED, directory="https://other"), 200, False),
+        (HOST, replace(ISSUED, renewal_requested_at=200), 200, True),
     ],
 )
 def test_when_a_name_needs_an_order(
     host: str, certificate: HostCertificate | None, now: float, expected: bool
 ) -> None:
-    assert GATEWAY.needs_order(host, certificate, now) == expected
+    assert needs_order(host, certificate, now) == expected
 
 
 @pytest.mark.parametrize(
@@ -172,7 +173,7 @@ class World:
     def _act(self, worker: Worker) -> None:
         if worker.attempt is None:
             applicant, now = worker.applicant, self.now
-            if applicant.needs_order(HOST, self.certificate, now) and applicant.may_claim(self.order, now):
+            if needs_order(HOST, self.certificate, now) and applicant.may_claim(self.order, now):
                 worker.attempt = Issuance(applicant, self.order, self.certificate, self.rng)
                 worker.version, worker.asked_at = self.version, now
                 worker.effects = worker.attempt.start(self.rng.randbytes(8), True, now)

@@ -36,7 +36,7 @@ def infos(settings: list[Setting], order: Order | None = None, day: float = 0) -
         (None, FAILED, 0, "failed", "dns", "notice"),
         (ORDERED, None, 59, "valid", "", None),
         (ORDERED, BEGUN, 61, "valid", "", None),
-        (ORDERED, FAILED, 1, "valid", "dns", "notice"),
+        (replace(ORDERED, renewal_requested_at=1), FAILED, 1, "expiring", "dns", "notice"),
         (ORDERED, FAILED, 61, "expiring", "dns", "notice"),
         (ORDERED, None, 75, "expiring", "notRenewed", "notice"),
         (ORDERED, FAILED, 90, "expired", "dns", "problem"),
