@@ -4,6 +4,7 @@ import shlex
 import sys
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 import click
 
@@ -165,8 +166,18 @@ def _show(supervisor: Supervisor) -> None:
     for node in supervisor.nodes:
         print(f"{node.name:<10} pid {node.pid:<8} {node.endpoint}")
     if supervisor.url:
-        print(f"site       {supervisor.url}/")
-        dashboard = supervisor.options.node_settings.get("dashboard")
-        print(f"dashboard  {f'http://{dashboard}' if dashboard else supervisor.url}/_dws/")
+        _show_urls(supervisor)
     keys = f" --keys {shlex.quote(str(supervisor.keys))}" if supervisor.keys else ""
     print(f"up: try `dws -b {supervisor.endpoint}{keys} status`; Ctrl-C stops it", flush=True)
+
+
+def _show_urls(supervisor: Supervisor) -> None:
+    url, settings = supervisor.url, supervisor.options.node_settings
+    if supervisor.options.has_only_cluster_certificates:
+        # The gateway's address has no certificate.
+        public_urls = cast(tuple[str, ...], settings["public_urls"])
+        url = next((it for it in public_urls if it.startswith("https://")), "")
+    print(f"site       {url}/" if url else "site       on each name that you add with `dws domain add`")
+    if settings["dashboard"]:
+        url = f"http://{settings['dashboard']}"
+    print(f"dashboard  {url}/_dws/" if url else "dashboard  add --dashboard 127.0.0.1:8080 to see it")

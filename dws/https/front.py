@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from dws.addresses import host_name
 from dws.auth.keyring import Keyring
-from dws.errors import DwsError
+from dws.errors import DwsError, Refused
 from dws.httpd.access_log import AccessLog
 from dws.httpd.certificates import Certificate
 from dws.httpd.exchange import Exchange
@@ -50,7 +50,10 @@ def redirect_listeners(settings: HttpsSettings, bind: str, stack: ExitStack) -> 
     """Open the redirect port, if there is one, until `stack` closes. Return it by its label."""
     if settings.redirect_port == NO_PORT:
         return {}
-    listener = stack.enter_context(listen(bind, settings.redirect_port))
+    try:
+        listener = stack.enter_context(listen(bind, settings.redirect_port))
+    except Refused as error:
+        raise Refused(f"{error} with --redirect-port") from None
     _log.info("redirecting HTTP on port %d to HTTPS", listener.getsockname()[1])
     return {REDIRECT_PORT: listener}
 

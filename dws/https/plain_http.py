@@ -1,5 +1,6 @@
 """The requests that a gateway with HTTPS still takes over plain HTTP: ACME challenges, and redirects."""
 
+import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -15,8 +16,11 @@ from dws.tenancy.validation import checked_host, could_be_domain
 from patterns.address import Address
 
 CHALLENGES: Final = "/.well-known/acme-challenge/"
+#: The file of another ACME client's challenge. The pattern admits no path that leads elsewhere.
+_OTHER_CHALLENGE: Final = re.compile(rf"{re.escape(CHALLENGES)}[\w-]+", re.ASCII)
 #: A load balancer has no host name for its health checks, so it could not complete a TLS handshake.
-_HEALTH_CHECKS: Final = ("/_dws/livez", "/_dws/readyz")
+_HEALTH_CHECKS: Final = ("/health", "/_dws/livez", "/_dws/readyz")
+_READS: Final = ("GET", "HEAD")
 _RETRY: Final[Headers] = [*TEXT_HEADERS, ("retry-after", "5")]
 
 
@@ -26,7 +30,7 @@ async def answer_challenge(request: Exchange, client: AsyncClient) -> bool:
     Return False for any other request, so that a site can still hold the files of another ACME client.
     Raises DwsError.
     """
-    if request.method not in ("GET", "HEAD") or not request.path.startswith(CHALLENGES):
+    if request.method not in _READS or not request.path.startswith(CHALLENGES):
         return False
     try:
         host = checked_host(host_of(request.known))
@@ -45,7 +49,8 @@ class RedirectApplication:
     Args:
         client: Returns the gateway's client for the cluster.
         has_certificate: Returns True if the gateway can complete a TLS handshake for a host name.
-        main: The handler of the gateway's HTTPS port, which answers the health checks.
+        main: The handler of the gateway's HTTPS port, which answers health checks and serves the
+            challenge files of other ACME clients.
     """
 
     def __init__(
@@ -66,12 +71,13 @@ class RedirectApplication:
         except DwsError:
             request.response_str(503, _RETRY, "the cluster's balancer is not responding\n")
             return
-        if request.path in _HEALTH_CHECKS and not could_be_domain(host):
+        is_health_check = request.path in _HEALTH_CHECKS and not could_be_domain(host)
+        if request.method in _READS and (is_health_check or _OTHER_CHALLENGE.fullmatch(request.path)):
             await self._main(request, request)
         elif not (host and self._has_certificate(host)):
             # A redirect would end in a TLS error, which explains nothing.
-            request.response_str(503, _RETRY, "this host name has no certificate yet; see `dws cert ls`\n")
+            request.response_str(503, _RETRY, "this host name has no certificate; see `dws cert ls`\n")
         else:
             origin = origin_of("https", str(Address(host, self._https_port)))
-            status = 301 if request.method in ("GET", "HEAD") else 308
+            status = 301 if request.method in _READS else 308
             request.response_empty(status, [("location", origin + request.path_and_query)])

@@ -287,7 +287,7 @@ class Supervisor:
         return node.endpoint
 
     def _start_webservers(self) -> None:
-        http = ["--http-port", "0"] if self.url else []
+        http = ["--http-port", "0"] if self.options.has_http_endpoints else []
         for number in range(1, self.options.webservers + 1):
             name = f"web-{number}"
             arguments = [
@@ -385,7 +385,7 @@ class Supervisor:
         return ", ".join(f"{name} ({state})" for name, state in found.items() if state not in _UP)
 
     def _state(self, server: ServerStatus) -> str:
-        if server.state in _UP and self.url and not server.http_endpoint:
+        if server.state in _UP and self.options.has_http_endpoints and not server.http_endpoint:
             return "no HTTP endpoint yet"
         return server.state
 

@@ -62,7 +62,7 @@ def test_three_gateways_share_one_order(pebble: Pebble, site: Site) -> None:
     moved = visit(("127.0.0.2", pebble.http_port), SHOP, "/a%20b?c=d")
     assert (moved.status, moved.headers["location"]) == (301, f"https://{SHOP}:{gateways[1][1]}/a%20b?c=d")
     assert visit(("127.0.0.1", pebble.http_port), SHOP, "/form", method="POST").status == 308
-    assert visit(("127.0.0.1", pebble.http_port), "127.0.0.1", "/_dws/readyz").status == 200
+    assert visit(("127.0.0.1", pebble.http_port), "127.0.0.1", "/health").status == 200
     assert re.search(rf"{SHOP} +serves /shop/ +valid", site.dws("domain", "ls", role=READ).stdout)
     stored = [it.name for prefix in (CONFIG_PREFIX, ACME_PREFIX) for it in site.client.list(prefix)]
     saved = (site.directory / "gateway-1" / "certificates.json").read_bytes()
@@ -218,6 +218,7 @@ def test_chromium_opens_two_domains_of_a_local_cluster(pebble: Pebble, tmp_path:
 
     with Supervisor(options) as cluster, cluster.client() as client, pytest.MonkeyPatch.context() as patch:
         gateway, s3 = (("127.0.0.1", Address.parse(it).port) for it in (cluster.url, cluster.s3_url))
+        assert not any(server.http_endpoint for server in client.status().servers)
         client.put(PAGES)
         for host, prefix in ((SHOP, "/shop"), (BLOG, "/blog")):
             client.add_domain(host, to=prefix)

@@ -147,9 +147,9 @@ def test_every_plain_port_answers_a_challenge_and_leaves_other_tokens_to_the_sit
 
     for address in (front.http, front.dashboard):
         assert visit(address, host.upper(), f"{path}token").body == b"token.print"
-    assert visit(front.dashboard, host, f"{path}own").body == b"from another ACME client"
-    assert visit(front.http, host, f"{path}own").headers["location"] == f"https://{host}{path}own"
-    assert visit(front.http, OWN, f"{path}token").status == 301
+        assert visit(address, host, f"{path}own").body == b"from another ACME client"
+    assert visit(front.http, host, f"{path}../../").headers["location"] == f"https://{host}{path}../../"
+    assert visit(front.http, OWN, f"{path}token").status == 404
 
 
 @pytest.mark.parametrize("path", ["/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/why/shop/index.html"])
