@@ -105,7 +105,8 @@ class TlsPair:
     def _unusable(self, error: OSError) -> ConfigError:
         chain, key = self._chain_source, self._key_source
         if isinstance(error, ssl.SSLError) and error.reason in _KEY_MISMATCH:
-            return ConfigError(f"{key} does not match the certificate in {chain}")
+            hint = "; the host's own certificate must come first in that file" if self._count > 1 else ""
+            return ConfigError(f"{key} does not match the certificate in {chain}{hint}")
         return ConfigError(f"{chain} and {key} cannot be used for HTTPS: {error}")
 
 
@@ -136,7 +137,9 @@ def _pem_blocks(text: str, kind: str, source: str) -> str:
     pattern = rf"-----BEGIN [A-Z0-9 ]*{kind}-----(?:(?!-----)[\s -~])*-----END [A-Z0-9 ]*{kind}-----"
     blocks = re.findall(pattern, text, re.ASCII)
     if not blocks:
-        raise ConfigError(f"{source} contains no PEM {kind.lower()}, which HTTPS needs")
+        is_pem = "-----BEGIN" in text
+        hint = "check which file is which" if is_pem else "convert a DER or PKCS #12 file with openssl"
+        raise ConfigError(f"{source} contains no PEM {kind.lower()}, which HTTPS needs; {hint}")
     if kind == "CERTIFICATE" and len(blocks) < len(re.findall(rf"BEGIN [A-Z0-9 ]*{kind}-", text)):
         raise ConfigError(f"{source} cannot be used for HTTPS: one of its certificates is incomplete")
     return "".join(f"{line.strip()}\n" for block in blocks for line in block.splitlines() if line.strip())

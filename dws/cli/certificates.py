@@ -68,6 +68,11 @@ def attach(session: Session, /, host: str, chain: Path, private_key: Path | None
         attached = client.attach_certificate(host, chain, private_key or chain)
     until = output.time_text(attached.not_after)
     output.say(f"attached the certificate for {attached.host}, valid until {until} UTC")
+    if attached.lacks_chain:
+        output.warn(
+            f"{output.printable(str(chain))} has no intermediate certificates, so clients may reject it; attach"
+            " the full chain, such as certbot's fullchain.pem"
+        )
 
 
 @cert.command(epilog="\b\nExamples:\n  dws cert rm shop.example.org\n")

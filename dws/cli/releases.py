@@ -38,7 +38,7 @@ Examples:
   dws deploy site --to /blog --preview-name feature/x -m "New menu"
   dws deploy site --to /shop --domain shop.example.org
   dws deploy site --to / --keep 3 --grace 12h
-  dws deploy site --to /blog --gateway https://www.example.org
+  dws deploy site --to /blog --gateway https://dws.example.org
 """
 )
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))

@@ -303,5 +303,5 @@ def _description(entry: BackupEntry) -> str:
         case Domain(host):
             return f"record of the domain {host!r}"
         case HostCertificate(host):
-            return f"certificate for {host!r}"
+            return f"record of the certificate for {host!r}"
     return output.printable(entry.name)

@@ -65,6 +65,9 @@ class GatewayLink:
             advice = f"{error.verify_message}; set SSL_CERT_FILE to trust your own certificate authority"
             raise ConfigError(f"cannot verify the certificate of {self._url}: {advice}") from None
         except (OSError, HTTPException) as error:
+            if isinstance(error, ssl.SSLError) and error.reason == "TLSV1_UNRECOGNIZED_NAME":
+                advice = "use the name in the gateway's --public-url, and see `dws cert ls`"
+                raise ConfigError(f"{self._url} has no certificate for that name; {advice}") from None
             raise GatewayUnreachable(f"no answer from {self._url}: {error!r}") from None
         if response.status != 200:
             raise self._error(response.status, response.getheader(ERROR_FIELD, ""), data)
@@ -87,4 +90,8 @@ class GatewayLink:
         if status in (502, 503, 504):
             return GatewayUnreachable(f"{self._url} returned HTTP {status}")
         advice = f"check that it is a dws gateway and that any proxy forwards {DEPLOY}/ without a size limit"
+        if status == 308 and self._url.startswith("http:"):
+            advice = "use the gateway's https:// URL"
+        elif status == 405:
+            advice = f"a site's domain is read-only, so use the gateway's own name. Otherwise {advice}"
         return DwsError(f"{self._url} returned HTTP {status}; {advice}")

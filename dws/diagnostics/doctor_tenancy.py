@@ -23,7 +23,7 @@ _DAY_S: Final = 86_400
 _NAMES_MAX: Final = 20
 #: What each state of a certificate means, and the remedy if nothing more specific is known.
 _CERTIFICATE_TEXTS: Final = {
-    CertificateState.NONE: ("has no certificate", "start a gateway with --acme, or use `dws cert attach`"),
+    CertificateState.NONE: ("has no certificate", "start a gateway with --acme; if one runs, read its log"),
     CertificateState.PENDING: ("its certificate is being ordered", "wait, and check with `dws cert ls`"),
     CertificateState.FAILED: ("has no certificate", ""),
     CertificateState.EXPIRING: ("its certificate is overdue for renewal", ""),

@@ -82,7 +82,8 @@ class Authority:
             text = f"cannot reach the authority at {self._directory}: {_root_cause(error)}"
             raise OrderFailed("unreachable", text, is_temporary=True) from None
         except (errors.Error, JoseError, ValueError, KeyError, TypeError, IndexError) as error:
-            text = f"unexpected response from {self._directory} (HTTP status {self._status}): {error!r}"
+            detail = f"HTTP status {self._status}" if self._status >= 400 else repr(error)
+            text = f"unexpected response from {self._directory}: {detail}"
             raise OrderFailed("badResponse", text, self._is_outage(), self._retry_after_s) from None
 
     def _log_in(self) -> ClientV2:

@@ -100,7 +100,9 @@ def _without_certificate(order: Order, unusable: HostCertificate | None) -> Cert
         return CertificateInfo(order.host, CertificateState.PENDING)
     if unusable is not None:
         reason = "its private key was stored under another key file"
-        remedy = "give the nodes that key file, attach the certificate again, or start a gateway with --acme"
+        remedy = "give the nodes that key file, or else attach the certificate again or remove it"
+        if unusable.directory:
+            remedy = "give the nodes that key file, or let a gateway with --acme order a new certificate"
         return CertificateInfo(order.host, CertificateState.FAILED, None, "otherKeyFile", reason, remedy)
     if order.host.startswith("*."):
         reason = "a wildcard certificate cannot be ordered by HTTP-01"
@@ -113,6 +115,10 @@ def _failed(order: Order, state: CertificateState, certificate: HostCertificate 
     remedy = "correct the cause"
     if order.error_kind in _NOT_REACHED:
         remedy = f"point all A and AAAA records of {order.host} at gateways, and open port 80 to the internet"
-    remedy += f"; then wait for the next attempt, or run: dws cert retry {order.host}"
+    elif order.error_kind in ("unreachable", "badResponse"):
+        remedy = "check the gateway's internet access, --acme-directory and --acme-ca"
+    remedy += f"; then wait for the next attempt, or run `dws cert retry {order.host}`"
+    if not order.for_domain:
+        remedy += f". If no gateway has this name any more, run `dws cert rm {order.host}`"
     retry_at = max(order.retry_at, order.blocked_until)
     return CertificateInfo(order.host, state, certificate, order.error_kind, order.error, remedy, retry_at)

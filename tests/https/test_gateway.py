@@ -104,6 +104,29 @@ def test_an_unusable_certificate_is_refused(
     assert message in result.stderr
 
 
+def test_a_wrong_order_of_files_or_certificates_is_named(front: Front, tmp_path: Path) -> None:
+    chain, key = self_signed(tmp_path / "own", "a.b.test")
+    other, _ = self_signed(tmp_path / "other", "ca.test")
+    (tmp_path / "reversed.pem").write_text(other.read_text() + chain.read_text())
+    assert (
+        "must come first"
+        in front.site.dws("cert", "attach", "a.b.test", tmp_path / "reversed.pem", key).stderr
+    )
+    assert "which file is which" in front.site.dws("cert", "attach", "a.b.test", key, chain).stderr
+
+
+def test_an_attached_certificate_cannot_be_renewed(front: Front) -> None:
+    host, _ = front.domain()
+    assert "was attached" in front.site.dws("cert", "renew", host).stderr
+    assert "renewal of 0 certificates" in front.site.dws("cert", "renew", "--all").stderr
+
+
+def test_a_deploy_to_the_redirect_port_names_the_remedy(front: Front, tmp_path: Path) -> None:
+    (tmp_path / "index.html").write_text("hello")
+    result = front.site.dws("deploy", tmp_path, "--to", "/www", "--gateway", f"http://127.0.0.1:{front.http[1]}")
+    assert "use the gateway's https:// URL" in result.stderr
+
+
 def test_a_write_key_can_neither_attach_a_certificate_nor_plant_a_challenge(front: Front) -> None:
     chain, key = self_signed(front.site.directory / "planted", "planted.test")
     assert front.site.dws("cert", "attach", "planted.test", chain, key, role=WRITE).exit_code == 6
