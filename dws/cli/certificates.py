@@ -70,8 +70,8 @@ def attach(session: Session, /, host: str, chain: Path, private_key: Path | None
     output.say(f"attached the certificate for {attached.host}, valid until {until} UTC")
     if attached.lacks_chain:
         output.warn(
-            f"{output.printable(str(chain))} has no intermediate certificates, so clients may reject it; attach"
-            " the full chain, such as certbot's fullchain.pem"
+            f"{output.printable(str(chain))} has no intermediate certificates, so clients may reject it;"
+            " attach the full chain, such as certbot's fullchain.pem"
         )
 
 
@@ -97,7 +97,7 @@ def rm(session: Session, /, host: str) -> None:
 def renew(session: Session, /, hosts: tuple[str, ...], wants_all: bool) -> None:
     """Replace ordered certificates before they are due, for example after a change of authority.
 
-    The current certificates are served until the new ones arrive. Authorities limit how often you can do this.
+    The current certificates are served until the new ones arrive. Mind the authority's rate limits.
     """
     if bool(hosts) == wants_all:
         raise click.UsageError("pass either host names or --all")

@@ -75,14 +75,14 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
 
     @property
     def has_only_cluster_certificates(self) -> bool:
-        """True if the gateways serve HTTPS without a certificate file, so only for the names that have one."""
+        """True if the gateways serve HTTPS with the cluster's certificates and no certificate file."""
         settings = self.node_settings
         has_file = settings.get("tls_cert", self.tls_cert)
         return bool(settings.get("acme") or settings.get("is_https")) and not has_file
 
     @property
     def has_http_endpoints(self) -> bool:
-        """True if the web servers serve HTTP too. They must not offer the pages of an HTTPS site in the clear."""
+        """True if the web servers serve HTTP too. They must not offer an HTTPS site unencrypted."""
         return self.http_port is not None and not self.has_only_cluster_certificates
 
 

@@ -151,7 +151,7 @@ class HostCertificate(Struct, frozen=True, omit_defaults=True):
 
     @property
     def renew_at(self) -> float:
-        """The time at which a third of the certificate's lifetime is left, unless an operator asked earlier."""
+        """The time at which a third of the lifetime is left, unless an operator asked for it earlier."""
         due_at = self.not_after - (self.not_after - self.not_before) / 3
         return min(due_at, self.renewal_requested_at or due_at)
 

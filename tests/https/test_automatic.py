@@ -6,14 +6,19 @@ import shutil
 import ssl
 import subprocess
 import time
+from itertools import pairwise
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from dws.auth.keys import ClusterKeys
+from dws.auth.sealing import unseal
 from dws.names import ACME_PREFIX, CONFIG_PREFIX
 from dws.roles import READ
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
+from dws.tenancy.records import CERTIFICATES, SealedPair
 from patterns.address import Address
 from tests import chromium
 from tests.http.monitoring.test_alert_rules import RULES, for_promtool
@@ -76,6 +81,21 @@ def test_three_gateways_share_one_order(pebble: Pebble, site: Site) -> None:
     assert pebble.count(NEW_ORDER) == 1
 
 
+def test_attaching_a_certificate_without_its_chain_gives_a_warning(
+    pebble: Pebble, site: Site, tmp_path: Path
+) -> None:
+    address = site.gateway(1, *pebble.flags, "--redirect-port", pebble.http_port)
+    site.client.add_domain(SHOP, to="/shop")
+    secure_visit(address, SHOP, pebble.root)
+    pair = msgspec.json.decode(site.client.get(CERTIFICATES + SHOP), type=SealedPair)
+    key = unseal(pair.sealed_key, ClusterKeys.load(site.keys).identity)
+    leaf = "".join(pair.chain.partition("-----END CERTIFICATE-----\n")[:2])
+    for chain, warns in ((pair.chain, False), (leaf, True)):
+        (tmp_path / "own.pem").write_text(chain + key)
+        result = site.dws("cert", "attach", SHOP, tmp_path / "own.pem")
+        assert (result.exit_code, "no intermediate certificates" in result.stderr) == (0, warns)
+
+
 def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(pebble: Pebble, site: Site) -> None:
     # The first gateway orders nothing. It answers the challenges of the others, and serves the visitors.
     front = site.gateway(1, "--https", "--redirect-port", pebble.http_port)
@@ -132,7 +152,7 @@ def test_an_outage_of_the_authority_raises_an_alert_while_the_certificate_works(
 
     assert {outcome for at, outcome in visits if at < old.not_after} == {200}
     assert attempts[0] >= old.renew_at
-    assert len(attempts) <= 10
+    assert all(later - earlier >= 1.9 for earlier, later in pairwise(attempts)), "no backoff"
     if shutil.which("promtool"):
         alert = "DwsHostCertificate" + ("Expiring" if "expiring" in series else "Expired")
         cases = {"rule_files": [str(RULES)], "tests": [for_promtool({series: 1}, {alert: 1})]}
