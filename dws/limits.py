@@ -120,6 +120,9 @@ SPANS_LEVEL: Final = 2
 #: The lowest feature level that stores buckets, access keys and domains, and the most of them in a cluster.
 CONFIG_LEVEL: Final = 3
 CONFIG_MAX_PAGES: Final = 30_000
+#: How long before its expiry an operator's own certificate causes warnings. certbot renews 30 days before
+#: expiry, so by this time the renewal has been failing for over a week.
+CERTIFICATE_WARNING_S: Final = 21 * 86_400
 
 #: The default and the minimum memory budget for the cache of one HTTP or S3 process. Below the minimum, a
 #: large `_headers` file or a download's read-ahead would not fit.

@@ -74,7 +74,7 @@ class TlsPair:
         return context
 
     def check(self, now: float) -> CertificateDetails:
-        """Verify that browsers can use the pair at the Unix time `now`, except that it may have expired."""
+        """Return the details, or raise if the certificate is not yet valid. An expired one is accepted."""
         details = self.details()
         if details.not_before > now:
             raise ConfigError(f"{self._chain_source}: certificate is not yet valid")

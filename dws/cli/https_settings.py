@@ -7,6 +7,7 @@ from dws.cli.node_settings import Values
 from dws.errors import ConfigError
 from dws.https.settings import HTTP_PORT, HTTPS_PORT, NO_PORT, HttpsSettings
 from dws.runtime.optional_dependencies import has_acme, has_tokens, how_to_install
+from dws.settings.declarations import uses_cluster_certificates
 
 _GATEWAY_PORT: Final = 8080
 
@@ -14,7 +15,7 @@ _GATEWAY_PORT: Final = 8080
 def https_settings(role: str, values: Values, *, has_keys: bool) -> HttpsSettings:
     """Return the HTTPS settings of a gateway, an S3 gateway or a whole cluster. Raises ConfigError."""
     acme, directory, roots = values["acme"], values["acme_directory"], values["acme_ca"]
-    uses_cluster = _uses_cluster_certificates(values)
+    uses_cluster = uses_cluster_certificates(values)
     is_https = uses_cluster or bool(values["tls_cert"])
     if not acme and (directory or roots):
         raise ConfigError("--acme-directory and --acme-ca require --acme EMAIL")
@@ -40,17 +41,13 @@ def https_settings(role: str, values: Values, *, has_keys: bool) -> HttpsSetting
 
 def gateway_port(given: int | None, values: Values, https: HttpsSettings) -> int:
     """Return the HTTP gateway's main port: `given`, or else the default. Raises ConfigError."""
-    default = HTTPS_PORT if _uses_cluster_certificates(values) else _GATEWAY_PORT
+    default = HTTPS_PORT if uses_cluster_certificates(values) else _GATEWAY_PORT
     port = default if given is None else given
     if port and port == https.redirect_port:
         raise ConfigError(
             f"port {port} cannot serve both HTTPS and the redirects to it; use {HTTPS_PORT} for HTTPS"
         )
     return port
-
-
-def _uses_cluster_certificates(values: Values) -> bool:
-    return bool(values["acme"] or values["is_https"])
 
 
 def _check_roots(path: Path) -> None:

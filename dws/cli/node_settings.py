@@ -10,7 +10,14 @@ from dws.cli.session import Session, setting_options
 from dws.config import PROXY
 from dws.errors import ConfigError
 from dws.runtime.processes import AccessLogSettings
-from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, Setting, config_setting, declared_for
+from dws.settings.declarations import (
+    CLUSTER,
+    CONFIG_FLAGS,
+    Setting,
+    config_setting,
+    declared_for,
+    uses_cluster_certificates,
+)
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
 _Struct = TypeVar("_Struct", bound=Struct)
@@ -43,7 +50,7 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
         values[setting.field] = session.settings.of(table).get(setting.key, session.flags.get(setting.key))
     flags = {field: session.flags.get(f"config.{field}") for field in CONFIG_FLAGS}
     values["config"] = session.settings.config(flags, pairs)
-    if "mode" in values and (values["acme"] or values["is_https"]) and not values["tls_cert"]:
+    if "mode" in values and uses_cluster_certificates(values) and not values["tls_cert"]:
         # Web servers do not use the cluster's certificates, so a redirect would lead to plain HTTP.
         settings = session.settings.of("gateway")
         is_chosen = (

@@ -12,7 +12,7 @@ from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor_balancers import FOREIGN_SERVERS, balancer_findings
 from dws.diagnostics.doctor_keys import COPY_KEYS, key_findings, may_be_locked_out
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice, problem
-from dws.limits import BATCH_MAX_BYTES
+from dws.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S
 from dws.messages import (
     ALIVE,
     CONTESTED,
@@ -50,9 +50,6 @@ FILES_SHARE: Final = 0.8
 CLOCK_S: Final = 5.0
 #: A larger clock skew is a problem on a node whose clock expires pages (the leader), or keys and tokens.
 CLOCK_PROBLEM_S: Final = 300.0
-#: A certificate that expires within this many days gets a notice. Renewal usually happens 30 days before
-#: expiry, so it has probably failed.
-CERTIFICATE_DAYS: Final = 21
 _DAY_S: Final = 86_400
 
 _KEYS_FIRST: Final = "the balancer is refusing keys, which may be the cause: solve that problem first"
@@ -468,7 +465,7 @@ def _certificate(name: str, probe: ServerProbe) -> Iterator[Finding]:
     step = "renew its --tls-cert and --tls-key files; it reloads them without a restart"
     if probe.certificate_error:
         yield problem("certificate", name, f"its TLS certificate is invalid: {probe.certificate_error}", step)
-    elif probe.certificate_s is not None and probe.certificate_s < CERTIFICATE_DAYS * _DAY_S:
+    elif probe.certificate_s is not None and probe.certificate_s < CERTIFICATE_WARNING_S:
         days = probe.certificate_s / _DAY_S
         left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} h"
         text = f"its TLS certificate expires in {left}, after which browsers will reject it"

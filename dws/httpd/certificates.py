@@ -11,12 +11,12 @@ from msgspec import Struct
 
 from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError
+from dws.limits import CERTIFICATE_WARNING_S
 from patterns.address import Address
 
 _Stamp = tuple[tuple[int, int, int], ...]
 
-#: certbot renews 30 days before expiry, so by this time renewal has been failing for over a week.
-_WARN_BEFORE: Final = timedelta(days=21)
+_WARN_BEFORE: Final = timedelta(seconds=CERTIFICATE_WARNING_S)
 
 
 class Certificate(Struct, frozen=True):

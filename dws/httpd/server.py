@@ -26,7 +26,7 @@ from dws.httpd.connection import Connection
 from dws.httpd.service import HttpService
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from patterns.address import Address, plain_host
-from patterns.zeromq.resolver import addresses_of
+from patterns.zeromq.resolver import bind_address
 
 _log = logging.getLogger("dws.http.server")
 
@@ -124,7 +124,7 @@ def listen(host: str, port: int, previous_port: int = 0) -> socket.socket:
 
 def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
     try:
-        address = addresses_of(plain_host(host) or "0.0.0.0")[0]
+        address = bind_address(host)
         if address == "::" and not socket.has_dualstack_ipv6():
             address = "0.0.0.0"
         listener = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)

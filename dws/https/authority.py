@@ -66,14 +66,14 @@ class Authority:
         self._status, self._retry_after_s = 0, 0.0
         try:
             client = self._client = self._client or self._log_in()
-            request = crypto_util.make_csr(key.encode(), [host])
             if step is Step.PLACE:
-                url = client.new_order(request).uri
+                url = client.new_order(_signing_request(host, key)).uri
             elif step is Step.VALIDATE:
                 challenge = _http_challenge(self._authorization(self._order(url)))
                 if challenge.status == messages.STATUS_PENDING:
                     client.answer_challenge(challenge, challenge.chall.response(self._key))
             elif step is Step.FINALIZE:
+                request = _signing_request(host, key)
                 client.begin_finalization(messages.OrderResource(body=self._order(url), csr_pem=request))
             return self._progress(url, has_asked=step is Step.VALIDATE)
         except messages.Error as error:
@@ -153,6 +153,10 @@ def retry_after_s(header: str, now: float) -> float:
         return float(header) if is_seconds else max(0.0, parsedate_to_datetime(header).timestamp() - now)
     except (ValueError, OverflowError):
         return 0.0
+
+
+def _signing_request(host: str, key: str) -> bytes:
+    return crypto_util.make_csr(key.encode(), [host])
 
 
 def _http_challenge(authorization: messages.Authorization) -> messages.ChallengeBody:

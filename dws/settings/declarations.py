@@ -164,6 +164,11 @@ def declared_for(role: str) -> list[Setting]:
     return [setting for setting in DECLARATIONS if role in setting.roles]
 
 
+def uses_cluster_certificates(values: Mapping[str, object]) -> bool:
+    """Return True if these settings, by field name, ask for HTTPS with the certificates in the cluster."""
+    return bool(values.get("acme") or values.get("is_https"))
+
+
 def as_text(value: object) -> str:
     """Return a parsed value, or a value from TOML or click, as text that its parser accepts."""
     if isinstance(value, dict):

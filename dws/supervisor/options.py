@@ -13,9 +13,9 @@ from dws.config import REDIRECT, Config
 from dws.errors import ConfigError, DwsError
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.runtime.processes import AccessLogSettings
-from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for
-from patterns.address import bracketed, is_ipv6, plain_host
-from patterns.zeromq.resolver import addresses_of
+from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for, uses_cluster_certificates
+from patterns.address import bracketed, is_ipv6
+from patterns.zeromq.resolver import bind_address
 
 #: The balancer uses consecutive ports for clients, web servers and heartbeats.
 BALANCER_PORTS: Final = 3
@@ -77,8 +77,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     def has_only_cluster_certificates(self) -> bool:
         """True if the gateways serve HTTPS with the cluster's certificates and no certificate file."""
         settings = self.node_settings
-        has_file = settings.get("tls_cert", self.tls_cert)
-        return bool(settings.get("acme") or settings.get("is_https")) and not has_file
+        return uses_cluster_certificates(settings) and not settings.get("tls_cert", self.tls_cert)
 
     @property
     def has_http_endpoints(self) -> bool:
@@ -202,7 +201,7 @@ def fault_of_port(host: str, port: int) -> str:
 def address(host: str) -> str:
     """Resolve `host` to an IP address. ZeroMQ resolves names when it connects, but not when it binds."""
     try:
-        return addresses_of(plain_host(host) or "0.0.0.0")[0]
+        return bind_address(host)
     except OSError as error:
         raise ConfigError(f"host {host}: {error.strerror or error}") from None
 

@@ -6,12 +6,11 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.limits import CERTIFICATE_WARNING_S
 from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.orders import Order
 from dws.tenancy.records import HostCertificate
 
-#: certbot renews 30 days before expiry, so by this time an operator's renewal has been failing for a week.
-EXPIRY_WARNING_S: Final = 21 * 86_400
 #: The ACME error types that mean that the authority did not reach a gateway under the host name.
 _NOT_REACHED: Final = ("dns", "connection", "unauthorized", "incorrectResponse", "tls")
 
@@ -81,7 +80,7 @@ def certificate_infos(
 def _with_certificate(host: str, certificate: HostCertificate, order: Order, now: float) -> CertificateInfo:
     state = CertificateState.EXPIRED if now >= certificate.not_after else CertificateState.EXPIRING
     if not certificate.directory:
-        if now >= max(certificate.renew_at, certificate.not_after - EXPIRY_WARNING_S):
+        if now >= max(certificate.renew_at, certificate.not_after - CERTIFICATE_WARNING_S):
             reason = "dws does not renew a certificate that was attached"
             remedy = f"replace it with `dws cert attach`, or remove it: dws cert rm '{certificate.host}'"
             return CertificateInfo(host, state, certificate, "attached", reason, remedy)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
-from patterns.address import is_ipv6
+from patterns.address import is_ipv6, plain_host
 
 #: How long a caller waits for the first lookup of a name. Later lookups never block.
 _FIRST_WAIT_S: Final = 0.25
@@ -34,6 +34,12 @@ def addresses_of(host: str) -> list[str]:
         raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from None
     addresses = list(dict.fromkeys(str(address[0]) for *_, address in found))
     return [address for address in addresses if not is_ipv6(address)] or addresses
+
+
+def bind_address(host: str) -> str:
+    """Return the IP address on which to listen for `host`, where "" means all IPv4 addresses. This blocks,
+    and raises socket.gaierror if the lookup fails."""
+    return addresses_of(plain_host(host) or "0.0.0.0")[0]
 
 
 def is_ipv6_only(name: str) -> bool | None:

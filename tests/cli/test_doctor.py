@@ -167,7 +167,7 @@ def test_the_rules_of_sites_are_checked_if_they_can_be(silent: str, said: str) -
 def test_https_is_asked_by_https(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, warn_days: int, codes: list[str]
 ) -> None:
-    monkeypatch.setattr(diagnosis, "CERTIFICATE_DAYS", warn_days)
+    monkeypatch.setattr(diagnosis, "CERTIFICATE_WARNING_S", warn_days * 86_400)
     monkeypatch.setattr(command, "_HTTP_TIMEOUT_S", 60.0)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(made(tmp_path) / f"{name}.pem", tmp_path / "one.key")
