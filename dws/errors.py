@@ -32,7 +32,7 @@ class OverBound(DwsError):
 
 
 class NotFound(DwsError):
-    """The page does not exist."""
+    """The page, or the requested version of it, does not exist."""
 
     code = "not-found"
 
@@ -131,6 +131,12 @@ class NotAllowed(Refused):
     code = "not-allowed"
 
 
+class Locked(Refused):
+    """Object Lock protects the version: it has a legal hold, or its retention period has not ended."""
+
+    code = "locked"
+
+
 class Unreachable(DwsError):
     """An endpoint did not respond. The message gives the endpoint and how long the client waited."""
 
@@ -170,7 +176,7 @@ BY_CODE: Final[dict[str, type[DwsError]]] = {
     for kind in (
         BadName, BadRequest, OverBound, NotFound, Unavailable, TryAgain, TooFewServers, Full, Conflict,
         NeverStored, IntegrityError, Stale, NotHeld, WrongCluster, WrongVersion, BehindCatalog, Refused,
-        NotAllowed, Unreachable, TimedOut, OutcomeUnknown, SourceChanged,
+        NotAllowed, Unreachable, TimedOut, OutcomeUnknown, SourceChanged, Locked,
     )
 }  # fmt: skip
 

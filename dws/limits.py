@@ -112,7 +112,7 @@ KEEP_MAX_S: Final = 100 * 365 * 86_400
 TIME_MAX: Final = 253_402_300_799
 
 #: This release's protocol feature level. The first releases had 0. Level 1 added partial chunks in a Stage.
-LEVEL: Final = 3
+LEVEL: Final = 4
 #: The lowest feature level that stores a page's user metadata.
 EXTRA_LEVEL: Final = 2
 #: The lowest feature level that supports Assemble.
@@ -120,6 +120,10 @@ SPANS_LEVEL: Final = 2
 #: The lowest feature level that stores buckets, access keys and domains, and the most of them in a cluster.
 CONFIG_LEVEL: Final = 3
 CONFIG_MAX_PAGES: Final = 30_000
+#: The lowest feature level that supports history, S3 versioning, Object Lock and lifecycle rules.
+HISTORY_LEVEL: Final = 4
+#: The most earlier periods that are remembered for a version that was restored again and again.
+PERIODS_MAX: Final = 16
 #: How long before its expiry an operator's own certificate causes warnings. certbot renews 30 days before
 #: expiry, so by this time the renewal has been failing for over a week.
 CERTIFICATE_WARNING_S: Final = 21 * 86_400

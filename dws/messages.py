@@ -7,6 +7,7 @@ decoding. The envelopes (request ids, heartbeat and job numbers) are defined in 
 The protocol reference's tables are generated from this module. tests/vectors/ has a golden frame per message.
 """
 
+from enum import StrEnum
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -33,6 +34,7 @@ from dws.limits import (
     NAME_MAX_BYTES,
     PAGE_MAX_BYTES,
     PAIRS_MAX,
+    PERIODS_MAX,
     PLACE_MAX,
     PRIVATE_MAX,
     REFUSED_MAX,
@@ -104,10 +106,22 @@ Histogram = Annotated[list[Count], Meta(max_length=len(RESPONSE_BOUNDS_S) + 1)]
 #: Write conditions. ABSENT: the page must not exist. A positive value is the required current version.
 ANY: Final = -1
 ABSENT: Final = 0
+#: Stands for a page's null version, which S3 clients name with the version id `null`.
+NULL_VERSION: Final = -1
+VersionOrNull = Annotated[int, Meta(ge=NULL_VERSION)]
+
+#: The retention modes of Object Lock. An admin can override the first, but not the second.
+GOVERNANCE: Final = "governance"
+COMPLIANCE: Final = "compliance"
+LOCK_MODES: Final = (GOVERNANCE, COMPLIANCE)
 
 
 class _Message(Struct, array_like=True, gc=False):
     """Base class of all messages. They are encoded as msgpack arrays and never form reference cycles."""
+
+
+class _Value(Struct, array_like=True, gc=False, frozen=True):
+    """Base class of the parts of messages that are immutable, so that they can be shared."""
 
 
 class Record(_Message):
@@ -135,6 +149,74 @@ class Record(_Message):
     def extra(self) -> dict[str, str]:
         """The user metadata (key-value pairs) that was stored with the page."""
         return unpack_extra(self.packed_extra)
+
+
+class ObjectLock(_Value, frozen=True):
+    """The Object Lock of one version. `mode` is `governance`, `compliance`, or "" for no retention period."""
+
+    mode: Text = ""
+    retain_until: Time = 0.0
+    legal_hold: bool = False
+
+    def retains(self, at: float, bypass_governance: bool = False) -> bool:
+        """Return True if the retention period protects the version at the Unix time `at`."""
+        is_bypassed = bypass_governance and self.mode == GOVERNANCE
+        return bool(self.mode) and at < self.retain_until and not is_bypassed
+
+    def protects(self, at: float, bypass_governance: bool = False) -> bool:
+        """Return True if the version must not be deleted at the Unix time `at`."""
+        return self.legal_hold or self.retains(at, bypass_governance)
+
+
+class LivePeriod(_Value, frozen=True):
+    """A period during which a version was current. `was_removed` is True if a removal ended it."""
+
+    since: Time
+    until: Time
+    was_removed: bool = False
+
+
+class Revision(_Value, frozen=True):
+    """What the history of a page records about one version or delete marker. Times are the balancer's.
+
+    Attributes:
+        order: The number of the catalog change that last made the version current.
+        since: When the version last became current. 0 if that was before its bucket recorded such times.
+        until: When the version was last replaced or removed. 0 while it is current.
+        was_removed: True if the page was removed at `until`, and not replaced.
+        dropped_at: When the bucket's history period began to run for this version. 0 while the version is
+            current, or S3 versioning lists it.
+        is_null: True if S3 clients know the version by the id `null`.
+        is_marker: True for an S3 delete marker, which has no content.
+        earlier: The periods before `since` during which the version was current, oldest first.
+        is_clock_doubted: True if the balancer's clock had recently jumped when this was recorded.
+    """
+
+    version: Version
+    order: Count = 0
+    since: Time = 0.0
+    until: Time = 0.0
+    was_removed: bool = False
+    dropped_at: Time = 0.0
+    is_null: bool = True
+    is_marker: bool = False
+    lock: ObjectLock | None = None
+    earlier: Annotated[tuple[LivePeriod, ...], Meta(max_length=PERIODS_MAX)] = ()
+    is_clock_doubted: bool = False
+
+    @property
+    def is_current(self) -> bool:
+        return not self.until
+
+    @property
+    def is_listed(self) -> bool:
+        """True if S3 clients can see the version. Otherwise only the bucket's history still has it."""
+        return not self.dropped_at
+
+    def was_current_at(self, at: float) -> bool:
+        if self.since <= at and (self.is_current or at < self.until):
+            return True
+        return any(period.since <= at < period.until for period in self.earlier)
 
 
 class Dropped(_Message):
@@ -223,6 +305,8 @@ class Locate(_Message, tag="locate"):
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
     place: Place = ""  # the reader's location
     with_records: bool = False
+    # If not empty, the version to find for each name. The current one is returned if that version is gone.
+    versions: Annotated[list[Version], Meta(max_length=LOCATE_MAX_NAMES)] = []
 
 
 class Located(_Message, tag="located"):
@@ -272,6 +356,7 @@ class PutPage(_Message):
     content_type: ContentType = ""
     expires: End = 0  # 0: use `keep_s` of the Reserve
     packed_extra: Extra = b""  # if empty in a single-page batch, the value from the Commit is used
+    lock: ObjectLock | None = None  # without a retention period, the bucket's default one applies
 
 
 class Reserve(_Message, tag="reserve"):
@@ -350,6 +435,42 @@ class RemovePage(_Message):
     condition: Condition = ANY
 
 
+class Action(StrEnum):
+    """What one step of a Revise request does."""
+
+    CHECK = "check"  # nothing; the step only carries a condition
+    REMOVE = "remove"  # remove the page; with S3 versioning, add a delete marker even if it is absent
+    RESTORE = "restore"  # make a kept version current again
+    DELETE = "delete"  # take a version or delete marker out of S3's list; the bucket's history keeps it
+    PURGE = "purge"  # delete a version that is not current, for good
+    RETAIN = "retain"  # set a version's retention period to that of `lock`
+    HOLD = "hold"  # set a version's legal hold to that of `lock`
+
+
+class Step(_Message):
+    """One step of a Revise request. `condition` is the version that the page must have before the request."""
+
+    action: Action
+    name: NewName
+    version: VersionOrNull = 0
+    condition: Condition = ANY
+    lock: ObjectLock = ObjectLock()
+
+
+class Revise(_Message, tag="revise"):
+    """A request to change the versions of some pages atomically. It is decided and answered like a Remove.
+
+    Purging, releasing a legal hold and `bypass_governance` need the admin role.
+    """
+
+    batch: Id
+    epoch: Epoch
+    steps: Annotated[list[Step], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+    deadline_s: Seconds
+    decision: Count  # copied from the preceding Pong
+    bypass_governance: bool = False
+
+
 class Outcome(_Message, tag="outcome"):
     """The balancer's report on a write: `open` (in progress), `visible` (committed), `conflict` or `never`
     (failed).
@@ -400,6 +521,71 @@ class Listing(_Message, tag="listing"):
     def last(self) -> str:
         """The last page or folder name, to pass as `after` in the next List, or "" for an empty listing."""
         return max(self.records[-1].name if self.records else "", self.folders[-1] if self.folders else "")
+
+
+class View(StrEnum):
+    """Which versions of each page a Versions request returns."""
+
+    ALL = "all"  # every stored version, without delete markers
+    LISTED = "listed"  # the versions and delete markers that S3 clients see
+    AT = "at"  # the version that was current at the time `at`
+    CHANGED = "changed"  # the same if it is no longer current; the current one if the page was absent then
+
+
+class Versions(_Message, tag="versions"):
+    """A request to list page versions, in name order and with each page's newest version first.
+
+    `prefix`, `after` and `delimiter` work as in a List request.
+
+    Attributes:
+        after_version: If not 0, continue with the versions of the page `after` that follow this one.
+        exact: True if `prefix` is the name of the only page to list.
+        version: With `exact`, return only this version. 0 returns all.
+    """
+
+    prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
+    view: View
+    limit: Annotated[int, Meta(ge=1, le=LIST_MAX_ENTRIES)]
+    after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
+    after_version: VersionOrNull = 0
+    delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
+    at: Time = 0.0
+    exact: bool = False
+    version: VersionOrNull = 0
+
+
+class PageVersion(_Message):
+    """One version of a page, or a delete marker, which has no `record`.
+
+    Attributes:
+        current: The page's current version, or 0 if the page does not exist.
+        is_latest: True for the newest entry that S3 lists for the page.
+    """
+
+    name: Name
+    revision: Revision
+    record: Record | None
+    current: Version
+    is_latest: bool
+
+    @property
+    def version(self) -> int:
+        return self.revision.version
+
+
+class VersionList(_Message, tag="version-list"):
+    """The reply to a request to list page versions. `now` is the time on the balancer's clock.
+
+    If `more` is True, repeat the request with this reply's `after` and `after_version`. The balancer examines
+    a limited number of pages per request, so a reply may be short or empty although more follow.
+    """
+
+    versions: Annotated[list[PageVersion], Meta(max_length=LIST_MAX_ENTRIES)]
+    folders: Annotated[list[Name], Meta(max_length=LIST_MAX_ENTRIES)]
+    more: bool
+    after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
+    after_version: VersionOrNull
+    now: Time
 
 
 class Stat(_Message, tag="stat"):
@@ -463,11 +649,13 @@ class Usage(_Message, tag="usage"):
 
 
 class FolderUsage(_Message):
-    """What counts towards a bucket's quota: its pages and releases, and the parts of multipart uploads."""
+    """What counts towards a bucket's quota: pages and releases, parts of multipart uploads, kept versions."""
 
     size_bytes: Count = 0
     pages: Count = 0
     parts_bytes: Count = 0
+    kept_bytes: Count = 0
+    kept_versions: Count = 0
 
 
 class UsageIs(_Message, tag="usage-is"):
@@ -656,6 +844,9 @@ class ClusterStatus(_Message, tag="cluster"):
     separation: SeparationStatus = msgspec.field(default_factory=SeparationStatus)
     hot: Annotated[list[HotPage], Meta(max_length=HOT_MAX)] = []
     dws_version: Text = ""  # of the balancer that replies; empty before 0.2.0
+    # The replaced and removed versions that buckets keep. Unlike `pages`, `page_copies` counts them too.
+    kept_versions: Count = 0
+    kept_bytes: Count = 0
 
 
 class Drain(_Message, tag="drain"):
@@ -1389,11 +1580,11 @@ class Beat(_Message, tag="beat", kw_only=True):
 
 ClientRequest = (
     Locate | Reserve | Await | Abort | Remove | List | Stat | Why | Status | NodeStats | Ping
-    | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage
+    | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage | Revise | Versions
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
-    | Pong | Error | Rebalancing | AppsAre | Held | UsageIs
+    | Pong | Error | Rebalancing | AppsAre | Held | UsageIs | VersionList
 )  # fmt: skip
 ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed
 ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply

@@ -6,6 +6,7 @@ from dws import messages
 from dws.messages import (
     ABSENT,
     Abort,
+    Action,
     AppBeat,
     AppHello,
     Apps,
@@ -40,6 +41,7 @@ from dws.messages import (
     Remove,
     Reserve,
     Resume,
+    Revise,
     Stage,
     Stat,
     Status,
@@ -48,6 +50,7 @@ from dws.messages import (
     Unstage,
     Usage,
     Verify,
+    Versions,
     Visits,
     Why,
 )
@@ -66,8 +69,9 @@ ROLES: Final = (*CLIENT_ROLES, NODE)
 TAKES: Final[dict[type[Any], str]] = {
     # to the balancer
     Locate: READ, Apps: READ, List: READ, Stat: READ, Why: READ, Status: READ, Usage: READ,
+    Versions: READ,
     Relay: READ,  # the leader checks the wrapped request separately
-    Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE,
+    Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE, Revise: WRITE,
     Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN,
     Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Beat: NODE,
     AppHello: NODE, AppBeat: NODE, Relayed: NODE,
@@ -88,6 +92,21 @@ ALLOWED: Final[dict[str, frozenset[type[Any]]]] = {
     role: frozenset(kind for kind, required in TAKES.items() if ROLES.index(required) <= ROLES.index(role))
     for role in ROLES
 }
+
+
+def admin_only_change(message: object) -> str | None:
+    """Return what this write does that only admins and nodes may, such as "purging /a", or None."""
+    if type(message) is not Revise:
+        page = admin_only_page(message)
+        return page and f"changing {page}"
+    if message.bypass_governance:
+        return "bypassing governance retention"
+    for step in message.steps:
+        if step.action is Action.PURGE:
+            return f"purging a version of {step.name}"
+        if step.action is Action.HOLD and not step.lock.legal_hold:
+            return f"releasing the legal hold of {step.name}"
+    return None
 
 
 def admin_only_page(message: object) -> str | None:

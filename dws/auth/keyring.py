@@ -15,7 +15,7 @@ from dws.auth.keys import ClientKey, ClusterKeys, RotatingKey, Secret
 from dws.errors import ConfigError, NotAllowed
 from dws.key_refusals import KeyRefusals, Reason
 from dws.messages import Error
-from dws.roles import ADMIN, ALLOWED, NODE, ROLES, TAKES, admin_only_page
+from dws.roles import ADMIN, ALLOWED, NODE, ROLES, TAKES, admin_only_change
 from patterns.zeromq.curve import KeyPair, Secure, listen
 
 _log = logging.getLogger("dws.keys")
@@ -84,11 +84,11 @@ class Keyring:
         if type(message) in self._allowed.get(user, ()):
             if (
                 user == NODE
-                or (page := admin_only_page(message)) is None
+                or (change := admin_only_change(message)) is None
                 or self._roles[user.encode()] == ADMIN
             ):
                 return None
-            text = f"permission denied: changing {page} requires the admin role, but your key is for write"
+            text = f"permission denied: {change} requires the admin role, but your key is for write"
             return Error(NotAllowed.code, text)
         role = self._roles.get(user.encode())
         required = TAKES[type(message)]

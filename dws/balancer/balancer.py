@@ -8,10 +8,12 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from math import inf
 from random import Random
 from typing import Any, Final
 
+from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.effects import Connect, Disconnect
 from dws.balancer.core.events import (
@@ -27,7 +29,12 @@ from dws.balancer.core.events import (
     Unanswered,
 )
 from dws.balancer.core.jobs import JobDispatcher
+from dws.balancer.core.versions import VersionCounter
 from dws.balancer.ha.standby import WarmState
+from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.history.lifecycle import Lifecycle
+from dws.balancer.history.planner import HistoryPlanner
+from dws.balancer.history.purging import Purging
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.health import PROBE_TIMEOUT_S, Health, Probe, is_from
 from dws.balancer.members.load import LoadTracker
@@ -55,7 +62,7 @@ from dws.balancer.requests.report_validation import NO_ORDER, WRONG_BUCKET, Repo
 from dws.balancer.status import StatusReporter
 from dws.config import Config
 from dws.effects import Answer, Effects, Log
-from dws.errors import DwsError, Refused
+from dws.errors import DwsError, Refused, TryAgain
 from dws.messages import (
     ALIVE,
     CONTESTED,
@@ -85,16 +92,18 @@ from dws.messages import (
     Remove,
     Reserve,
     Resume,
+    Revise,
     Stat,
     Status,
     Stored,
     SumsAre,
     Usage,
     UsageIs,
+    Versions,
     Welcome,
     Why,
 )
-from dws.stores.interface import CatalogHead, Decision, RememberedBatch
+from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 
 #: The maximum time between two ticks, and therefore the resolution of all timeouts.
 TICK_S: Final = 0.1
@@ -113,7 +122,7 @@ class Balancer:
     def __init__(
         self,
         head: CatalogHead,
-        records: Iterable[Record] | WarmState,
+        records: Iterable[CatalogEntry] | WarmState,
         outcome_of: Callable[[bytes], RememberedBatch | None],
         knows_start: Callable[[int, int], bool],
         config: Config,
@@ -146,10 +155,19 @@ class Balancer:
         self.partitions = Partitions(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.dispatcher, self.partitions)
         placement = Placement(*parts, config.copies, rng)
-        self.expiry = Expiry(self.catalog, self.members, self.decisions)
-        self.batches = Batches(
-            self.catalog, self.members, placement, self.decisions, self.expiry, head, config, outcome_of
+        self.clock = Clock(self.catalog.last_known_time(), now)
+        versions, history = (
+            VersionCounter(head.epoch),
+            HistoryPlanner(self.catalog, self.decisions, self.clock),
         )
+        writer = partial(BackgroundWriter, self.catalog, self.members, self.decisions, history, versions)
+        self.expiry = Expiry(self.catalog, writer(), self.clock)
+        self.purging = Purging(self.catalog, writer(), self.clock)
+        self.lifecycle = Lifecycle(self.catalog, writer(), self.clock)
+        self.batches = Batches(
+            self.catalog, self.members, placement, self.decisions, self.expiry, history, versions, head,
+            config, outcome_of,
+        )  # fmt: skip
         self.garbage = GarbageCollector(self.catalog, self.dispatcher, head, config, self.batches.is_open)
         self.repair = Repair(*parts, placement, self.decisions, config, now)
         replicas = self.repair.replicas
@@ -219,14 +237,14 @@ class Balancer:
                 return self.batches.await_(token, message, now)
             case Abort():
                 return self.batches.abort(token, message, now)
-            case Remove():
+            case Remove() | Revise():
                 return self.batches.remove(token, message, now)
             case Locate():
                 return [Answer(token, self.locate(message, now))]
             case Hold():
                 return self.leases.asked(token, message, now) + self._show(now)
-            case List():
-                listed = self.listings.asked(token, message, now)
+            case List() | Versions():
+                listed = self._list(token, message, now)
                 self._wake_at = min(self._next_tick, self.listings.due)
                 return listed
             case Stat():
@@ -246,6 +264,16 @@ class Balancer:
             case Ping():
                 return [Answer(token, Pong("balancer", 0, self._head.epoch, 0, self.decisions.handed))]
         raise AssertionError(f"no handler for {type(message).__name__}")
+
+    def _list(self, token: int, message: List | Versions, now: float) -> Effects:
+        if isinstance(message, List):
+            return self.listings.asked(token, message, now)
+        if not self.clock.is_set:
+            return [Answer(token, Error(TryAgain.code, "the balancer is starting", TICK_S))]
+        # An outdated catalog would report that versions do not exist.
+        if doubt := self.members.doubt():
+            return [Answer(token, doubt)]
+        return self.listings.asked_versions(token, message, self.clock.wall(now), now)
 
     def _server_asked(self, event: ServerAsked, now: float) -> Effects:
         message = event.message
@@ -436,7 +464,7 @@ class Balancer:
         effects: Effects = []
         while (number := self.leases.due(now)) is not None:
             effects += self.decisions.persisted(number, now)
-            effects += self.batches.decided(number)
+            effects += self.batches.decided(number, now)
         return effects
 
     def _link_up(self, event: LinkUp, now: float) -> Effects:
@@ -457,12 +485,16 @@ class Balancer:
         self._wake_at = min(self._next_tick, self.listings.due)
         if is_for_listings:
             return listed
+        jump_s = self.clock.tick(event.wall, now) if event.wall else 0.0
         self.loads.settle(now)
         effects = listed + self._changed(self.members.poll(now), now)
         effects += self._show(now) + self.leases.tick(now)
         effects += self.partitions.tick(now)
         effects += self.batches.tick(now)
-        effects += self.expiry.tick(event.wall, now)
+        if event.wall:
+            effects += (
+                self.expiry.tick(jump_s, now) + self.purging.tick(jump_s, now) + self.lifecycle.tick(now)
+            )
         for server in self.members.by_id.values():
             effects += self.sync.retry(server, now)
             if server.live:

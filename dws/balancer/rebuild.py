@@ -18,14 +18,15 @@ from msgspec import Struct
 
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, ClientAsked, Event, ServerAsked, Tick, Unanswered
+from dws.balancer.history.rebuilding import rebuilt_history
 from dws.config import Config
 from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import TryAgain, WrongCluster
-from dws.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP
+from dws.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP, TIME_MAX
 from dws.messages import Error, Hello, Locate, Manifest, ManifestPage, Record
 from dws.names import TENANCY_PREFIXES
 from dws.places import full_place
-from dws.stores.interface import KnownServer
+from dws.stores.interface import KnownServer, StoredRevision
 
 _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 5.0
@@ -38,6 +39,11 @@ _NOT_RECOVERED: Final = (
     "a rebuild cannot recover expiry times: pages that were put with --keep are now permanent. Pages stored"
     " by earlier releases of dws may also have lost their --copies. `dws restore DIR --overwrite` sets both"
     " from a backup"
+)
+_HISTORY_LOST: Final = (
+    "buckets with history keep their old versions, but a rebuild cannot recover their times, removals, undos"
+    " or locks: the newest version of each page is current, and `dws history` lists the others. A default"
+    " retention starts again in governance mode. `dws restore DIR --overwrite` sets locks from a backup"
 )
 _CHECK_CONFIG: Final = (
     "buckets, access keys and domains are pages too, so a failed change may have taken effect, or a change"
@@ -94,6 +100,8 @@ class Rebuild:
         self._cluster = b""
         self._sources: dict[bytes, _Source] = {}
         self._records: dict[str, Record] = {}
+        self._older: dict[tuple[str, int], Record] = {}
+        """The versions below the highest one of their page, which a bucket's history may keep."""
         self._news_at = now
         self._next_tick = now
         self._progress_at = now + PROGRESS_S
@@ -188,6 +196,9 @@ class Rebuild:
             # A server of an earlier release records no `copies`, so prefer a record that has the value.
             if best is None or (record.version, record.copies) > (best.version, best.copies):
                 self._records[record.name] = record
+            if best is not None and best.version != record.version:
+                older = best if best.version < record.version else record
+                self._older[older.name, older.version] = older
         source.records = []
 
     def _unanswered(self, event: Unanswered, now: float) -> Effects:
@@ -206,7 +217,12 @@ class Rebuild:
         if awaited or not quiet or not self._read():
             return effects + self._progress(now)
         self._finished = True
-        return [*effects, *self._summary(), self._result()]
+        # Without a clock, the versions are kept for good.
+        history = list(rebuilt_history(self._records, self._older.values(), event.wall or TIME_MAX))
+        effects += self._summary()
+        if history:
+            effects.append(Log("warning", _HISTORY_LOST))
+        return [*effects, self._result(history)]
 
     def _check_source(self, source: _Source, now: float) -> Effects:
         effects: Effects = []
@@ -267,7 +283,7 @@ class Rebuild:
             effects.append(Log("warning", _CHECK_CONFIG))
         return effects
 
-    def _result(self) -> Rebuilt:
+    def _result(self, history: list[StoredRevision]) -> Rebuilt:
         hellos = [source.hello for source in self._sources.values()]
         epoch = max(self._epoch, *(hello.start_epoch for hello in hellos))
         servers = dict(self._expected)
@@ -283,6 +299,7 @@ class Rebuild:
             [(hello.start_epoch, hello.start_nonce) for hello in hellos if hello.cluster],
             list(servers.values()),
             list(self._records.values()),
+            history,
         )
 
 

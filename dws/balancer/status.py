@@ -133,14 +133,14 @@ class StatusReporter:
         uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
         return ClusterStatus(
             self._head.cluster, self._head.epoch, parts.decisions.durable, self._config.policy,
-            self._config.copies, len(parts.catalog.pages), parts.catalog.bytes_visible, copies,
+            self._config.copies, parts.catalog.page_count, parts.catalog.bytes_visible, copies,
             len(parts.batches.open_batches), parts.garbage.count(), now - self._started,
             parts.counters["names looked up"],
             [self._server_status(server, uploads, now) for server in servers], self._counters(),
             parts.lookup.choices.recent(lambda number: parts.members.by_number[number].name, now),
             self._repair(now), parts.rebalancer.status(now), parts.rejected.recent(now), *parts.standing(),
             parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
-            __version__,
+            __version__, parts.catalog.kept_versions, parts.catalog.kept_bytes,
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

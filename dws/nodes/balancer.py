@@ -55,7 +55,7 @@ def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
     log = local_log(commit, store.rest)
     node = BalancerNode(settings, machine, host, head.cluster, log, recorder)
     machine.counted_elsewhere = node.counters
-    pages = len(machine.catalog.pages)
+    pages = machine.catalog.page_count
     text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} pages"
     try:
         node.run(text)
@@ -85,7 +85,7 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
         return False
     kept = write_rebuilt(
         settings.data, rebuilt.cluster, rebuilt.epoch, rebuilt.servers, rebuilt.records,
-        decision=rebuilt.decision, starts=rebuilt.starts,
+        decision=rebuilt.decision, starts=rebuilt.starts, history=rebuilt.history,
     )  # fmt: skip
     _log.info("the catalog is rebuilt%s", f"; the old catalog was saved as {kept}" if kept else "")
     return True

@@ -106,7 +106,7 @@ class _Incarnation:
 
     def run(self) -> EndRun | None:
         """Run the balancer until it must step down or exit. Return the reason, or None after a signal."""
-        pages = len(self._standby.catalog.pages)
+        pages = self._standby.catalog.page_count
         try:
             self._node.run(f"on standby, using {self._settings.peers} for leader election; {pages} pages")
         finally:

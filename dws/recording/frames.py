@@ -30,7 +30,7 @@ from dws.balancer.core import events as balancer_events
 from dws.config import Config
 from dws.effects import Effect, Effects
 from dws.messages import Because, ClusterStatus, NodeStatsAre, Record
-from dws.stores.interface import CatalogHead, CatalogStore, PageStore
+from dws.stores.interface import CatalogHead, CatalogStore, PageStore, StoredRevision
 from dws.webserver import events as webserver_events
 from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
@@ -75,6 +75,7 @@ class WebServerStart(_Frame, tag="webserver"):
 
 class Records(_Frame, tag="records"):
     records: list[Record]
+    revisions: list[StoredRevision] = []
 
 
 class EventFrame(_Frame, tag="event"):

@@ -1,6 +1,7 @@
 """Records every input of a node's state machine, by standing between it and the node's I/O layer."""
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -29,7 +30,7 @@ from dws.recording.frames import (
     digest_of,
     encode,
 )
-from dws.stores.interface import PageStore
+from dws.stores.interface import CatalogEntry, PageStore
 from dws.webserver.webserver import WebServer
 
 _RECORDS_PER_FRAME: Final = 1_000
@@ -71,17 +72,13 @@ class Recorder:
         self._start = start
         self._write(start)
 
-    def records(self, records: Iterable[Record]) -> Iterator[Record]:
-        """Yield the catalog records unchanged, writing them to the recording as they pass."""
-        group: list[Record] = []
-        for record in records:
-            group.append(record)
-            if len(group) == _RECORDS_PER_FRAME:
-                self._write(Records(group))
-                group = []
-            yield record
-        if group:
-            self._write(Records(group))
+    def records(self, entries: Iterable[CatalogEntry]) -> Iterator[CatalogEntry]:
+        """Yield the catalog's entries unchanged, writing them to the recording as they pass."""
+        remaining = iter(entries)
+        while group := list(islice(remaining, _RECORDS_PER_FRAME)):
+            records = [each for each in group if isinstance(each, Record)]
+            self._write(Records(records, [each for each in group if not isinstance(each, Record)]))
+            yield from group
 
     def noting(self, name: str, read: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a store's read method so that results read while handling an event are recorded for replay."""

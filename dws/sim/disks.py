@@ -23,6 +23,7 @@ from dws.stores.interface import (
     GOOD,
     NOT_THERE,
     WRONG,
+    CatalogEntry,
     CatalogHead,
     Decision,
     DiscardStaged,
@@ -32,12 +33,14 @@ from dws.stores.interface import (
     KnownServer,
     LinkStaged,
     OpResult,
+    PageChange,
     PageStoreOp,
     Part,
     Remember,
     RememberedBatch,
     SetAside,
     StoreBatch,
+    StoredRevision,
     StoreUsage,
     WriteStaged,
 )
@@ -322,6 +325,7 @@ class CatalogDisk:
         self.decision = 0
         self.starts: set[tuple[int, int]] = set()
         self.pages: dict[str, Record] = {}
+        self.history: dict[tuple[str, int], StoredRevision] = {}
         self.batches: dict[bytes, RememberedBatch] = {}
         self.servers: list[KnownServer] = []
         self.last_number = 0
@@ -344,7 +348,7 @@ class CatalogDisk:
         """Return a copy of the durable state, which can later be restored as a backup."""
         copied = copy(self)
         copied._unsynced = ([], 0)
-        copied.starts = set(self.starts)
+        copied.starts, copied.history = set(self.starts), dict(self.history)
         copied.pages, copied.batches = dict(self.pages), dict(self.batches)
         copied.servers, copied.decisions = list(self.servers), list(self.decisions)
         return copied
@@ -361,10 +365,11 @@ class CatalogDisk:
         disk.servers = list(effect.servers)
         disk.last_number = max((known.number for known in disk.servers), default=0)
         disk.pages = {record.name: record for record in effect.records}
+        disk.history = {(each.name, each.revision.version): each for each in effect.history}
         return disk
 
-    def load(self) -> Iterator[Record]:
-        return iter(list(self.pages.values()))
+    def load(self) -> Iterator[CatalogEntry]:
+        return iter([*self.pages.values(), *self.history.values()])
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         remembered = self.batches.get(batch)
@@ -400,6 +405,8 @@ class CatalogDisk:
         assert decision.number == self.decision + 1, "catalog changes must be numbered consecutively"
         self.decision = decision.number
         self.decisions.append(decision)
+        for name, change in decision.page_changes():
+            self._change_history(name, change)
         self.pages |= {record.name: record for record in decision.puts}
         for name in decision.removes:
             self.pages.pop(name, None)
@@ -410,6 +417,21 @@ class CatalogDisk:
         self.servers = [each for each in self.servers if each.number not in changed]
         self.servers += [known] if known else []
         self.last_number = max([self.last_number, *(each.number for each in self.servers)])
+
+    def _change_history(self, name: str, change: PageChange) -> None:
+        before = self.pages.get(name)
+        if change.is_restored:
+            restored = self.history[name, change.current].record
+            assert restored is not None
+            self.pages[name] = replace(restored, expires=change.expires)
+        for revision in change.revisions:
+            stored = self.history.get((name, revision.version))
+            record = before if stored is None or revision.version == change.kept else stored.record
+            if revision.is_current or revision.is_marker:
+                record = None
+            self.history[name, revision.version] = StoredRevision(name, revision, record)
+        for version in change.purged:
+            del self.history[name, version]
 
     def crash(self) -> list[Decision]:
         """Simulate a crash during a commit. Return the catalog changes that survived: either all or none."""

@@ -19,7 +19,7 @@ from msgspec import Raw, Struct
 from dws.balancer.balancer import Balancer
 from dws.effects import Effects
 from dws.errors import ConfigError
-from dws.messages import Locate, Record
+from dws.messages import Locate
 from dws.recording.frames import (
     BALANCER_EVENTS,
     FAILURE_REPORT,
@@ -42,6 +42,7 @@ from dws.recording.frames import (
     decode_frame,
     digest_of,
 )
+from dws.stores.interface import CatalogEntry
 from dws.webserver.webserver import WebServer
 
 _decode_list: Final = msgspec.msgpack.Decoder(list[int]).decode
@@ -167,7 +168,7 @@ class Player:
             verdict.number = verdict.events + 1
 
     def _initialize(self) -> None:
-        records: list[Record] = []
+        records: list[CatalogEntry] = []
         for frame in self._frames:
             if isinstance(frame, EventFrame) and not frame.kind:
                 self._reads.prepare(frame.reads)
@@ -180,13 +181,15 @@ class Player:
                 break
             if not isinstance(frame, Records):
                 raise ReplayMismatch("the recording lacks the frame that initializes the state machine")
-            records += frame.records
+            records += [*frame.records, *frame.revisions]
         else:
             raise ReplayMismatch("the recording ends before the state machine was created")
         machine = self.machine
         self._changes = LoadChanges(machine) if isinstance(machine, Balancer) else BookChanges(machine)
 
-    def _machine(self, start: BalancerStart | WebServerStart, records: list[Record]) -> Balancer | WebServer:
+    def _machine(
+        self, start: BalancerStart | WebServerStart, records: list[CatalogEntry]
+    ) -> Balancer | WebServer:
         reads = self._reads
         if isinstance(start, BalancerStart):
             return Balancer(

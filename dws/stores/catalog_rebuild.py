@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from dws.errors import Full
 from dws.messages import Record
+from dws.stores.catalog_history import put_history
 from dws.stores.catalog_tables import (
     MAP_BYTES,
     RandomBytes,
@@ -28,7 +29,7 @@ from dws.stores.catalog_tables import (
     start_key,
     write_start,
 )
-from dws.stores.interface import KnownServer
+from dws.stores.interface import KnownServer, StoredRevision
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 from dws.temporary_pages import expiry_after_rebuild
 
@@ -46,6 +47,7 @@ def write_rebuilt(
     *,
     decision: int = 0,
     starts: Iterable[tuple[int, int]] = (),
+    history: Iterable[StoredRevision] = (),
     map_bytes: int = MAP_BYTES,
 ) -> Path | None:
     """Write a new catalog into the directory `path`. Return the path of the old catalog's backup, if any.
@@ -75,6 +77,10 @@ def write_rebuilt(
             while some := list(itertools.islice(remaining, _RECORDS_PER_TRANSACTION)):
                 with environment.begin(write=True) as txn:
                     put_records(txn, tables, some)
+            revisions = iter(history)
+            while entries := list(itertools.islice(revisions, _RECORDS_PER_TRANSACTION)):
+                with environment.begin(write=True) as txn:
+                    put_history(txn, tables, entries)
         except (lmdb.MapFullError, lmdb.DiskError) as error:
             raise Full(f"{path}: not enough space to rebuild the catalog: {error}") from error
         finally:

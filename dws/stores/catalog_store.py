@@ -19,8 +19,9 @@ from msgspec import Struct
 
 from dws.errors import Full, Refused, Stale
 from dws.limits import KIB
-from dws.messages import Record, decode_record, encode
+from dws.messages import decode_record, encode
 from dws.names import page_key
+from dws.stores.catalog_history import apply_history, load_history
 from dws.stores.catalog_rebuild import clear_rebuilding
 from dws.stores.catalog_tables import (
     JOURNAL,
@@ -31,11 +32,13 @@ from dws.stores.catalog_tables import (
     StoredHead,
     decision_number,
     forget_key,
+    has_history,
     head_of,
     last_nonce,
     new_nonce,
     number_key,
     open_catalog,
+    put_head,
     put_records,
     put_server,
     read_stored_head,
@@ -43,7 +46,7 @@ from dws.stores.catalog_tables import (
     start_key,
     write_start,
 )
-from dws.stores.interface import CatalogHead, Decision, RememberedBatch
+from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 from dws.stores.journal import Journal, read
 from dws.stores.store_directory import (
     CATALOG_NAME,
@@ -114,7 +117,8 @@ class LmdbCatalogStore:
         self._failure: Exception | None = None
         self._journal: Journal | None = None
         self._pending = _JournalOnly()
-        self._checkpoint_lock = threading.Lock()
+        self._journal_lock = threading.Lock()
+        """Held while the journal is written or checkpointed, which `load` does on the reader's thread."""
         self._committed_at = 0.0
         make_directory(path)
         with ExitStack() as undo:
@@ -143,21 +147,14 @@ class LmdbCatalogStore:
             self._environment.close()
             self._lock.close()
 
-    def load(self) -> Iterator[Record]:
-        """Yield the metadata of all pages in any order, from a snapshot taken when iteration starts."""
-        with self._checkpoint_lock:
-            groups, txn = list(self._pending.groups), self._environment.begin()
-        pending: dict[str, Record | None] = {}
-        for group in groups:
-            for decision in group.decisions:
-                pending |= {record.name: record for record in decision.puts}
-                pending |= dict.fromkeys(decision.removes)
-        with txn, txn.cursor(db=self._tables.pages) as cursor:
-            for raw in cursor.iternext(keys=False):
-                record = decode_record(raw)
-                if record.name not in pending:
-                    yield record
-        yield from (each for each in pending.values() if each is not None)
+    def load(self) -> Iterator[CatalogEntry]:
+        """Yield all pages and their history in any order, from a snapshot taken when iteration starts."""
+        with self._journal_lock:
+            self._checkpoint()
+        with self._environment.begin() as txn:
+            with txn.cursor(db=self._tables.pages) as cursor:
+                yield from map(decode_record, cursor.iternext(keys=False))
+            yield from load_history(txn, self._tables)
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         """Return the version that an upload batch was committed as, or None if unknown or expired."""
@@ -183,9 +180,10 @@ class LmdbCatalogStore:
         Refused on every later call until the catalog is reopened.
         """
         group = DecisionGroup(self._wall_clock(), list(decisions))
-        if self._failure is None and self._append_to_journal(group, epoch):
-            return
-        self._checkpoint()
+        with self._journal_lock:
+            if self._failure is None and self._append_to_journal(group, epoch):
+                return
+            self._checkpoint()
         with self._writing(decisions) as txn:
             self._check_epoch(txn, epoch)
             self._apply(txn, group)
@@ -198,7 +196,8 @@ class LmdbCatalogStore:
         wait_s = self._committed_at + _IDLE_S - time.monotonic()
         if wait_s > 0:
             return wait_s
-        self._checkpoint()
+        with self._journal_lock:
+            self._checkpoint()
         return None
 
     # -- the journal ---------------------------------------------------------------------
@@ -211,6 +210,9 @@ class LmdbCatalogStore:
         # This transaction writes nothing. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as txn:
             self._check_epoch(txn, epoch)
+            # The format must change with the first history, or an older release could replay this journal.
+            if any(decision.history for decision in group.decisions) and not has_history(txn, self._tables):
+                return False
             try:
                 if not self._journal.append(text):
                     return False
@@ -230,10 +232,9 @@ class LmdbCatalogStore:
             self._journal.rewind()
 
     def _flush_journal(self, journal: Journal, head: StoredHead | None = None) -> None:
-        with self._checkpoint_lock:
-            self._apply_groups(self._pending.groups, journal.number, head)
-            # Replace the object instead of clearing it, because readers take no lock.
-            self._pending = _JournalOnly()
+        self._apply_groups(self._pending.groups, journal.number, head)
+        # Replace the object instead of clearing it, because `outcome` takes no lock.
+        self._pending = _JournalOnly()
 
     def _apply_groups(
         self, groups: Sequence[DecisionGroup], number: int, head: StoredHead | None = None
@@ -244,7 +245,7 @@ class LmdbCatalogStore:
                 self._apply(txn, group)
             txn.put(JOURNAL, number_key(number), db=self._tables.meta)
             if head is not None:
-                txn.put(b"head", encode(head), db=self._tables.meta)
+                put_head(txn, self._tables, head)
 
     def _replay_journal(self) -> None:
         """Apply and delete the journal that a killed balancer left behind, if there is one."""
@@ -297,6 +298,8 @@ class LmdbCatalogStore:
     def _apply(self, txn: "lmdb.Transaction[bytes]", group: DecisionGroup) -> None:
         tables = self._tables
         for decision in group.decisions:
+            if decision.history:
+                apply_history(txn, tables, decision)
             if decision.puts:
                 put_records(txn, tables, decision.puts)
             for name in decision.removes:

@@ -8,11 +8,13 @@
 | meta | `last-number` | the highest server number ever assigned (8 bytes, big endian) |
 | meta | `journal` | number of the last checkpointed journal record (8 bytes, big endian; JOURNAL_FORMAT) |
 | meta | `place` | Position: how far the etcd log of HA mode has been applied (SHARED_FORMAT) |
+| meta | `history` | empty; present from the first entry in `history` on (HISTORY_FORMAT) |
 | pages | page key (16 bytes) | Record of the visible version |
 | batches | upload batch id | RememberedBatch: the version that the upload was committed as |
 | forget | when a `batches` entry expires, in seconds, rounded up (8 bytes, big endian), batch id | empty |
 | starts | number and random id of a balancer startup (8 bytes each, big endian) | empty |
 | servers | number (8 bytes, big endian) | KnownServer |
+| history | see catalog_history.py | revisions, and the records of kept versions |
 """
 
 import math
@@ -23,6 +25,7 @@ from typing import Any, Final, NamedTuple
 import lmdb
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.errors import Refused
 from dws.limits import EPOCH_BITS, GIB
@@ -36,7 +39,11 @@ FORMAT: Final = 1
 SHARED_FORMAT: Final = 2
 #: The format while a journal is in use. It locks out older releases, which would miss its decisions.
 JOURNAL_FORMAT: Final = 3
+#: The format of a catalog that has held history, in any mode. Older releases would delete its kept versions.
+HISTORY_FORMAT: Final = 4
 FORMAT_SINCE: Final = b"0.1.0"
+_HISTORY_SINCE: Final = b"0.2.0"
+_HAS_HISTORY: Final = b"history"
 #: The LMDB map size, which limits the file: enough for 100 million pages at about 400 bytes each. Beyond it,
 #: commits fail with Full and the balancer exits.
 MAP_BYTES: Final = 64 * GIB
@@ -77,6 +84,7 @@ class CatalogTables(NamedTuple):
     forget: Any
     starts: Any
     servers: Any
+    history: Any
 
 
 _decode_format = msgspec.msgpack.Decoder(_Format).decode
@@ -91,11 +99,12 @@ def open_catalog(file: Path, map_bytes: int) -> tuple[lmdb.Environment, CatalogT
         with environment.begin(write=True) as txn:
             meta = environment.open_db(b"meta", txn=txn)
             head = txn.get(b"head", db=meta)
-            known = (FORMAT, SHARED_FORMAT, JOURNAL_FORMAT)
+            known = (FORMAT, SHARED_FORMAT, JOURNAL_FORMAT, HISTORY_FORMAT)
             if head is not None and (found := _decode_format(head).format) not in known:
                 since = txn.get(READ_SINCE, db=meta)
                 raise wrong_format(file, "catalog", str(found), str(FORMAT), since)
-            txn.put(READ_SINCE, FORMAT_SINCE, db=meta)
+            if txn.get(_HAS_HISTORY, db=meta) is None:
+                txn.put(READ_SINCE, FORMAT_SINCE, db=meta)
             return environment, CatalogTables(
                 *(environment.open_db(name.encode(), txn=txn) for name in CatalogTables._fields)
             )
@@ -107,6 +116,24 @@ def open_catalog(file: Path, map_bytes: int) -> tuple[lmdb.Environment, CatalogT
 def read_stored_head(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> StoredHead | None:
     raw = txn.get(b"head", db=tables.meta)
     return None if raw is None else _decode_head(raw)
+
+
+def put_head(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, head: StoredHead) -> None:
+    stored = replace(head, format=HISTORY_FORMAT) if has_history(txn, tables) else head
+    txn.put(b"head", encode(stored), db=tables.meta)
+
+
+def has_history(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> bool:
+    return txn.get(_HAS_HISTORY, db=tables.meta) is not None
+
+
+def mark_history(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> None:
+    """Change the catalog to HISTORY_FORMAT for good, unless it has that format already."""
+    if txn.put(_HAS_HISTORY, b"", overwrite=False, db=tables.meta):
+        head = read_stored_head(txn, tables)
+        assert head is not None
+        put_head(txn, tables, head)
+        txn.put(READ_SINCE, _HISTORY_SINCE, db=tables.meta)
 
 
 def decision_number(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> int:
@@ -135,7 +162,7 @@ def write_start(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, head: Sto
     """Write the catalog header, and record this balancer startup by its number and random id (`nonce`)."""
     if head.epoch >= 1 << EPOCH_BITS:
         raise Refused(f"the catalog has run out of epochs: {head.epoch} does not fit in {EPOCH_BITS} bits")
-    txn.put(b"head", encode(head), db=tables.meta)
+    put_head(txn, tables, head)
     txn.put(start_key(head.epoch, nonce), b"", db=tables.starts)
 
 

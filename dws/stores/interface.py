@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec import Struct, field
 
-from dws.messages import Change, Dropped, Record
+from dws.messages import Change, Dropped, Record, Revision
 
 
 class Identity(Struct, frozen=True):
@@ -235,6 +235,41 @@ class KnownServer(Struct, frozen=True):
     place: str = ""
 
 
+class PageChange(Struct, array_like=True, gc=False):
+    """The part of a catalog update that changes the history of one page.
+
+    It holds no page metadata, so that an update of a thousand pages still fits in one etcd request.
+
+    Attributes:
+        page: The page's name, or its index in the update's `puts` followed by its `removes`.
+        current: The page's current version after the update, or 0.
+        revisions: The revisions to add or replace, oldest first.
+        purged: The versions and delete markers to forget.
+        kept: The version that was current and is now kept, or 0.
+        is_restored: True if `current` is a version that was kept. Its expiry time is then `expires`.
+    """
+
+    page: int | str
+    current: int
+    revisions: list[Revision]
+    purged: list[int]
+    kept: int = 0
+    is_restored: bool = False
+    expires: int = 0
+
+
+class StoredRevision(Struct, gc=False):
+    """A revision as loaded from a catalog. `record` is set only for a kept version."""
+
+    name: str
+    revision: Revision
+    record: Record | None = None
+
+
+#: What a catalog loads: the record of a page's current version, or an entry of a page's history.
+CatalogEntry = Record | StoredRevision
+
+
 class Decision(Struct):
     """One atomic update of the balancer's catalog: publish or remove pages, or change the server list."""
 
@@ -246,6 +281,13 @@ class Decision(Struct):
     keep_s: float  # how long the batch id is remembered
     server: KnownServer | None = None  # a server to add or update
     forget: int = 0  # the number of a server to remove; that number is never reused
+    history: list[PageChange] = []
+
+    def page_changes(self) -> Iterator[tuple[str, PageChange]]:
+        """Yield each change of a page's history, with the page's name."""
+        names = [record.name for record in self.puts] + self.removes if self.history else []
+        for change in self.history:
+            yield change.page if isinstance(change.page, str) else names[change.page], change
 
 
 class LogEntry(Struct, array_like=True):
@@ -297,7 +339,7 @@ class CatalogHead(Struct):
 
 
 class CatalogStore(Protocol):
-    """A durable store of each page's current version and metadata: the balancer's only source of truth.
+    """A durable store of each page's current version and history: the balancer's only source of truth.
 
     Opening it durably increments the epoch (a count of balancer starts) and draws a random nonce. `commit`
     makes all updates durable in one transaction, or raises. It raises Stale for any epoch but the newest, so
@@ -312,8 +354,8 @@ class CatalogStore(Protocol):
 
     head: CatalogHead
 
-    def load(self) -> Iterator[Record]:
-        """Yield the metadata of each page's current version, from one snapshot and in any order."""
+    def load(self) -> Iterator[CatalogEntry]:
+        """Yield each page's current version and its history, from one snapshot and in any order."""
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         """Return the version that an upload batch was committed as, or None if unknown. Never waits for

@@ -6,6 +6,7 @@ of a certificate has content.
 Revoking or removing one only marks its record, so that an older copy can never take its place.
 """
 
+from collections.abc import Mapping
 from typing import Annotated, Final, TypeVar
 
 import msgspec
@@ -25,6 +26,13 @@ _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
 #: The start of an access key's bearer token. It also lets secret scanners recognize one.
 TOKEN_PREFIX: Final = "dwskey:"
 _DOCUMENT: Final = "config"
+#: The stored `history_s` of a bucket that never deletes old versions.
+FOREVER: Final = -1
+#: The states of S3 versioning. A bucket that was never set to the first one has "".
+ENABLED: Final = "enabled"
+SUSPENDED: Final = "suspended"
+
+_Duration = Annotated[int, Meta(ge=0)]
 
 
 class BadToken(Exception):
@@ -45,6 +53,35 @@ class Grant(Struct, frozen=True):
         return self.may_write(name) or any(is_below(name, prefix) for prefix in self.read)
 
 
+class LockSettings(Struct, frozen=True, omit_defaults=True):
+    """A bucket's Object Lock. With a `mode`, each new version is retained for `retain_s` seconds."""
+
+    mode: str = ""
+    retain_s: _Duration = 0
+
+
+class LifecycleRule(Struct, frozen=True, omit_defaults=True):
+    """What happens over time to the pages of a bucket whose key starts with `prefix`. 0 means never.
+
+    Attributes:
+        prefix: The start of the page names, without the leading `/BUCKET/`.
+        expire_s: Remove a page this long after it was stored.
+        expire_at: Remove all matching pages from this Unix time on.
+        noncurrent_s: Delete an S3 version this long after it was replaced. The bucket's history still has it.
+        expire_markers: Delete an S3 delete marker once it is the only entry that S3 lists for its page.
+        abort_s: Abort an S3 multipart upload this long after it began.
+    """
+
+    id: str = ""
+    prefix: str = ""
+    is_enabled: bool = True
+    expire_s: _Duration = 0
+    expire_at: _Duration = 0
+    noncurrent_s: _Duration = 0
+    expire_markers: bool = False
+    abort_s: _Duration = 0
+
+
 class Bucket(Struct, frozen=True, omit_defaults=True):
     """The settings of a top-level folder.
 
@@ -52,6 +89,11 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         public: True if anyone may read it over HTTP. None takes the setting of `/`, or else means public.
         quota_bytes: The size limit. 0 takes the quota of `/`, or else means no limit.
         removed_at: When it was removed, or 0. Its settings still apply to any later page in the folder.
+        history_s: How long replaced and removed versions are kept, or FOREVER. None takes the setting of `/`,
+            or else means 0, which keeps none.
+        history_since: The Unix time from which its history is complete.
+        versioning: The state of S3 versioning: "", ENABLED or SUSPENDED.
+        object_lock: None unless its versions can be locked.
     """
 
     name: str
@@ -59,6 +101,11 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     quota_bytes: Annotated[int, Meta(ge=0)] = 0
     created_at: float = 0.0
     removed_at: float = 0.0
+    history_s: Annotated[int, Meta(ge=FOREVER)] | None = None
+    history_since: float = 0.0
+    versioning: str = ""
+    object_lock: LockSettings | None = None
+    lifecycle: tuple[LifecycleRule, ...] = ()
 
 
 class AccessKey(Struct, frozen=True, omit_defaults=True):
@@ -197,26 +244,32 @@ def bucket_named_by(page: str) -> str | None:
     return page.removeprefix(BUCKETS) if page.startswith(BUCKETS) else None
 
 
-def setting_of(record: Record) -> Setting | None:
-    """Decode a page below CONFIG_PREFIX, or return None if it is unreadable or of an unknown kind.
+def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
+    """Decode the user metadata of the page that stores the settings of the bucket `name`.
 
-    An unreadable bucket counts as private, so that damage never publishes anything.
+    An unreadable bucket counts as private and keeps all versions, so damage publishes or deletes nothing.
     """
-    if (bucket := bucket_named_by(record.name)) is not None:
-        return _decoded(record, Bucket) or Bucket(bucket, public=False)
-    if record.name.startswith(KEYS):
-        return _decoded(record, AccessKey)
-    if record.name.startswith(CERTIFICATES):
-        return _decoded(record, HostCertificate)
-    return _decoded(record, Domain) if record.name.startswith(DOMAINS) else None
+    return _decoded(bucket_page(name), extra, Bucket) or Bucket(name, public=False, history_s=FOREVER)
 
 
-def _decoded(record: Record, kind: type[_Setting]) -> _Setting | None:
+def setting_of(record: Record) -> Setting | None:
+    """Decode a page below CONFIG_PREFIX, or return None if it is unreadable or of an unknown kind."""
+    page = record.name
+    if (bucket := bucket_named_by(page)) is not None:
+        return bucket_in(bucket, record.extra)
+    if page.startswith(KEYS):
+        return _decoded(page, record.extra, AccessKey)
+    if page.startswith(CERTIFICATES):
+        return _decoded(page, record.extra, HostCertificate)
+    return _decoded(page, record.extra, Domain) if page.startswith(DOMAINS) else None
+
+
+def _decoded(page: str, extra: Mapping[str, str], kind: type[_Setting]) -> _Setting | None:
     try:
-        setting = msgspec.json.decode(record.extra.get(_DOCUMENT, ""), type=kind)
+        setting = msgspec.json.decode(extra.get(_DOCUMENT, ""), type=kind)
     except msgspec.DecodeError:
         return None
-    return setting if page_of(setting) == record.name else None
+    return setting if page_of(setting) == page else None
 
 
 def checksum_of(page: str, version: int) -> int:

@@ -261,7 +261,10 @@ class Assemblies:
         assembly = self._running[key] = _Assembly(key, peer, request, self._staging, reading, self._effects)
         assembly.work_at = now
         if assembly.unlocated:
-            locate = Locate([part.span.name for part in assembly.unlocated], place=self._place)
+            spans = [part.span for part in assembly.unlocated]
+            locate = Locate(
+                [it.name for it in spans], place=self._place, versions=[it.version for it in spans]
+            )
             lookup = Relayed(encode(locate), NODE)
             self._effects.append(Report(lookup, SourcesLookup(key), _LOOKUP_S, self._leader()))
         return assembly

@@ -48,7 +48,7 @@ class CopyLink(Purpose, frozen=True):
     download the same content."""
 
     key: int
-    name: str
+    page: tuple[str, int]
 
 
 class CopyError(IntegrityError):
@@ -78,7 +78,8 @@ class Copying:
         self.job = job
         self.source = job.source
         self._new_handle = new_handle  # allocates the id of a temporary file
-        self.blobs: dict[str, Blob] = {}
+        self.blobs: dict[tuple[str, int], Blob] = {}
+        """The downloaded pages by name and version. A job may copy several versions of one page."""
         self.handles: list[int] = []
         self.memory_bytes = sum(r.size for r in records if r.size <= INLINE_MAX_BYTES)
         self._records = records
@@ -87,11 +88,11 @@ class Copying:
         self._unwritten_max_bytes = unwritten_max_bytes
         self._unwritten_bytes: deque[int] = deque()
         self._waiting = deque(sorted(records, key=_size))
-        self._open: dict[str, _InPieces] = {}
+        self._open: dict[tuple[str, int], _InPieces] = {}
         """Pages being downloaded in several requests. All but the last are completely requested."""
         self._in_flight: dict[int, list[Record] | _InPieces | tuple[_InPieces, Read]] = {}
         """The data that each request in flight will return: whole pages, chunk digests, or part of a page."""
-        self._links: dict[str, tuple[Record, Linking]] = {}
+        self._links: dict[tuple[str, int], tuple[Record, Linking]] = {}
         self._serials = itertools.count(1)
         self._has_replied = False
         """True if any reply has arrived since the last timeout."""
@@ -102,7 +103,7 @@ class Copying:
 
     @property
     def all_blobs(self) -> list[Blob]:
-        return [self.blobs[record.name] for record in self._records]
+        return [self.blobs[record.name, record.version] for record in self._records]
 
     def link(self, link: Linking) -> Effects:
         """If a page still to be downloaded equals the local page in `link`, hard-link that file instead."""
@@ -110,19 +111,19 @@ class Copying:
         if record is None:
             return []
         self._waiting.remove(record)
-        self._links[record.name] = record, link
+        self._links[record.name, record.version] = record, link
         self.handles.append(link.handle)
-        return [link.step("copy", CopyLink(self.key, record.name))]
+        return [link.step("copy", CopyLink(self.key, (record.name, record.version)))]
 
     def linked(self, step: CopyLink, result: OpResult) -> Effects:
-        record, link = self._links[step.name]
+        record, link = self._links[step.page]
         if result.code:
             self._waiting.append(record)
         elif link.is_asked:
-            self.blobs[record.name] = Blob(record, None, link.handle, link.digest_list)
+            self.blobs[record.name, record.version] = Blob(record, None, link.handle, link.digest_list)
         else:
             return [link.step("copy", step)]
-        del self._links[step.name]
+        del self._links[step.page]
         return []
 
     def ask(self, now: float) -> Effects:
@@ -138,7 +139,7 @@ class Copying:
                 continue
             self._waiting.popleft()
             handle = self._staged() if record.size > INLINE_MAX_BYTES else 0
-            page = self._open[record.name] = _InPieces(record, PageReading(record), handle)
+            page = self._open[record.name, record.version] = _InPieces(record, PageReading(record), handle)
             if record.size > CHUNK_BYTES:
                 effects.append(self._ask_digests(page, now))
             effects += self._request_pieces(page, now)
@@ -180,10 +181,10 @@ class Copying:
             if blake3(page).digest() != record.digest:
                 raise CopyError(f"{record.name} from {self.source.name} has a wrong digest")
             if size <= INLINE_MAX_BYTES:
-                self.blobs[record.name] = Blob(record, bytes(page))
+                self.blobs[record.name, record.version] = Blob(record, bytes(page))
             else:
                 handle = self._staged()
-                self.blobs[record.name] = Blob(record, None, handle)
+                self.blobs[record.name, record.version] = Blob(record, None, handle)
                 effects.append(self._write(handle, 0, page))
         return effects
 
@@ -194,14 +195,14 @@ class Copying:
         while reading.ready:
             chunk = reading.ready.popleft()
             if not page.handle:
-                self.blobs[record.name] = Blob(record, bytes(chunk))
+                self.blobs[record.name, record.version] = Blob(record, bytes(chunk))
             else:
                 effects.append(self._write(page.handle, page.written_bytes, memoryview(chunk)))
                 page.written_bytes += len(chunk)
         if reading.done:
-            del self._open[record.name]
+            del self._open[record.name, record.version]
             if page.handle:
-                self.blobs[record.name] = Blob(record, None, page.handle, reading.digests)
+                self.blobs[record.name, record.version] = Blob(record, None, page.handle, reading.digests)
         return effects
 
     def written(self) -> None:

@@ -47,6 +47,9 @@ class CommitQueue:
             versions[record.name] = record.version
         for name in decision.removes:
             versions[name] = 0
+        for change in decision.history:
+            if isinstance(change.page, str):
+                versions[change.page] = change.current
         for name, version in versions.items():
             self._last[name] = (number, version)
         self._writing.append((number, list(versions), done))

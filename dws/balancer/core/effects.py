@@ -1,8 +1,10 @@
 """The effects (I/O actions) that the balancer's state machines ask the I/O layer to perform."""
 
+from collections.abc import Sequence
+
 from dws.effects import Effect, Purpose
 from dws.messages import Record
-from dws.stores.interface import Decision, KnownServer, LogStep
+from dws.stores.interface import Decision, KnownServer, LogStep, StoredRevision
 from dws.stores.shared_log import Transaction
 
 
@@ -55,6 +57,7 @@ class Rebuilt(Effect):
     starts: list[tuple[int, int]]
     servers: list[KnownServer]
     records: list[Record]
+    history: Sequence[StoredRevision] = ()
 
 
 # Effects used only in HA mode.

@@ -30,7 +30,7 @@ from dws.effects import Answer, Effects, Purpose
 from dws.errors import TryAgain
 from dws.limits import SERVERS_MAX
 from dws.messages import Changes, ChangesAre, Error, Hello, Locate, ManifestPage, SumsAre
-from dws.stores.interface import CatalogHead, Decision, KnownServer
+from dws.stores.interface import CatalogEntry, CatalogHead, Decision, KnownServer
 
 _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 2.0
@@ -57,7 +57,9 @@ class RecentChanges(Purpose, frozen=True):
 class Standby:
     """The state machine of a standby balancer, initialized from its on-disk catalog's metadata and pages."""
 
-    def __init__(self, head: CatalogHead, records: Iterable[Any], config: Config, now: float) -> None:
+    def __init__(
+        self, head: CatalogHead, records: Iterable[CatalogEntry], config: Config, now: float
+    ) -> None:
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
         self.catalog = Catalog(records)
@@ -120,15 +122,8 @@ class Standby:
         return []
 
     def _follow(self, decision: Decision, now: float) -> None:
-        all_strays = [(n, each.strays) for n, each in self.catalog.inventories.items() if each.strays]
-        for record in decision.puts:
-            if self.catalog.visible(record.name) == (record.version, record.digest):
-                self.catalog.renew(record)
-                continue
-            page = record.name, record.version
-            self.catalog.show(record, [number for number, strays in all_strays if page in strays], now)
-        for name in decision.removes:
-            self.catalog.hide(name, now)
+        holders = [number for number, inventory in self.catalog.inventories.items() if inventory.strays]
+        self.catalog.apply(decision, holders, now)
         if decision.server is not None:
             self._know(decision.server)
         forgotten = self._by_number.pop(decision.forget, None)

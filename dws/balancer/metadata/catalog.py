@@ -3,22 +3,39 @@
 It combines the committed pages (`pages`) with the records that each server has reported. A reported record is
 either a replica of a visible version or a *stray*, which is any other record on the server's disk.
 
+A version that a bucket's history keeps is an entry like any other, under a key of its own (entries.py). It
+therefore has replicas, and is repaired and rebalanced, but no lookup or listing by name finds it.
+
 Per-bucket checksums of each server's records are updated incrementally, so they can be compared with the
 server's own at any time. Pages are grouped by their servers, so the pages affected by the loss of a server
 are found without a full scan.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
-from heapq import heapify, heappop, heappush
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
-from dws.balancer.metadata.entries import PageEntry, Pages, pack, regroup, unpack_head, unpack_page
+from msgspec.structs import replace
+
+from dws.balancer.metadata.entries import (
+    PageEntry,
+    Pages,
+    is_kept,
+    kept_key,
+    name_in,
+    pack,
+    regroup,
+    unpack_head,
+    unpack_page,
+)
+from dws.balancer.metadata.expiry_index import ExpiryIndex
+from dws.balancer.metadata.history_index import HistoryIndex
 from dws.balancer.metadata.name_index import NameIndex
 from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup, PlacementGroups
 from dws.balancer.metadata.tenants import Tenants
 from dws.limits import MANIFEST_BUCKETS
 from dws.messages import Record
 from dws.names import RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
+from dws.stores.interface import CatalogEntry, Decision, PageChange
 
 _MASK_64 = (1 << 64) - 1
 #: Stands in for the result of unpack_page when a page is not in the catalog. No real version is 0.
@@ -32,16 +49,18 @@ class Inventory:
 
     `strays` holds the stored page versions that are not valid replicas, as (name, version) → time found,
     oldest first. They are not current, have the wrong digest, or are in `disowned`. `disowned` holds the
-    replicas that are about to be deleted. They never count as replicas, even if reported again.
+    replicas that are about to be deleted. They never count as replicas, even if reported again. `purged`
+    holds the strays that a bucket's history has given up, which are certainly garbage.
     """
 
-    __slots__ = ("count", "disowned", "strays", "sums")
+    __slots__ = ("count", "disowned", "purged", "strays", "sums")
 
     def __init__(self) -> None:
         self.sums = [0] * MANIFEST_BUCKETS
         self.count = 0
         self.strays: dict[tuple[str, int], float] = {}
         self.disowned: set[tuple[str, int]] = set()
+        self.purged: set[tuple[str, int]] = set()
 
     def account(self, name: str, version: int) -> None:
         sums, bucket = self.sums, bucket_of(version)
@@ -86,66 +105,70 @@ class _BulkMove:
                 self._groups.move(slots, sum(sizes), old, new)
 
 
-class ExpiryIndex:
-    """An index of page expiry times, earliest first. Pages that never expire use no memory here."""
-
-    def __init__(self) -> None:
-        self.by_name: dict[str, int] = {}
-        """Page name → expiry as Unix time."""
-        self._heap: list[tuple[int, str]] = []
-        """A heap of (expiry time, page name). At most half of its entries are outdated."""
-
-    def note(self, name: str, expires: int) -> None:
-        """Set a page's expiry time. 0 means that the page never expires."""
-        if expires:
-            self.by_name[name] = expires
-            heappush(self._heap, (expires, name))
-        else:
-            self.by_name.pop(name, None)
-        if len(self._heap) > 2 * len(self.by_name):
-            self._heap = [(end, each) for each, end in self.by_name.items()]
-            heapify(self._heap)
-
-    def due(self, wall: float, limit: int) -> list[str]:
-        """Return up to `limit` expired pages. They stay indexed until removed or given a new expiry."""
-        found: dict[str, int] = {}
-        for _ in range(limit):
-            if not self._heap or self._heap[0][0] > wall:
-                break
-            expires, name = heappop(self._heap)
-            if self.by_name.get(name) == expires:
-                found[name] = expires
-        for name, expires in found.items():
-            heappush(self._heap, (expires, name))
-        return list(found)
-
-    def check(self) -> None:
-        assert {(end, name) for name, end in self.by_name.items()} <= set(self._heap)
-        assert len(self._heap) <= 2 * len(self.by_name)
-
-
 class Catalog:
-    def __init__(self, records: Iterable[Record] = ()) -> None:
+    def __init__(self, entries: Iterable[CatalogEntry] = ()) -> None:
         self.packed: dict[str, bytes] = {}
-        """Page name → the page's metadata, packed into bytes (see entries.py). Lookups read this directly."""
+        """Page name or kept version's key → its packed metadata (entries.py). Lookups read this directly."""
         self.groups = PlacementGroups()
         """All pages, grouped by the servers that store them. Used to count replicas."""
         self.pages: Mapping[str, PageEntry] = Pages(self.packed, self.groups.numbered)
-        """Page name → the page's metadata, unpacked on access. All code except lookups uses this."""
+        """The same entries, unpacked on access. All code except lookups uses this."""
         self.inventories: dict[int, Inventory] = {}
         self.expiries = ExpiryIndex()
         self.reservations: set[str] = set()
         """The marker pages that reserve URL prefixes for apps. Kept here to avoid sorting all page names."""
         self.tenants = Tenants()
+        self.history = HistoryIndex()
         self.bytes_visible = 0
+        self.kept_versions = 0
+        self.kept_bytes = 0
         self._order: NameIndex | None = None
-        for record in records:
-            self._insert(record.name, record, ())
+        for entry in entries:
+            if isinstance(entry, Record):
+                self._insert(entry.name, entry, ())
+                continue
+            self.history.add(entry.name, entry.revision)
+            if (record := entry.record) is not None:
+                key, group = kept_key(record.name, record.version), self.groups.of(record.copies, ())
+                self.packed[key] = pack(record, group.number, self.groups.add(key, record.size, group))
+                self._count_kept(record.name, record.size, 1)
+        self.history.finish_loading()
 
-    def show(self, record: Record, holders: Iterable[int], now: float) -> None:
-        """Make `record` the version that readers see, with replicas on those `holders` that have reported it.
+    @property
+    def page_count(self) -> int:
+        """The number of visible pages."""
+        return len(self.packed) - self.kept_versions
+
+    def last_known_time(self) -> float:
+        """Return a recent Unix time that has certainly passed, or 0 if no history depends on the clock."""
+        buckets = (self.tenants.buckets[name] for name in self.tenants.tracked)
+        return self.history.trusted_at or max((bucket.created_at for bucket in buckets), default=0.0)
+
+    def apply(self, decision: Decision, holders: Collection[int], now: float) -> list[str]:
+        """Apply a durable catalog change, and return the pages that it removes but that did not exist.
+
+        `holders` includes every server that may have reported one of the new versions.
         """
-        name = self._retire(record.name, now) or record.name
+        changes = dict(decision.page_changes())
+        kept = {name for name, change in changes.items() if change.kept}
+        for record in decision.puts:
+            if self.visible(record.name) == (record.version, record.digest):
+                self.renew(record)
+            else:
+                self.show(record, holders, now, keep=record.name in kept)
+        absent = [name for name in decision.removes if not self.hide(name, now, keep=name in kept)]
+        for name, change in changes.items():
+            if change.is_restored:
+                self._restore(name, change, now)
+            for version in change.purged:
+                self._purge(name, version, now)
+            self.history.update(name, change)
+        return absent
+
+    def show(self, record: Record, holders: Iterable[int], now: float, *, keep: bool = False) -> None:
+        """Make `record` the version that readers see, with replicas on those `holders` that have reported it.
+        With `keep`, the version that it replaces stays in the catalog."""
+        name = self._retire(record.name, now, keep) or record.name
         holding = []
         for server in holders:
             inventory = self.inventories.get(server)
@@ -160,15 +183,15 @@ class Catalog:
         self.packed[record.name] = pack(record, number, slot)
         self.expiries.note(record.name, record.expires)
 
-    def hide(self, name: str, now: float) -> bool:
-        """Remove a page from the catalog. Return False if it did not exist."""
-        kept = self._retire(name, now)
-        if kept is None:
+    def hide(self, name: str, now: float, *, keep: bool = False) -> bool:
+        """Remove a page, but with `keep` not its version. Return False if the page did not exist."""
+        own_name = self._retire(name, now, keep)
+        if own_name is None:
             return False
         del self.packed[name]
         self.reservations.discard(name)
         if self._order is not None:
-            self._order.note(kept, False)
+            self._order.note(own_name, False)
         return True
 
     def _insert(self, name: str, record: Record, holders: tuple[int, ...]) -> None:
@@ -184,23 +207,61 @@ class Catalog:
         if self._order is not None and (is_new or not self._order.is_complete):
             self._order.note(name, is_new)
 
-    def _retire(self, name: str, now: float) -> str | None:
-        """Mark the replicas of a page's current version as garbage. Return its name, or None if it is absent.
-        """
+    def _retire(self, name: str, now: float, keep: bool) -> str | None:
+        """Keep a page's current version, or else mark its replicas as garbage. Return the page's name, or
+        None if it is absent. The caller must replace or delete the entry."""
         packed = self.packed.get(name)
         if packed is None:
             return None
         version, size, _, _, number, _, slot = unpack_page(packed)
-        group = self.groups.numbered[number]
         # Return the string that the catalog already holds, so that callers need not store a second copy.
-        name = self.groups.remove(slot, size, group)
-        for server in group.holders:
-            self.inventories[server].strays[(name, version)] = now
+        if keep:
+            key = kept_key(name, version)
+            self.packed[key], name = packed, self.groups.rename(slot, key)
+            self._count_kept(name, size, 1)
+        else:
+            group = self.groups.numbered[number]
+            name = self.groups.remove(slot, size, group)
+            for server in group.holders:
+                self.inventories[server].strays[(name, version)] = now
         self.bytes_visible -= size
         self.tenants.remove(name, version, size)
         if name in self.expiries.by_name:
             self.expiries.note(name, 0)
         return name
+
+    def _restore(self, name: str, change: PageChange, now: float) -> None:
+        """Make a kept version current again, with the replicas that it has."""
+        entry = self._take_kept(name, change.current)
+        name = self._retire(name, now, bool(change.kept)) or name
+        self._insert(name, replace(entry.record(name), expires=change.expires), entry.holders)
+
+    def _purge(self, name: str, version: int, now: float) -> None:
+        """Mark the replicas of a kept version as garbage. A delete marker has no entry."""
+        if kept_key(name, version) in self.packed:
+            for server in self._take_kept(name, version).holders:
+                self.inventories[server].strays[(name, version)] = now
+                self.inventories[server].purged.add((name, version))
+
+    def _take_kept(self, name: str, version: int) -> PageEntry:
+        key = kept_key(name, version)
+        entry = self.pages[key]
+        _, size, _, _, number, _, slot = unpack_page(self.packed.pop(key))
+        self.groups.remove(slot, size, self.groups.numbered[number])
+        self._count_kept(name, -size, -1)
+        return entry
+
+    def _count_kept(self, name: str, size_bytes: int, versions: int) -> None:
+        self.kept_versions += versions
+        self.kept_bytes += size_bytes
+        self.tenants.count_kept(name, size_bytes, versions)
+
+    def key_of(self, name: str, version: int) -> str | None:
+        """Return the key in `pages` of this version of a page, or None if it is neither current nor kept."""
+        packed = self.packed.get(name)
+        if packed is not None and unpack_head(packed)[0] == version:
+            return name
+        return key if self.kept_versions and (key := kept_key(name, version)) in self.packed else None
 
     def visible(self, name: str) -> tuple[int, bytes] | None:
         """Return a page's (version, digest), or None if it does not exist. Cheaper than `pages[name]`."""
@@ -232,12 +293,13 @@ class Catalog:
         strays, disowned, sums = inventory.strays, inventory.disowned, inventory.sums
         known = inventory.count
         moves = _BulkMove(self.groups, server)
-        move = moves.take
+        move, past = moves.take, self.history.past
         for record in records:
             name, version = record.name, record.version
             if strays and (name, version) in strays:
                 continue
-            packed = pages.get(name)
+            key = kept_key(name, version) if past and version in past.get(name, ()) else name
+            packed = pages.get(key)
             visible, size, digest, _, number, known_hash, slot = (
                 unpack_page(packed) if packed is not None else _NO_PAGE
             )
@@ -249,7 +311,7 @@ class Catalog:
                 if joined is None:
                     continue
                 known_hash = known_hash or record_hash(page_key(name), version)
-                pages[name] = regroup(packed, joined, known_hash)
+                pages[key] = regroup(packed, joined, known_hash)
             inventory.count += 1
             bucket = bucket_of(version)
             sums[bucket] = (sums[bucket] + known_hash) & _MASK_64
@@ -268,31 +330,34 @@ class Catalog:
         for name, version in copies:
             # Most are deleted garbage. A record is never both a stray and a replica.
             if strays.pop((name, version), None) is None:
-                if not self._is_copy(server, name, version):
+                if (key := self._replica_key(server, name, version)) is None:
                     continue
-                self._take_from(server, name)
+                self._take_from(server, key)
+            elif inventory.purged:
+                inventory.purged.discard((name, version))
             inventory.count -= 1
             bucket = bucket_of(version)
             sums[bucket] = (sums[bucket] - record_hash(page_key(name), version)) & _MASK_64
         return known - inventory.count
 
     def holds(self, server: int, name: str, version: int) -> bool:
-        return self._is_copy(server, name, version) or (name, version) in self.inventories[server].strays
+        is_stray = (name, version) in self.inventories[server].strays
+        return is_stray or self._replica_key(server, name, version) is not None
 
-    def _is_copy(self, server: int, name: str, version: int) -> bool:
-        """Return True if `version` is the page's current version and `server` has a valid replica of it."""
-        packed = self.packed.get(name)
-        if packed is None:
-            return False
-        visible, _, _, _, number = unpack_head(packed)
-        return visible == version and server in self.groups.numbered[number].holders
+    def _replica_key(self, server: int, name: str, version: int) -> str | None:
+        """Return the key of a current or kept version if `server` has a valid replica of it, or else None."""
+        key = self.key_of(name, version)
+        if key is None or server not in self.groups.numbered[unpack_head(self.packed[key])[-1]].holders:
+            return None
+        return key
 
     def disown(self, server: int, name: str, version: int, now: float) -> None:
-        """Stop counting a replica of the visible version, because it is about to be deleted."""
-        assert self._is_copy(server, name, version)
+        """Stop counting a replica of a current or kept version, because it is about to be deleted."""
+        key = self._replica_key(server, name, version)
+        assert key is not None
         self.inventories[server].disowned.add((name, version))
         self.inventories[server].strays[(name, version)] = now
-        self._take_from(server, name)
+        self._take_from(server, key)
 
     def drop_over(self, server: int, name: str, version: int) -> None:
         """Clear a replica's "about to be deleted" mark. Call this once its delete job is done or cancelled.
@@ -328,7 +393,7 @@ class Catalog:
         for key in self.groups:
             if server in key.holders:
                 for name in self.groups.names(key):
-                    yield name, unpack_head(self.packed[name])[0]
+                    yield name_in(name), unpack_head(self.packed[name])[0]
         yield from list(self.inventories[server].strays)
 
     def _take_from(self, server: int, name: str) -> None:
@@ -358,7 +423,8 @@ class Catalog:
     def check(self) -> None:
         """Assert that the catalog is consistent. This scans every page, so use it only in tests."""
         inventories = {server: Inventory() for server in self.inventories}
-        for name, entry in self.pages.items():
+        for page, entry in self.pages.items():
+            name = name_in(page)
             assert list(entry.holders) == sorted(set(entry.holders))
             for server in entry.holders:
                 assert (name, entry.version) not in self.inventories[server].strays
@@ -371,11 +437,17 @@ class Catalog:
             assert inventories[server].count == inventory.count
         self.groups.check()
         self.expiries.check()
+        visible = {name: entry for name, entry in self.pages.items() if not is_kept(name)}
+        kept_sizes = {name: entry.size for name, entry in self.pages.items() if is_kept(name)}
         tenants = Tenants()
-        for name, entry in self.pages.items():
+        for name, entry in visible.items():
             tenants.add(entry.record(name))
-        assert vars(tenants) == vars(self.tenants)
-        assert self.expiries.by_name == {name: e.expires for name, e in self.pages.items() if e.expires}
+        for name, size_bytes in kept_sizes.items():
+            tenants.count_kept(name_in(name), size_bytes, 1)
+        self.tenants.check(tenants)
+        self.history.check({name: entry.version for name, entry in visible.items()}, set(kept_sizes))
+        assert (self.kept_versions, self.kept_bytes) == (len(kept_sizes), sum(kept_sizes.values()))
+        assert self.expiries.by_name == {name: e.expires for name, e in visible.items() if e.expires}
         if self._order is not None:
             self._order.check()
         kept = {name: name for name in self.packed}
@@ -385,4 +457,4 @@ class Catalog:
             assert all(kept[name] is name for name in self.groups.names(key)), "name is stored twice"
             assert group.size_bytes == sum(entry.size for entry in entries)
         assert sum(group.pages for group in self.groups.values()) == len(self.packed)
-        assert sum(entry.size for entry in self.pages.values()) == self.bytes_visible
+        assert sum(entry.size for entry in visible.values()) == self.bytes_visible

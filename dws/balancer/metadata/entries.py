@@ -15,6 +15,9 @@ memory and caused twice as many cache misses. The fields that lookups need come 
 | 0 to 32 | list digest |
 | 16 | batch id |
 | the rest | msgpack: content type, modification time, format, and optionally expiry and user metadata |
+
+A current version is stored under its page's name. A kept version is stored under a key that no page can have:
+the name, a NUL character and the version. Web servers know nothing of these keys.
 """
 
 from collections.abc import Iterator, Mapping
@@ -38,6 +41,21 @@ _BATCH_BYTES: Final = 16
 unpack_page: Final = _HEAD.unpack_from
 #: Returns the same fields up to the group number, which is all that lookups need.
 unpack_head: Final = Layout("<QQ32sBI").unpack_from
+_KEPT: Final = "\0"
+
+
+def kept_key(name: str, version: int) -> str:
+    """Return the catalog's key for a version of a page that is kept but not current."""
+    return f"{name}{_KEPT}{version:x}"
+
+
+def is_kept(key: str) -> bool:
+    return _KEPT in key
+
+
+def name_in(key: str) -> str:
+    """Return the name of the page that a catalog key belongs to."""
+    return key.partition(_KEPT)[0]
 
 
 class _Rest(Struct, array_like=True, gc=False):

@@ -1,4 +1,4 @@
-"""Serves `list` requests: sorted page names, one result page at a time.
+"""Serves requests to list pages or their versions in the order of their names, one result page at a time.
 
 Lookups have priority, so listings run in steps, one per Tick, and request the next Tick immediately. A lookup
 waits for at most one step or one reply's records. A reply without a delimiter is a consistent snapshot. A
@@ -10,16 +10,20 @@ the log, and programs that copy or remove all pages must not trip over it.
 
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Callable
 from math import inf
 from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.version_listing import list_versions, order_names
 from dws.effects import Answer, Effects
 from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import List, Listing
+from dws.messages import List, Listing, VersionList, Versions
 from dws.names import UNLISTED_PREFIXES
 
 _LAST_CHARACTER: Final = "\U0010ffff"
+#: Does one step of a request, and returns the reply once it is complete.
+_Step = Callable[[], Listing | VersionList | None]
 
 
 class Listings:
@@ -27,8 +31,8 @@ class Listings:
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._waiting: deque[tuple[int, List, Listing]] = deque()
-        """Unfinished list requests with their partial replies, bounded by the limit on pending requests."""
+        self._waiting: deque[tuple[int, _Step]] = deque()
+        """Unfinished list requests, bounded by the limit on pending requests."""
         self._listed = 0
         """The number of names listed since the last step."""
         self.due = inf
@@ -36,26 +40,42 @@ class Listings:
 
     def asked(self, token: int, message: List, now: float) -> Effects:
         listing = Listing([], False, [], message.delimiter)
-        can_start = not self._waiting and self._listed < LIST_MAX_ENTRIES
-        if can_start and self._order() and self._fill(listing, message):
-            return [Answer(token, listing)]
-        self._waiting.append((token, message, listing))
+
+        def step() -> Listing | None:
+            is_ordered = self._order(self._catalog.order_names())
+            return listing if is_ordered and self._fill(listing, message) else None
+
+        return self._serve(token, step, now)
+
+    def asked_versions(self, token: int, message: Versions, wall: float, now: float) -> Effects:
+        if message.exact:
+            return [Answer(token, list_versions(self._catalog, message, wall))]
+
+        def step() -> VersionList | None:
+            if not self._order(order_names(self._catalog)):
+                return None
+            self._listed += LIST_MAX_ENTRIES
+            return list_versions(self._catalog, message, wall)
+
+        return self._serve(token, step, now)
+
+    def _serve(self, token: int, step: _Step, now: float) -> Effects:
+        if not self._waiting and self._listed < LIST_MAX_ENTRIES and (reply := step()) is not None:
+            return [Answer(token, reply)]
+        self._waiting.append((token, step))
         self.due = now
         return []
 
     def step(self, now: float) -> Effects:
         self._listed = 0
         effects: Effects = []
-        if self._waiting and self._order():
-            token, message, listing = self._waiting[0]
-            if self._fill(listing, message):
-                self._waiting.popleft()
-                effects.append(Answer(token, listing))
+        if self._waiting and (reply := self._waiting[0][1]()) is not None:
+            effects.append(Answer(self._waiting.popleft()[0], reply))
         self.due = now if self._waiting else inf
         return effects
 
-    def _order(self) -> bool:
-        is_done = self._catalog.order_names()
+    def _order(self, is_done: bool) -> bool:
+        """Note whether a step of sorting has finished the index, and return that."""
         self.is_ordering = not is_done
         return is_done
 

@@ -13,9 +13,9 @@ item of a list unless the list already existed at `gc.freeze()`.
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Container
-from typing import Final
+from typing import Final, Protocol
 
-from dws.balancer.metadata.placement_groups import PlacementGroups
+from dws.balancer.metadata.entries import is_kept
 from dws.limits import NAME_MAX_BYTES
 
 #: The page names indexed per step, if no sorted block of names is rebuilt. Lookups are served between steps.
@@ -28,15 +28,25 @@ _FEW: Final = 512
 #: The number of block rebuilds after which one step of a folder listing returns.
 _RENEWALS: Final = 4
 #: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
-_AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
+AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
+
+
+class NameSource(Protocol):
+    """The names that exist when an index is created, in numbered slots that can be read in chunks."""
+
+    @property
+    def slots(self) -> int: ...
+
+    def names_at(self, start: int, end: int) -> list[str]:
+        """Return the names that a range of slots holds now."""
 
 
 class NameIndex:
     """A sorted index of the catalog's page names, built in small steps and used for listings."""
 
-    def __init__(self, pages: Container[str], groups: PlacementGroups) -> None:
+    def __init__(self, pages: Container[str], source: NameSource) -> None:
         self._pages = pages
-        self._groups = groups
+        self._source = source
         self._blocks: list[tuple[str, ...]] = [()]
         self._buffers: list[list[str]] = [[]]
         self._firsts = [""]
@@ -70,11 +80,13 @@ class NameIndex:
     def _scan_more(self) -> bool:
         """Queue more names from the initial scan of the catalog. Return False if none are left."""
         while not self._noted and not self.is_complete:
-            names = self._groups.names_at(self._seen, self._seen + STEP)
+            names = [
+                name for name in self._source.names_at(self._seen, self._seen + STEP) if not is_kept(name)
+            ]
             self._noted.extend(names)
             self._are_new.extend([True] * len(names))
             self._seen += STEP
-            self.is_complete = self._seen >= self._groups.slots
+            self.is_complete = self._seen >= self._source.slots
         return bool(self._noted)
 
     def _buffer(self, name: str, is_new: bool) -> int:
@@ -166,7 +178,7 @@ class NameIndex:
             name = prefix + head + cut
             if name > after:
                 found.append(name)
-            start = name + (_AFTER_FOLDER if cut else "\0")
+            start = name + (AFTER_FOLDER if cut else "\0")
 
     def check(self) -> None:
         """Assert that every name is in the correct block. This scans the whole index."""

@@ -89,6 +89,11 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         self._end_if_empty(group)
         return name
 
+    def rename(self, slot: int, name: str) -> str:
+        """Give the page in `slot` another name, and return the one that it had."""
+        before, self._names[slot] = self._names[slot], name
+        return before
+
     def move(self, slots: Sequence[int], size_bytes: int, old: PlacementGroup, new: PlacementGroup) -> None:
         """Move the pages in `slots`, whose total size is `size_bytes`, from group `old` to group `new`."""
         assert slots and old is not new

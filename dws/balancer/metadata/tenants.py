@@ -2,14 +2,18 @@
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from dws.messages import FolderUsage, Record
-from dws.names import CONFIG_PREFIX, RELEASES_FOLDER, RESERVED_PREFIX
+from dws.names import CONFIG_PREFIX, RESERVED_PREFIX
 from dws.releases import LOCKS, state_name
 from dws.temporary_pages import MULTIPART_PARTS
+from dws.tenancy.history import HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
 
 #: A site's small control pages count towards no quota, so that a full bucket can still be rolled back.
 _CONTROL_PAGES: Final = (*LOCKS, state_name(""))
+_EMPTY: Final = FolderUsage()
 
 
 def charged_folder(name: str) -> str | None:
@@ -17,10 +21,7 @@ def charged_folder(name: str) -> str | None:
     if name.startswith(RESERVED_PREFIX):
         is_part = name.startswith(MULTIPART_PARTS)
         return name.removeprefix(MULTIPART_PARTS).partition("/")[0] if is_part else None
-    if name.endswith(_CONTROL_PAGES):
-        return None
-    end = name.find("/", 1)
-    return ROOT if end < 0 or name.startswith(RELEASES_FOLDER) else name[1:end]
+    return None if name.endswith(_CONTROL_PAGES) else folder_of(name)
 
 
 class Tenants:
@@ -32,6 +33,10 @@ class Tenants:
         self.checksum = 0
         """The checksum of all pages below CONFIG_PREFIX, by which gateways notice a change."""
         self.config_pages = 0
+        self.tracked: dict[str, HistoryPolicy] = {}
+        """The policies of the buckets, including `/`, whose own settings use history or lifecycle rules."""
+        self._policies: dict[str, HistoryPolicy] = {}
+        """A cache of the policies that apply to buckets, which may depend on the settings of `/`."""
 
     def add(self, record: Record) -> None:
         self._count(record.name, record.size, 1)
@@ -40,6 +45,9 @@ class Tenants:
             self.config_pages += 1
             if isinstance(bucket := setting_of(record), Bucket):
                 self.buckets[bucket.name] = bucket
+                self._policies.clear()
+                if (policy := history_of({bucket.name: bucket}, bucket.name)).is_tracked:
+                    self.tracked[bucket.name] = policy
 
     def remove(self, name: str, version: int, size_bytes: int) -> None:
         self._count(name, -size_bytes, -1)
@@ -48,22 +56,45 @@ class Tenants:
             self.config_pages -= 1
             if (bucket := bucket_named_by(name)) is not None:
                 del self.buckets[bucket]
+                self._policies.clear()
+                self.tracked.pop(bucket, None)
+
+    def policy_of(self, folder: str) -> HistoryPolicy:
+        """Return the history policy that applies to a top-level folder."""
+        bucket = folder if folder in self.buckets else ROOT
+        policy = self._policies.get(bucket)
+        if policy is None:
+            policy = self._policies[bucket] = history_of(self.buckets, folder)
+        return policy
 
     def usage_of(self, folder: str) -> FolderUsage:
         """Return a copy of a top-level folder's counters."""
-        usage = self.usage.get(folder) or FolderUsage()
-        return FolderUsage(usage.size_bytes, usage.pages, usage.parts_bytes)
+        return replace(self.usage.get(folder, _EMPTY))
+
+    def count_kept(self, name: str, size_bytes: int, versions: int) -> None:
+        """Add kept versions of a page to its folder's counters, or subtract them with negative numbers."""
+        usage = self._usage(folder := folder_of(name))
+        usage.kept_bytes += size_bytes
+        usage.kept_versions += versions
+        if usage == _EMPTY:
+            del self.usage[folder]
 
     def _count(self, name: str, size_bytes: int, pages: int) -> None:
         if (folder := charged_folder(name)) is None:
             return
-        usage = self.usage.get(folder)
-        if usage is None:
-            usage = self.usage[folder] = FolderUsage()
+        usage = self._usage(folder)
         if name.startswith(RESERVED_PREFIX):
             usage.parts_bytes += size_bytes
         else:
             usage.size_bytes += size_bytes
             usage.pages += pages
-        if not (usage.pages or usage.parts_bytes):
+        if not usage.pages and usage == _EMPTY:
             del self.usage[folder]
+
+    def _usage(self, folder: str) -> FolderUsage:
+        return self.usage.get(folder) or self.usage.setdefault(folder, FolderUsage())
+
+    def check(self, recounted: "Tenants") -> None:
+        """Assert that this index equals one that was built from scratch."""
+        assert vars(self) | {"_policies": {}} == vars(recounted)
+        assert all(policy == history_of(self.buckets, name) for name, policy in self._policies.items())

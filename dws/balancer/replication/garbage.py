@@ -3,8 +3,8 @@
 A stray is kept while its upload may still commit, while it is younger than the `garbage_s` setting, or if it
 was written after this copy of the catalog was made, by a later run of the balancer. After --rebuild, a stray
 from before the rebuild is also kept unless the catalog has a newer version of its page, because it may be the
-only trace of a page whose server was offline. That exception does not apply to temporary pages: the locks
-that site deployments hold, and the parts of multipart uploads.
+only trace of a page whose server was offline. In a bucket with history, it is kept even then. These
+exceptions apply neither to purged versions nor to temporary pages: deploy locks and multipart parts.
 """
 
 from collections.abc import Callable
@@ -18,6 +18,7 @@ from dws.messages import Dropped
 from dws.names import epoch_of
 from dws.stores.interface import CatalogHead
 from dws.temporary_pages import is_temporary
+from dws.tenancy.history import can_have_history, folder_of
 
 #: The maximum garbage candidates examined per server at a time. This limits how long the balancer is busy.
 _SWEEP_MAX = 20_000
@@ -60,9 +61,9 @@ class GarbageCollector:
                 break
             looked_at += 1
             name, version = copy
-            if epoch_of(version) > self._head.epoch or self._from_before_rebuild(name, version):
+            if epoch_of(version) > self._head.epoch or self._from_before_rebuild(number, name, version):
                 spared += 1
-            elif not self._is_open(version) and not self._is_visible(name, version):
+            elif not self._is_open(version) and not self._is_in_catalog(name, version):
                 due.append(copy)
         if looked_at == _SWEEP_MAX:
             # Resume here next time, so that strays which are kept do not block those behind them.
@@ -86,18 +87,22 @@ class GarbageCollector:
                 del drops[serial]
                 self._dispatcher.done(number, ("drop", serial))
 
-    def _is_visible(self, name: str, version: int) -> bool:
-        """Return True if `version` is the page's current version. Its replicas are never deleted as garbage,
-        even if their digest differs from the catalog's, because the catalog may be the one that is corrupt.
-        """
-        visible = self._catalog.visible(name)
-        return visible is not None and visible[0] == version
+    def _is_in_catalog(self, name: str, version: int) -> bool:
+        """Return True if `version` is current or kept. Its replicas are never deleted as garbage, even if
+        their digest differs from the catalog's, because the catalog may be the one that is corrupt."""
+        return self._catalog.key_of(name, version) is not None
 
-    def _from_before_rebuild(self, name: str, version: int) -> bool:
-        if not self._head.rebuilt or is_temporary(name):
+    def _from_before_rebuild(self, number: int, name: str, version: int) -> bool:
+        catalog = self._catalog
+        if (
+            not self._head.rebuilt
+            or is_temporary(name)
+            or (name, version) in catalog.inventories[number].purged
+        ):
             return False
-        visible = self._catalog.visible(name)
-        superseded = visible is not None and visible[0] > version
+        visible = catalog.visible(name)
+        is_wanted = can_have_history(name) and catalog.tenants.policy_of(folder_of(name)).keeps_versions
+        superseded = visible is not None and visible[0] > version and not is_wanted
         # A rebuild raises the balancer's start count (epoch) by REBUILD_EPOCH_STEP: see the upper bits.
         older = epoch_of(version) // REBUILD_EPOCH_STEP < self._head.epoch // REBUILD_EPOCH_STEP
         return older and not superseded

@@ -18,6 +18,7 @@ from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.entries import name_in
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
@@ -54,15 +55,15 @@ class _Check(Struct):
     """A pending deletion of excess replicas from one server.
 
     `verifiers` maps each server that keeps its replicas to its process start id, to detect restarts. `good`
-    holds the pages found intact, for each of those servers that has replied.
+    holds the indexes of the records found intact, for each of those servers that has replied.
     """
 
     serial: int
     server: int
     key: GroupKey
-    records: dict[str, int]  # name → version
+    records: list[tuple[str, int]]  # (name, version)
     verifiers: dict[int, int]
-    good: dict[int, set[str]] = {}
+    good: dict[int, set[int]] = {}
     state: str = VERIFYING
 
 
@@ -153,7 +154,7 @@ class SurplusReplicas:
     def _begin(self, key: GroupKey, server: int, share: float) -> Effects:
         """Pick about `share` bytes of excess replicas on `server`, and first ask the other servers of those
         pages to verify their own replicas."""
-        records: dict[str, int] = {}
+        records: list[tuple[str, int]] = []
         size_bytes = 0
         for name in self._catalog.groups.names(key):
             if self._hot.keeps(name, key):
@@ -163,7 +164,7 @@ class SurplusReplicas:
                 break
             if records and weight(len(records) + 1, size_bytes + entry.size) > share:
                 break
-            records[name] = entry.version
+            records.append((name_in(name), entry.version))
             size_bytes += entry.size
         stay = [number for number in key.holders if number in self._replicas.counting and number != server]
         verifiers = {number: self._members.by_number[number].incarnation for number in stay}
@@ -173,7 +174,7 @@ class SurplusReplicas:
         return [
             Ask(
                 number,
-                Verify(incarnation, list(records.items())),
+                Verify(incarnation, records),
                 Proof(number, self._serial),
                 timeout_s,
             )
@@ -188,34 +189,33 @@ class SurplusReplicas:
         if not isinstance(answer, Verified):
             self._give_up(check, now)
             return
-        names = list(check.records)
-        check.good[number] = {names[index] for index in answer.good if index < len(names)}
+        check.good[number] = set(answer.good)
         if len(check.good) == len(check.verifiers):
             self._drop(check, now)
 
     def _drop(self, check: _Check, now: float) -> None:
         """Delete the excess replicas of the pages that passed verification and have not changed since."""
         proven = [
-            name
-            for name, version in check.records.items()
-            if all(name in ok for ok in check.good.values()) and self._page_unchanged(check, name, version)
+            record
+            for index, record in enumerate(check.records)
+            if all(index in ok for ok in check.good.values()) and self._group_of(*record) == check.key
         ]
         if not proven or not self._servers_unchanged(check):
             self._give_up(check, now)
             return
         if len(proven) < len(check.records):
             self._backoff_until[check.key] = now + self._config.garbage_s
-        check.records = {name: check.records[name] for name in proven}
+        check.records = proven
         self._step(check, "all are good")
         drops = []
-        for name, version in check.records.items():
+        for name, version in check.records:
             self._catalog.disown(check.server, name, version, now)
             drops.append(Dropped(name, version))
         self._dispatcher.drop(check.server, ("surplus", check.serial), drops, self._decisions.durable)
 
-    def _page_unchanged(self, check: _Check, name: str, version: int) -> bool:
-        entry = self._catalog.pages.get(name)
-        return entry is not None and entry.version == version and (entry.copies, entry.holders) == check.key
+    def _group_of(self, name: str, version: int) -> GroupKey | None:
+        key = self._catalog.key_of(name, version)
+        return None if key is None else self._catalog.group_of(key)
 
     def _servers_unchanged(self, check: _Check) -> bool:
         """Return True if excess replicas can still be deleted safely: the servers that verified their own
@@ -236,7 +236,7 @@ class SurplusReplicas:
         for check in list(self._checks.values()):
             if check.server != number or check.state != DROPPING:
                 continue
-            if not any(self._catalog.holds(number, name, version) for name, version in check.records.items()):
+            if not any(self._catalog.holds(number, name, version) for name, version in check.records):
                 self.dropped += len(check.records)
                 self._step(check, "reported")
 
@@ -246,7 +246,7 @@ class SurplusReplicas:
         for check in list(self._checks.values()):
             if check.server == number and check.state == DROPPING:
                 self._step(check, "new life")
-                for name, version in check.records.items():
+                for name, version in check.records:
                     self._catalog.release(number, name, version)
 
     def _step(self, check: _Check, event: str) -> None:
@@ -261,7 +261,7 @@ class SurplusReplicas:
         del self._checks[check.serial]
         if event in ("reported", "new life"):
             self._dispatcher.done(check.server, ("surplus", check.serial))
-            for name, version in check.records.items():
+            for name, version in check.records:
                 self._catalog.drop_over(check.server, name, version)
 
     def check(self) -> None:
@@ -269,7 +269,6 @@ class SurplusReplicas:
         servers = [check.server for check in self._checks.values()]
         assert len(servers) == len(set(servers))
         for check in self._checks.values():
-            for name, version in check.records.items():
-                entry = self._catalog.pages.get(name)
-                if check.state == DROPPING and entry is not None and entry.version == version:
-                    assert check.server not in entry.holders
+            for name, version in check.records:
+                if check.state == DROPPING and (group := self._group_of(name, version)) is not None:
+                    assert check.server not in group.holders

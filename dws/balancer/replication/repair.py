@@ -18,7 +18,7 @@ from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import PageEntry
+from dws.balancer.metadata.entries import PageEntry, kept_key, name_in
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import Budget, CopyQueue, QueueItem
 from dws.balancer.replication.under_replicated import ReplicaCounts
@@ -53,7 +53,7 @@ class _Job(Struct):
     source: int
     target: int
     pages: dict[str, PageEntry]
-    missing: dict[str, int]  # name → version, for pages that the target has not reported yet
+    missing: dict[str, int]  # catalog key → version, for pages that the target has not reported yet
     until: float
     queue: CopyQueue
     tries: bool = False  # source and target seem partitioned, but there is no alternative
@@ -233,7 +233,7 @@ class Repair:
             if self._is_due(name, key, now):
                 entry = self._catalog.pages[name]
                 # A page that failed before gets its own job, so that one bad page does not delay others.
-                alone = name in self._failed or (name, entry.version) in strays
+                alone = name in self._failed or (name_in(name), entry.version) in strays
                 if pages and (alone or entry.size > free_bytes):
                     break
                 pages[name] = entry
@@ -248,13 +248,13 @@ class Repair:
         job.until = now + _JOB_TIMEOUT_S + job.size_bytes / _JOB_TIMEOUT_BYTES_S
         return job
 
-    def _target(self, queue: CopyQueue, name: str, to: int, sources: list[int], now: float) -> int | None:
+    def _target(self, queue: CopyQueue, key: str, to: int, sources: list[int], now: float) -> int | None:
         """Choose the server for a new replica of a page, or return None if none is available.
 
         The choice is `to` if given, otherwise the least loaded of the servers farthest from the existing
         replicas. If none can reach a replica, one is tried anyway, but only if the page needs repair.
         """
-        entry = self._catalog.pages[name]
+        entry, name = self._catalog.pages[key], name_in(key)
         inventories = self._catalog.inventories
         candidates = [
             number
@@ -298,7 +298,7 @@ class Repair:
         self._count(job, 1)
         job.queue.budget.left_bytes -= job.size_bytes
         self._loads.reserve(job.target, job.size_bytes)
-        records = [entry.record(name) for name, entry in job.pages.items()]
+        records = [entry.record(name_in(key)) for key, entry in job.pages.items()]
         source = self._members.by_number[job.source].ref()
         self._dispatcher.repair(job.target, job.serial, source, records, self._decisions.durable)
 
@@ -307,14 +307,16 @@ class Repair:
         if not self._moving:
             return
         for record in records:
-            job = self._jobs.get(self._moving.get(record.name, 0))
-            if job is None or job.target != number or job.missing.get(record.name) != record.version:
-                continue
-            del job.missing[record.name], self._moving[record.name]
-            self._failed.pop(record.name, None)
-            job.queue.meter.add(1, record.size, now)
-            if not job.missing:
-                self._end(job)
+            # A version may have become kept, or current again, since its job began.
+            for key in (record.name, kept_key(record.name, record.version)):
+                job = self._jobs.get(self._moving.get(key, 0))
+                if job is None or job.target != number or job.missing.get(key) != record.version:
+                    continue
+                del job.missing[key], self._moving[key]
+                self._failed.pop(key, None)
+                job.queue.meter.add(1, record.size, now)
+                if not job.missing:
+                    self._end(job)
         self._start_jobs(now)
 
     def copy_failed(self, number: int, report: CopyFailed, now: float) -> Effects:
@@ -331,7 +333,7 @@ class Repair:
             return effects
         if report.code == IntegrityError.code and not report.silent:
             source = self._members.by_number[job.source]
-            request = Verify(source.incarnation, list(job.missing.items()))
+            request = Verify(source.incarnation, [(name_in(key), it) for key, it in job.missing.items()])
             timeout_s = VERIFY_TIMEOUT_S + job.size_bytes / VERIFY_BYTES_S
             effects.append(Ask(job.source, request, SecondLook(job.source), timeout_s))
         elif not report.silent:

@@ -2,7 +2,7 @@
 
 import itertools
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from msgspec import Struct, field
@@ -10,8 +10,22 @@ from msgspec import Struct, field
 from dws.errors import BadName, BadRequest, OverBound, Refused
 from dws.extras import is_extra
 from dws.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
-from dws.messages import ANY, Error, PutPage, Record, Remove, Reserve
+from dws.messages import (
+    ANY,
+    LOCK_MODES,
+    Action,
+    Error,
+    ObjectLock,
+    PutPage,
+    Record,
+    Remove,
+    RemovePage,
+    Reserve,
+    Revise,
+    Step,
+)
 from dws.names import CONFIG_PREFIX, format_version, is_content_type, name_error
+from dws.tenancy.history import can_have_history
 from patterns.errors import LocalError
 
 OPEN: Final = "open"
@@ -35,7 +49,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (OPEN, "client gone"): NEVER,
     (OPEN, "copies differ"): NEVER,
     (OPEN, "disks full"): NEVER,
-    (OPEN, "over quota"): NEVER,
+    (OPEN, "refused"): NEVER,
     (DECIDING, "persisted"): VISIBLE,
     (DOOMED, "persisted"): CONFLICT,
 }
@@ -57,7 +71,9 @@ class Batch(Struct):
     completes_upload: bool = False  # likewise
     growth: Counter[str] = field(default_factory=Counter)  # top-level folder → bytes claimed of its quota
     is_committing: bool = False  # True once `growth` counts as committed
-    quota_error: Error | None = None  # waits for the client's next poll
+    refusal: Error | None = None  # waits for the client's next poll
+    steps: list[Step] = []  # copied from a Revise request
+    bypass_governance: bool = False  # likewise
     is_awaited: bool = False
     targets: list[int] = []  # primary first
     state: str = OPEN
@@ -86,8 +102,8 @@ class Batch(Struct):
 
     @property
     def changes(self) -> Iterator[str]:
-        """The names of the pages that this batch would write, remove or give a new expiry time."""
-        return itertools.chain(self.pages, self.renewed, self.removes)
+        """The names of the pages that this batch would write, remove, revise or give a new expiry time."""
+        return itertools.chain(self.pages, self.renewed, self.removes, (step.name for step in self.steps))
 
     @property
     def is_unconfirmed(self) -> bool:
@@ -105,6 +121,7 @@ class Batch(Struct):
     def memory_bytes(self) -> int:
         """The approximate memory used by the batch. The value is constant while the batch is open."""
         names = itertools.chain(self.pages, self.conditions, self.removes, (name for name, _ in self.origins))
+        names = itertools.chain(names, (step.name for step in self.steps))
         # User metadata is held twice: in the request and in a record.
         extras_bytes = 2 * sum(len(page.packed_extra) for page in (*self.pages.values(), *self.skipped))
         return _BATCH_BYTES + extras_bytes + sum(_NAME_BYTES + len(name) for name in names)
@@ -127,12 +144,40 @@ def validate_names(names: list[str]) -> Error | None:
     return None
 
 
-def validate_removal(request: Remove) -> Error | None:
-    """Return an error if a delete request has an invalid name, or lacks or mixes a page's conditions."""
+def _validate_conditions(pages: Iterable[RemovePage | Step]) -> Error | None:
     conditions: dict[str, int] = {}
-    for page in request.pages:
+    for page in pages:
         if page.condition != ANY and conditions.setdefault(page.name, page.condition) != page.condition:
             return Error(BadRequest.code, f"page {page.name[:80]!r} is listed with two different conditions")
+    return None
+
+
+def _validate_lock(name: str, lock: ObjectLock | None) -> Error | None:
+    if lock is None or (lock.mode in LOCK_MODES if lock.retain_until else not lock.mode):
+        return None
+    text = f"a retention period needs both a time and a mode ({' or '.join(LOCK_MODES)})"
+    return Error(BadRequest.code, f"{name}: {text}")
+
+
+def validate_steps(request: Revise) -> Error | None:
+    """Return an error if a step has an invalid name or lock, or contradicts another step."""
+    steps_per_page = Counter(step.name for step in request.steps)
+    if error := validate_names(list(steps_per_page)) or _validate_conditions(request.steps):
+        return error
+    for step in request.steps:
+        if step.action is not Action.CHECK and not can_have_history(step.name):
+            return Error(BadRequest.code, f"{step.name} is an internal page, which has no history")
+        if step.action is Action.RESTORE and steps_per_page[step.name] > 1:
+            return Error(BadRequest.code, f"{step.name} cannot be restored and changed in one request")
+        if error := _validate_lock(step.name, step.lock):
+            return error
+    return None
+
+
+def validate_removal(request: Remove) -> Error | None:
+    """Return an error if a delete request has an invalid name, or lacks or mixes a page's conditions."""
+    if error := _validate_conditions(request.pages):
+        return error
     for page in request.pages:
         # Otherwise a program that removes every page would also make all buckets public.
         if page.name.startswith(CONFIG_PREFIX) and page.condition == ANY:
@@ -155,6 +200,8 @@ def validate_pages(request: Reserve) -> Error | None:
         if len(page.digest) not in (0, 32) or not is_content_type(page.content_type):
             text = "the digest must be 32 bytes or empty, and the content type must be printable ASCII"
             return Error(BadRequest.code, f"{page.name}: {text}")
+        if page.lock is not None and (error := _validate_lock(page.name, page.lock)):
+            return error
     total = sum(max(0, page.size) for page in request.pages)
     limit = PAGE_MAX_BYTES if len(names) == 1 else BATCH_MAX_BYTES
     if total > limit:

@@ -21,6 +21,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.balancer.core.commit_queue import CommitQueue
+from dws.balancer.core.versions import VersionCounter
+from dws.balancer.history.planner import HistoryPlanner
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import (
@@ -34,6 +36,7 @@ from dws.balancer.requests.batch import (
     conflict_text,
     validate_pages,
     validate_removal,
+    validate_steps,
 )
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.placement import Placement
@@ -41,7 +44,7 @@ from dws.balancer.requests.quotas import Quotas
 from dws.config import Config
 from dws.effects import Answer, Effect, Effects, Log
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
-from dws.limits import COUNTER_BITS, LEVEL
+from dws.limits import LEVEL
 from dws.messages import (
     ANY,
     Abort,
@@ -54,8 +57,8 @@ from dws.messages import (
     Remove,
     Reserve,
     Reserved,
+    Revise,
 )
-from dws.names import make_version
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
 
 #: The maximum number of ids of failed batches kept in memory. The oldest are dropped first.
@@ -83,6 +86,8 @@ class Batches:
         placement: Placement,
         decisions: CommitQueue,
         expiry: Expiry,
+        history: HistoryPlanner,
+        versions: VersionCounter,
         head: CatalogHead,
         config: Config,
         outcome_of: Callable[[bytes], RememberedBatch | None],
@@ -92,17 +97,18 @@ class Batches:
         self._placement = placement
         self._decisions = decisions
         self._expiry = expiry
+        self._history = history
+        self._versions = versions
         self._head = head
         self._config = config
         self._outcome_of = outcome_of
         self._quotas = Quotas(catalog, decisions)
-        self._counter = 0
         self._batches: dict[bytes, Batch] = {}
         self._by_version: dict[int, Batch] = {}
         self._names_bytes = 0  # approximate memory used by all open batches
         self._priority: Batch | None = None
         self._priority_until = 0.0
-        self._deferred: dict[int, Batch] = {}  # ready to commit, but waiting for the batch that has priority
+        self._deferred: dict[int, Batch] = {}  # ready to commit, but waiting for another write
         # page → record in the latest pending change of its expiry time
         self._renewing: dict[str, Record] = {}
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
@@ -135,7 +141,7 @@ class Batches:
             conditions[name] = self._catalog.pages[name].version
         pages = {page.name: page for index, page in enumerate(request.pages) if index not in set(skip)}
         deadline = now + request.deadline_s
-        version = self._next_version()
+        version = self._versions.next()
         batch = Batch(
             request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
             keep_s=request.keep_s, skipped=[request.pages[index] for index in skip], origins=request.origins,
@@ -166,7 +172,7 @@ class Batches:
             if answered > batch.alive:
                 batch.alive = answered
                 batch.confirmations += 1
-        if batch.asked or batch.renewed or batch.full or batch.quota_error:
+        if batch.asked or batch.renewed or batch.full or batch.refusal:
             self._review(batch, now)
         self._notify(batch)
         return self._collect()
@@ -183,7 +189,8 @@ class Batches:
             self._end(batch, "abort")
         return self._collect()
 
-    def remove(self, token: int, request: Remove, now: float) -> Effects:
+    def remove(self, token: int, request: Remove | Revise, now: float) -> Effects:
+        """Handle a write that needs no upload: a removal, or a change of versions."""
         batch = self._batches.get(request.batch)
         if batch is not None:
             batch.waiters.append((token, *_UNTIL_FINAL))
@@ -192,13 +199,17 @@ class Batches:
         refusal: Outcome | Error | None = self._ended(request.batch)
         if refusal is None and request.epoch != self._head.epoch:
             refusal = self._stale()
-        refusal = refusal or validate_removal(request) or self._members.doubt()
-        if refusal is not None:
+        if refusal is None:
+            refusal = validate_removal(request) if isinstance(request, Remove) else validate_steps(request)
+        if refusal := refusal or self._members.doubt():
             return self._collect(Answer(token, refusal))
-        names = list(dict.fromkeys(page.name for page in request.pages))
-        conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
-        deadline = now + request.deadline_s
-        batch = Batch(request.batch, self._next_version(), {}, conditions, names, 0, deadline)
+        pages = request.pages if isinstance(request, Remove) else request.steps
+        conditions = {page.name: page.condition for page in pages if page.condition != ANY}
+        batch = Batch(request.batch, self._versions.next(), {}, conditions, [], 0, now + request.deadline_s)
+        if isinstance(request, Remove):
+            batch.removes = list(dict.fromkeys(page.name for page in pages))
+        else:
+            batch.steps, batch.bypass_governance = request.steps, request.bypass_governance
         # The request may have been delayed, so it only proves that the client outlived the decision it cites.
         batch.alive = min(request.decision, self._decisions.handed)
         batch.waiters.append((token, *_UNTIL_FINAL))
@@ -241,34 +252,33 @@ class Batches:
             self._review(batch, now)
         return self._collect()
 
-    def _persisted(self, batch: Batch, number: int, now: float) -> Effects:
+    def _persisted(self, batch: Batch, decision: Decision, number: int, now: float) -> Effects:
         """Make a batch's pages visible to readers, now that its catalog change is on disk."""
-        for record in batch.records.values():
-            # Include servers that have died since they reported the record: it is still on their disks.
-            self._catalog.show(record, batch.found, now)
+        # Include servers that have died since they reported a record: it is still on their disks.
+        batch.names += self._catalog.apply(decision, batch.found, now)
         for name, record in batch.renewed.items():
-            self._catalog.renew(record)
             if self._renewing[name] is record:
                 del self._renewing[name]
-        for name in batch.removes:
-            if not self._catalog.hide(name, now):
-                batch.names.append(name)
         self._end(batch, "persisted")
         return self._collect()
 
-    def decided(self, number: int) -> Effects:
+    def decided(self, number: int, now: float) -> Effects:
         """Fail the batches that conflict with catalog changes up to `number`, now that those are on disk."""
         for doomed in list(self._batches.values()):
             if doomed.state == DOOMED and doomed.after <= number:
                 self._end(doomed, "persisted")
+        self._review_deferred(now)
         oldest = next(iter(self._batches.values()), None)
         self._decisions.forget(number if oldest is None else oldest.opened)
         return self._collect()
 
-    def tick(self, now: float) -> Effects:
+    def _review_deferred(self, now: float) -> None:
         deferred, self._deferred = self._deferred, {}
         for batch in deferred.values():
             self._review(batch, now)
+
+    def tick(self, now: float) -> Effects:
+        self._review_deferred(now)
         for batch in list(self._batches.values()):
             if batch.state == OPEN and batch.is_unconfirmed and now >= min(batch.confirm_by, batch.deadline):
                 batch.text = "a newer write changed these pages, and the client did not confirm this batch"
@@ -298,7 +308,7 @@ class Batches:
     @property
     def newest_version(self) -> int:
         """The version that was most recently assigned to a batch."""
-        return make_version(self._head.epoch, self._counter)
+        return self._versions.newest
 
     @property
     def open_batches(self) -> Collection[Batch]:
@@ -352,17 +362,22 @@ class Batches:
             # Wait for the client's poll. Its first request must change nothing: it may arrive after it quit.
             return
         # Removals never wait for a batch with priority, because their clients may not support waiting.
-        if not batch.removes and self._must_yield(batch, now):
+        if not (batch.removes or batch.steps) and self._must_yield(batch, now):
             self._deferred[batch.version] = batch
             return
         if self._decisions.decided_since(batch.changes, batch.alive):
             self._request_confirmation(batch, now)
             return
-        batch.quota_error = self._quotas.commit(batch)
-        if batch.quota_error is None:
-            self._submit(batch, expires, now)
+        if self._history.must_wait(batch.changes, bool(batch.steps)):
+            self._deferred[batch.version] = batch
+            return
+        decision = self._decision(batch, expires, now)
+        plan_error = self._history.plan(decision, now, batch.pages, batch.steps, batch.bypass_governance)
+        batch.refusal = plan_error or self._quotas.commit(batch)
+        if batch.refusal is None:
+            self._submit(batch, decision)
         elif batch.waiters:
-            self._fail(batch, batch.quota_error, "over quota")
+            self._fail(batch, batch.refusal, "refused")
 
     def _renewed(self, batch: Batch, expires: int) -> dict[str, Record]:
         """Return updated records for the batch's pages whose content is unchanged but whose expiry is new."""
@@ -375,19 +390,22 @@ class Batches:
                 renewed[name] = replace(self._catalog.pages[name].record(name), expires=wanted)
         return renewed
 
-    def _submit(self, batch: Batch, expires: int, now: float) -> None:
-        """Start committing the batch to the catalog. `expires` applies to pages without their own expiry."""
-        batch.step("enough copies")
+    def _decision(self, batch: Batch, expires: int, now: float) -> Decision:
+        """Return the batch's catalog change. `expires` applies to pages without their own expiry."""
         memory_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
         for name, record in batch.records.items():
             # The catalog is the authority for the replica count and the expiry time.
             end = batch.pages[name].expires or expires
             if (record.copies, record.expires) != (batch.copies_asked, end):
                 batch.records[name] = replace(record, copies=batch.copies_asked, expires=end)
-        self._renewing |= batch.renewed
         puts = [*batch.records.values(), *batch.renewed.values()]
-        decision = Decision(0, batch.id, batch.version, puts, batch.removes, memory_s)
-        done = partial(self._persisted, batch)
+        return Decision(0, batch.id, batch.version, puts, list(batch.removes), memory_s)
+
+    def _submit(self, batch: Batch, decision: Decision) -> None:
+        """Start committing the batch to the catalog."""
+        batch.step("enough copies")
+        self._renewing |= batch.renewed
+        done = partial(self._persisted, batch, decision)
         batch.after, effects = self._decisions.submit(decision, done, batch.conditions)
         self._effects += effects
 
@@ -437,7 +455,7 @@ class Batches:
             return Error(TryAgain.code, text, _RETRY_S)
         if request.keep_s and not self._expiry.knows_time:
             return Error(TryAgain.code, "the balancer is starting and cannot set expiry times yet", _RETRY_S)
-        return validate_pages(request)
+        return validate_pages(request) or self._history.lock_error(request.pages)
 
     def _failing(self, conditions: dict[str, int], visible_only: bool) -> list[str]:
         """Return the pages that fail a conditional write. `conditions` maps names to expected versions (0:
@@ -526,12 +544,6 @@ class Batches:
     def _stale(self) -> Error:
         text = f"the request predates a balancer restart or failover (now at epoch {self._head.epoch})"
         return Error(Stale.code, f"{text}: check whether the write took effect, then retry it")
-
-    def _next_version(self) -> int:
-        self._counter += 1
-        if self._counter >= 1 << COUNTER_BITS:
-            raise OverflowError("page version numbers are exhausted: restart the balancer to get a new range")
-        return make_version(self._head.epoch, self._counter)
 
     def _collect(self, *more: Effect) -> Effects:
         effects = [*self._effects, *more]

@@ -6,6 +6,7 @@ This hot path handles 100,000 names per second, so it avoids needless allocation
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
+from itertools import chain, repeat
 from math import isfinite
 from operator import itemgetter
 from random import Random
@@ -97,7 +98,8 @@ class Lookup:
         penalties = self._penalties_for(request.place) if request.place else None
         found: list[Any] = []
         later: list[Later] = []
-        for packed in _take(pages, request.names):
+        keys = self._keys(request) if request.versions else request.names
+        for packed in _take(pages, keys):
             if packed is None:
                 found.append(None)
                 continue
@@ -152,9 +154,16 @@ class Lookup:
             reply.servers, reply.private = self._members.refs(), self._closed
             reply.private_setting = self._private if self._closed != self._private else None
         if request.with_records:
-            entries, named = self._catalog.pages, zip(request.names, found, strict=True)
-            reply.records = [entries[name].record(name) for name, page in named if page]
+            entries, named = self._catalog.pages, zip(request.names, keys, found, strict=True)
+            reply.records = [entries[key].record(name) for name, key, page in named if page]
         return reply
+
+    def _keys(self, request: Locate) -> list[str]:
+        """Return the catalog's key for each requested version, or the page's name if the version is gone."""
+        versions = chain(request.versions, repeat(0))
+        return [
+            self._catalog.key_of(name, it) or name for name, it in zip(request.names, versions, strict=False)
+        ]
 
     def _close_private_buckets(self) -> None:
         """Update the private prefixes for gateways of 0.1.0. If there are too many, close everything."""

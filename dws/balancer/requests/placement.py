@@ -100,10 +100,10 @@ class Placement:
         """Return True if the upload of a page can be skipped, because an identical page is already stored.
 
         The stored page must have the same content, type and metadata. It must have been written with at least
-        `copies` replicas, and that many must be on live servers now.
+        `copies` replicas, and that many must be on live servers now. A put with a lock is never skipped.
         """
         _, digest = self._catalog.visible(page.name) or (0, b"")
-        if not page.digest or page.digest != digest:
+        if not page.digest or page.digest != digest or page.lock is not None:
             return False
         entry = self._catalog.pages[page.name]
         if page.content_type != entry.content_type or page.packed_extra != entry.packed_extra:

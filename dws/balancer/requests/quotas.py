@@ -2,7 +2,8 @@
 
 A batch claims its growth when it is opened, so that concurrent uploads cannot all count on the same free
 space. The check is repeated with the real sizes when the batch commits, against the visible pages and the
-commits that are not visible yet. A write that does not make its bucket larger is always accepted.
+commits that are not visible yet. A write that does not make its bucket larger is always accepted. Kept
+versions count too, so replacing a page frees nothing in a bucket that keeps them.
 """
 
 from collections import Counter
@@ -15,6 +16,7 @@ from dws.balancer.requests.batch import Batch
 from dws.errors import Full
 from dws.messages import Error
 from dws.tenancy.config import quota_of
+from dws.tenancy.history import can_have_history
 
 
 class Quotas:
@@ -44,7 +46,7 @@ class Quotas:
         folder = charged_folder(stream) if stream else None
         if stream is None or folder is None or not (quota_bytes := quota_of(self._tenants.buckets, folder)):
             return -1
-        return max(0, quota_bytes - self._used_bytes(folder, batch)) + self._catalog.size_of(stream)
+        return max(0, quota_bytes - self._used_bytes(folder, batch)) + self._freed_bytes(stream, folder)
 
     def commit(self, batch: Batch) -> Error | None:
         """Return an error if a fully uploaded batch does not fit. Otherwise count it as being committed."""
@@ -73,13 +75,18 @@ class Quotas:
             if (folder := charged_folder(name)) is not None and quota_of(self._tenants.buckets, folder):
                 # A pending change of the page may already have been credited with its old size.
                 is_changing = self._decisions.unwritten(name) is not None
-                growth[folder] += size_bytes - (0 if is_changing else self._catalog.size_of(name))
+                growth[folder] += size_bytes - (0 if is_changing else self._freed_bytes(name, folder))
         return +growth
+
+    def _freed_bytes(self, name: str, folder: str) -> int:
+        """Return the space that replacing a page frees."""
+        is_kept = can_have_history(name) and self._tenants.policy_of(folder).keeps_versions
+        return 0 if is_kept else self._catalog.size_of(name)
 
     def _used_bytes(self, folder: str, batch: Batch) -> int:
         usage = self._tenants.usage_of(folder)
         # A completed multipart upload replaces its parts, so it must not be counted twice.
-        return usage.size_bytes + (0 if batch.completes_upload else usage.parts_bytes)
+        return usage.size_bytes + usage.kept_bytes + (0 if batch.completes_upload else usage.parts_bytes)
 
     def _refusal(self, batch: Batch, growth: Counter[str], *pending: Counter[str]) -> Error | None:
         for folder, more_bytes in growth.items():
@@ -87,10 +94,13 @@ class Quotas:
             used_bytes, pending_bytes = self._used_bytes(folder, batch), sum(each[folder] for each in pending)
             if used_bytes + pending_bytes + more_bytes > quota_bytes:
                 in_progress = f", uploads in progress claim {pending_bytes:,}" if pending_bytes else ""
+                kept_bytes = self._tenants.usage_of(folder).kept_bytes
+                kept = f" ({kept_bytes:,} of them in its history)" if kept_bytes else ""
+                remedy = "Purge old versions with `dws history --purge`" if kept_bytes else "Remove files"
                 return Error(
                     Full.code,
                     f"quota exceeded: the bucket {folder!r} may hold {quota_bytes:,} bytes. It holds"
-                    f" {used_bytes:,}{in_progress}, and this write adds {more_bytes:,}. Remove files, or"
+                    f" {used_bytes:,}{kept}{in_progress}, and this write adds {more_bytes:,}. {remedy}, or"
                     " raise the quota with `dws bucket set`",
                 )
         return None

@@ -1,0 +1,1 @@
+"""History: kept versions, S3 versioning, Object Lock and lifecycle rules."""

@@ -1,0 +1,114 @@
+"""Applies the buckets' lifecycle rules, by walking over the pages that each rule covers.
+
+One step of one walk is made per tick. A rule takes the same steps as an S3 client would, so what it removes
+stays in the bucket's history, and it cannot delete a locked version. The S3 gateway applies `abort_s`.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from dws.balancer.core.clock import Clock
+from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.version_listing import names_from, order_names, revisions_of
+from dws.effects import Effects
+from dws.messages import Action, Revision, Step
+from dws.names import is_in_releases
+from dws.tenancy.records import LifecycleRule
+
+_NAMES_PER_STEP: Final = 1_000
+#: A walk is repeated after this share of the rule's shortest age, within the two limits that follow.
+_PAUSE_SHARE: Final = 1 / 24
+_PAUSE_MIN_S: Final = 1.0
+_PAUSE_MAX_S: Final = 3_600.0
+
+
+class _Walk(Struct):
+    """The progress of one rule. It continues after the page `after`, at the monotonic time `due`."""
+
+    after: str = ""
+    due: float = -inf
+
+
+class Lifecycle:
+    def __init__(self, catalog: Catalog, writer: BackgroundWriter, clock: Clock) -> None:
+        self._catalog = catalog
+        self._writer = writer
+        self._clock = clock
+        self._walks: dict[tuple[str, LifecycleRule], _Walk] = {}
+        self._config_checksum = 0
+        self._due = inf
+
+    def tick(self, now: float) -> Effects:
+        self._follow_settings()
+        if now < self._due or not self._writer.is_ready or not order_names(self._catalog):
+            return []
+        (bucket, rule), walk = min(self._walks.items(), key=lambda item: item[1].due)
+        steps = self._advance(bucket, rule, walk, now)
+        self._due = min(each.due for each in self._walks.values())
+        return self._writer.submit([], steps, [], now)
+
+    def _follow_settings(self) -> None:
+        tenants = self._catalog.tenants
+        if tenants.checksum == self._config_checksum:
+            return
+        self._config_checksum = tenants.checksum
+        self._walks = {
+            (bucket, rule): self._walks.get((bucket, rule)) or _Walk()
+            for bucket, policy in tenants.tracked.items()
+            for rule in policy.lifecycle
+            if rule.expire_s or rule.expire_at or rule.noncurrent_s or rule.expire_markers
+        }
+        self._due = min((walk.due for walk in self._walks.values()), default=inf)
+
+    def _advance(self, bucket: str, rule: LifecycleRule, walk: _Walk, now: float) -> list[Step]:
+        """Examine a rule's next pages, and return the steps that are due for them."""
+        earliest, _ = self._clock.bounds(now)
+        limit, walk.due = self._writer.pages_max, now
+        names = names_from(self._catalog, f"/{bucket}/{rule.prefix}", walk.after, _NAMES_PER_STEP)
+        steps: list[Step] = []
+        for name in names:
+            # A site that lost some files of its releases would be broken. Deploys remove old releases.
+            if self._writer.is_free(name) and not is_in_releases(name):
+                steps += islice(self._due_steps(name, rule, earliest), limit - len(steps))
+            if len(steps) == limit:
+                return steps  # this page may have more, so the walk continues with it
+            walk.after = name
+        if len(names) < _NAMES_PER_STEP:
+            walk.after, walk.due = "", now + _pause_s(rule, earliest)
+        return steps
+
+    def _due_steps(self, name: str, rule: LifecycleRule, at: float) -> Iterator[Step]:
+        listed = (each for each in revisions_of(self._catalog, name) if each.is_listed)
+        latest = next(listed, None)
+        if latest is None:
+            return
+        if latest.is_current and self._has_expired(name, latest, rule, at):
+            yield Step(Action.REMOVE, name)
+            return
+        is_alone = True
+        for revision in listed:
+            is_alone = False
+            if not rule.noncurrent_s:
+                break
+            is_locked = revision.lock is not None and revision.lock.protects(at)
+            if revision.until + rule.noncurrent_s <= at and not is_locked:
+                yield Step(Action.DELETE, name, revision.version)
+        is_old = 0 < rule.expire_s <= at - latest.since
+        if latest.is_marker and is_alone and (rule.expire_markers or is_old):
+            yield Step(Action.DELETE, name, latest.version)
+
+    def _has_expired(self, name: str, current: Revision, rule: LifecycleRule, at: float) -> bool:
+        stored_at = current.since or self._catalog.pages[name].modified
+        return 0 < rule.expire_at <= at or 0 < rule.expire_s <= at - stored_at
+
+
+def _pause_s(rule: LifecycleRule, at: float) -> float:
+    pauses_s = [age_s * _PAUSE_SHARE for age_s in (rule.expire_s, rule.noncurrent_s) if age_s]
+    if rule.expire_at > at:
+        pauses_s.append(rule.expire_at - at)
+    return max(_PAUSE_MIN_S, min([*pauses_s, _PAUSE_MAX_S]))

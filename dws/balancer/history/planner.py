@@ -1,0 +1,149 @@
+"""Adds the changes of history to a catalog update, before the update is submitted.
+
+The changes are computed from the visible catalog. A write to a page with history must therefore wait until no
+other write to that page is pending. Writes to other pages are not affected.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, assert_never
+
+from dws.balancer.core.clock import Clock
+from dws.balancer.core.commit_queue import CommitQueue
+from dws.balancer.history.editor import Moment, PageEditor, check_lockable
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.entries import kept_key
+from dws.errors import DwsError, OverBound
+from dws.messages import Action, Error, PutPage, Revision, Step, encode
+from dws.stores.interface import Decision
+from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of
+
+#: A catalog update is one etcd request, and etcd allows 1.5 MiB.
+_DECISION_MAX_BYTES: Final = 1_500_000
+#: An update of up to this many pages is below that size, whatever their names and metadata.
+SAFE_PAGES: Final = 200
+
+_NO_PAST: Final[dict[int, Revision]] = {}
+_NO_PAGES: Final[Mapping[str, PutPage]] = {}
+
+
+class HistoryPlanner:
+    def __init__(self, catalog: Catalog, decisions: CommitQueue, clock: Clock) -> None:
+        self._catalog = catalog
+        self._history = catalog.history
+        self._decisions = decisions
+        self._clock = clock
+
+    @property
+    def is_used(self) -> bool:
+        """True if any page may have a history. Writes skip all further checks otherwise."""
+        return bool(self._catalog.tenants.tracked or self._history.current or self._history.past)
+
+    def policy_of(self, name: str) -> HistoryPolicy:
+        return self._catalog.tenants.policy_of(folder_of(name)) if can_have_history(name) else NO_HISTORY
+
+    def must_wait(self, names: Iterable[str], has_steps: bool = False) -> bool:
+        """Return True if a write to these pages needs a plan, which cannot be made yet."""
+        if not (has_steps or self.is_used):
+            return False
+        unwritten, is_set = self._decisions.unwritten, self._clock.is_set
+        return any((unwritten(it) or not is_set) and (has_steps or self._tracked(it)) for it in names)
+
+    def lock_error(self, pages: Iterable[PutPage]) -> Error | None:
+        """Return an error if a page asks for a lock that its bucket does not allow."""
+        try:
+            for page in pages:
+                if page.lock is not None:
+                    check_lockable(page.name, self.policy_of(page.name))
+        except DwsError as error:
+            return Error(error.code, str(error))
+        return None
+
+    def plan(
+        self, decision: Decision, now: float, pages: Mapping[str, PutPage] = _NO_PAGES,
+        steps: Sequence[Step] = (), bypass_governance: bool = False,
+    ) -> Error | None:  # fmt: skip
+        """Complete `decision` in place, or return the reason why it must not be submitted.
+
+        Args:
+            pages: The pages of which `decision` adds a new version.
+            steps: Further changes, which may add removals to `decision`.
+        """
+        if not (steps or self.is_used) or not self._clock.is_set:
+            return None
+        clock = self._clock
+        moment = Moment(
+            self._decisions.handed + 1, decision.version, clock.wall(now), *clock.bounds(now),
+            clock.doubted_s(now), bypass_governance,
+        )  # fmt: skip
+        try:
+            self._plan_writes(decision, pages, moment)
+            self._plan_steps(decision, steps, moment)
+        except DwsError as error:
+            return Error(error.code, str(error))
+        if len(decision.history) > SAFE_PAGES and len(encode(decision)) > _DECISION_MAX_BYTES:
+            text = f"the names, metadata and history of these pages exceed {_DECISION_MAX_BYTES:,} bytes"
+            return Error(OverBound.code, f"{text}; change at most {SAFE_PAGES} such pages at once")
+        return None
+
+    def _plan_writes(self, decision: Decision, pages: Mapping[str, PutPage], moment: Moment) -> None:
+        for index, record in enumerate(decision.puts):
+            if record.name in pages and (policy := self._tracked(record.name)) is not None:
+                editor = self._editor(record.name, policy, moment)
+                editor.put(pages[record.name].lock)
+                decision.history.append(editor.change(index))
+        for index, name in enumerate(decision.removes, len(decision.puts)):
+            if name in self._catalog.packed and (policy := self._tracked(name)) is not None:
+                editor = self._editor(name, policy, moment)
+                editor.remove(mark_absent=False)
+                decision.history.append(editor.change(index))
+
+    def _plan_steps(self, decision: Decision, steps: Sequence[Step], moment: Moment) -> None:
+        editors: dict[str, PageEditor] = {}
+        for step in steps:
+            if step.name not in editors:
+                editors[step.name] = self._editor(step.name, self.policy_of(step.name), moment)
+            _take_step(editors[step.name], step)
+        for name in dict.fromkeys(step.name for step in steps if step.action is Action.DELETE):
+            editors[name].promote()
+        for name, editor in editors.items():
+            change = editor.change(name)
+            if change.is_restored:
+                expires = self._catalog.pages[kept_key(name, change.current)].expires
+                # A page that is brought back after its expiry would disappear again at once.
+                change.expires = expires if expires > moment.latest else 0
+            elif not change.current and name in self._catalog.packed:
+                change.page = len(decision.puts) + len(decision.removes)
+                decision.removes.append(name)
+            if change.revisions or change.purged:
+                decision.history.append(change)
+
+    def _tracked(self, name: str) -> HistoryPolicy | None:
+        """Return a page's policy, or None if the page neither has a history nor gets one."""
+        policy = self.policy_of(name)
+        has_history = policy.is_tracked or name in self._history.current or name in self._history.past
+        return policy if has_history else None
+
+    def _editor(self, name: str, policy: HistoryPolicy, moment: Moment) -> PageEditor:
+        version, _ = self._catalog.visible(name) or (0, b"")
+        current, past = self._history.current.get(name), self._history.past.get(name, _NO_PAST)
+        return PageEditor(name, version, current, past, policy, moment)
+
+
+def _take_step(editor: PageEditor, step: Step) -> None:
+    match step.action:
+        case Action.CHECK:
+            pass
+        case Action.REMOVE:
+            editor.remove(mark_absent=True)
+        case Action.RESTORE:
+            editor.restore(step.version)
+        case Action.DELETE:
+            editor.delete(step.version)
+        case Action.PURGE:
+            editor.purge(step.version)
+        case Action.RETAIN:
+            editor.retain(step.version, step.lock)
+        case Action.HOLD:
+            editor.hold(step.version, step.lock.legal_hold)
+        case _:
+            assert_never(step.action)

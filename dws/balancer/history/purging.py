@@ -1,0 +1,48 @@
+"""Purges the versions whose history period has ended.
+
+The period is that of the bucket's current settings, so a change also applies to the versions already kept.
+"""
+
+from math import inf
+from typing import Final
+
+from dws.balancer.core.clock import Clock
+from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.metadata.catalog import Catalog
+from dws.effects import Effects, Log
+from dws.messages import Action, Step
+
+#: The pause after a search that found nothing to purge.
+_IDLE_S: Final = 1.0
+
+
+class Purging:
+    def __init__(self, catalog: Catalog, writer: BackgroundWriter, clock: Clock) -> None:
+        self._catalog = catalog
+        self._writer = writer
+        self._clock = clock
+        self._search_at = -inf
+
+    def tick(self, jump_s: float, now: float) -> Effects:
+        """Purge some versions that are due. `jump_s` is how far the clock has just jumped."""
+        effects: Effects = []
+        if jump_s and self._clock.is_doubted and self._catalog.tenants.tracked:
+            text = f"the clock jumped by {jump_s:,.0f} s; in case it is wrong, history periods and locks"
+            wait_s = self._clock.doubted_s(now)
+            effects.append(Log("warning", f"{text} end by the earlier of its two times for {wait_s:,.0f} s"))
+        if now < self._search_at or not self._writer.is_ready:
+            return effects
+        due = self._due(now)
+        if not due:
+            self._search_at = now + _IDLE_S
+        steps = [Step(Action.PURGE, name, version) for name, version in due if self._writer.is_free(name)]
+        return effects + self._writer.submit([], steps, [], now)
+
+    def _due(self, now: float) -> list[tuple[str, int]]:
+        history, limit = self._catalog.history, self._writer.pages_max
+        earliest, _ = self._clock.bounds(now)
+        due: list[tuple[str, int]] = []
+        for folder in history.dropped:
+            keep_s = self._catalog.tenants.policy_of(folder).keep_s
+            due += history.dropped_before(folder, earliest - keep_s if keep_s else inf, limit - len(due))
+        return due

@@ -1,0 +1,74 @@
+"""The history policy of a top-level folder: which old versions it keeps, and for how long."""
+
+from collections.abc import Mapping
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from dws.names import RELEASES_FOLDER, RESERVED_PREFIX
+from dws.releases import LOCKS
+from dws.tenancy.records import ENABLED, FOREVER, ROOT, Bucket, LifecycleRule, LockSettings
+
+#: The history of a new bucket.
+DEFAULT_HISTORY_S: Final = 7 * 86_400
+
+_NO_SETTINGS: Final = Bucket(ROOT)
+
+
+class HistoryPolicy(Struct, frozen=True):
+    """The history settings that apply to a top-level folder, whether they are its own or those of `/`.
+
+    Attributes:
+        keep_s: How long replaced and removed versions are kept: 0, a number of seconds, or infinity.
+        since: The Unix time at which the folder began to keep versions. See `complete_since`.
+        versioning: The state of S3 versioning: "", "enabled" or "suspended".
+        object_lock: None unless versions can be locked.
+        lifecycle: The lifecycle rules that are enabled.
+    """
+
+    keep_s: float = 0.0
+    since: float = 0.0
+    versioning: str = ""
+    object_lock: LockSettings | None = None
+    lifecycle: tuple[LifecycleRule, ...] = ()
+
+    @property
+    def keeps_versions(self) -> bool:
+        """True if a replaced version may stay in the cluster."""
+        return bool(self.keep_s or self.versioning)
+
+    @property
+    def is_tracked(self) -> bool:
+        """True if the balancer records when each version becomes current."""
+        return bool(self.keep_s or self.versioning or self.lifecycle)
+
+    def complete_since(self, now: float) -> float | None:
+        """Return the earliest Unix time to which the folder can be brought back, or None if there is none."""
+        if self.versioning == ENABLED:
+            return self.since
+        return max(self.since, now - self.keep_s) if self.keep_s else None
+
+
+NO_HISTORY: Final = HistoryPolicy()
+
+
+def folder_of(name: str) -> str:
+    """Return the top-level folder whose settings apply to a page or prefix, or ROOT for a top-level file."""
+    end = name.find("/", 1)
+    return ROOT if end < 0 or name.startswith(RELEASES_FOLDER) else name[1:end]
+
+
+def can_have_history(name: str) -> bool:
+    """Return False for pages that never have a history: deploy locks, multipart parts and configuration."""
+    return not (name.startswith(RESERVED_PREFIX) or name.endswith(LOCKS))
+
+
+def history_of(buckets: Mapping[str, Bucket], folder: str) -> HistoryPolicy:
+    """Return the history policy of a top-level folder. Only the length of the history is inherited."""
+    own = buckets.get(folder, _NO_SETTINGS)
+    source = own if own.history_s is not None else buckets.get(ROOT, _NO_SETTINGS)
+    keep_s = inf if source.history_s == FOREVER else float(source.history_s or 0)
+    since = own.history_since if own.versioning == ENABLED else source.history_since
+    rules = tuple(rule for rule in own.lifecycle if rule.is_enabled)
+    return HistoryPolicy(keep_s, since, own.versioning, own.object_lock, rules)
