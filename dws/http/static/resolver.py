@@ -40,6 +40,7 @@ from dws.httpd.headers import ANY_ORIGIN, NO_STORE, url_path
 from dws.names import INTERNAL_PREFIXES, is_in_releases
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.tenancy.history import folder_of, history_of
 
 #: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
 _UNCACHEABLE: Final = 0.0
@@ -235,7 +236,9 @@ class Resolver:
             return Route(not_found, names_read_by(path), expires_at=_UNCACHEABLE)
         self._cluster = self._cluster or (await self._lookups.status()).cluster.hex()
         name, view = wanted.name, self._view(NEW_VISITOR, "", wanted.name)
-        page = self._served_publicly.get((name, wanted.version))
+        # A bucket with history stores old versions for long, and visitors must not see them.
+        keeps_versions = history_of(self._watch.config.buckets, folder_of(name)).keeps_versions
+        page = None if keeps_versions else self._served_publicly.get((name, wanted.version))
         try:
             found = await view.locate([name])
         except Unreachable:
