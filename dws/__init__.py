@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from dws.deploy.site import Site as Site
+    from dws.messages import ObjectLock as ObjectLock
     from dws.messages import Span as Span
     from dws.sdk.async_client import AsyncClient as AsyncClient
     from dws.sdk.async_client import connect_async as connect_async
@@ -31,6 +32,7 @@ __version__ = "0.2.0"
 _EXPORTS = {
     "AsyncClient": "dws.sdk.async_client",
     "Client": "dws.sdk.client",
+    "ObjectLock": "dws.messages",
     "Site": "dws.deploy.site",
     "Span": "dws.messages",
     "connect": "dws.sdk.client",

@@ -28,7 +28,8 @@ from dws.names import RELEASES_FOLDER
 FORMAT: Final = 1
 PREVIEW: Final = f"{RELEASES_FOLDER}preview/"
 #: Lock pages that coordinate concurrent deploys. They are not part of any release.
-LOCKS: Final = (f"{RELEASES_FOLDER}turn", f"{RELEASES_FOLDER}next", f"{RELEASES_FOLDER}fence")
+FENCE: Final = f"{RELEASES_FOLDER}fence"
+LOCKS: Final = (f"{RELEASES_FOLDER}turn", f"{RELEASES_FOLDER}next", FENCE)
 #: The URL prefix at which gateways accept deploys. The site's path follows it.
 DEPLOY: Final = "/_dws/deploy"
 #: The file names that serve a site's own URL, in order of preference.

@@ -5,12 +5,13 @@ balancer is asked again about every page of the read, so that the result is a sn
 """
 
 from collections import deque
+from collections.abc import Sequence
 from typing import Any, Final
 
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.client.locations import HOLDERS, LookupStart, PageLocation
+from dws.client.locations import HOLDERS, VERSION, LookupStart, PageLocation
 from dws.client.operation import Directory, Operation, Send, timed_out
 from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable, from_code
 from dws.limits import CHUNK_BYTES
@@ -25,6 +26,7 @@ from dws.messages import (
     Located,
     ReadData,
 )
+from dws.names import format_version
 from dws.page_reading import PageReading, WrongBytes
 from patterns.line import LATE_S, Share
 
@@ -60,11 +62,17 @@ class LocatePages(Operation):
     """Asks the balancer which servers store some pages. Retries if it expects an offline replica to return.
 
     Cached locations are tried first if they are fresh enough. Subclasses override `located` to read the data.
+    `versions`, if given, names the current or kept version to find for each page.
     """
 
-    def __init__(self, directory: Directory, deadline: float, names: list[str]) -> None:
+    def __init__(
+        self, directory: Directory, deadline: float, names: list[str], versions: Sequence[int] = ()
+    ) -> None:
         super().__init__(directory, deadline)
         self._names = names
+        self._versions = list(versions)
+        # The cache holds only current versions.
+        self._locations = None if versions else directory.locations
         self._round = 0
         """Counts the page lookups, so that replies to reads based on an earlier lookup can be ignored."""
         self._last_error = ""
@@ -79,15 +87,16 @@ class LocatePages(Operation):
         self._is_from_cache = found is not None
         if found is not None:
             return self.located(self._pages(found), now)
-        if self.directory.locations is not None:
-            self._lookup = self.directory.locations.begin(now)
+        if self._locations is not None:
+            self._lookup = self._locations.begin(now)
         avoid = self.directory.avoid(now)
-        request = Locate(self._names, self.directory.table, avoid, self.directory.place)
+        request = Locate(
+            self._names, self.directory.table, avoid, self.directory.place, versions=self._versions
+        )
         return [self.to_balancer(request, ("located", self._round), names=len(self._names))]
 
     def _cached_locations(self, now: float) -> list[PageLocation] | None:
-        locations = self.directory.locations
-        return None if locations is None else locations.find(self._names, now)
+        return None if self._locations is None else self._locations.find(self._names, now)
 
     def located(self, pages: list[Page], now: float) -> list[Send]:
         self.finish(pages)
@@ -107,11 +116,15 @@ class LocatePages(Operation):
             self.fail(BadRequest("the balancer sent an unexpected reply to a page lookup"))
             return []
         self.directory.learn(message)
-        if self.directory.locations is not None:
-            self.directory.locations.learn(self._names, message.pages, self._lookup)
+        if self._locations is not None:
+            self._locations.learn(self._names, message.pages, self._lookup)
         return self._take_located(message, now)
 
     def _take_located(self, message: Located, now: float) -> list[Send]:
+        for name, version, found in zip(self._names, self._versions, message.pages, strict=False):
+            if found is None or found[VERSION] != version:
+                self.fail(NotFound(f"no such version of {name}: {format_version(version)}"))
+                return []
         if None in message.pages:
             missing = [name for name, page in zip(self._names, message.pages, strict=True) if page is None]
             self.fail(not_found(missing))

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.client.spans import SpanOutbox, SpanSource
 from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES
-from dws.messages import ANY, CommitPage, StagePart
+from dws.messages import ANY, CommitPage, ObjectLock, StagePart
 from patterns.line import Share
 
 
@@ -39,6 +39,7 @@ class PutItem(Struct):
     packed_extra: bytes = b""
     has_late_extra: bool = False
     """True if the user metadata is known only once the page's stream has been read to its end."""
+    lock: ObjectLock | None = None
 
 
 class _Sent(Struct):

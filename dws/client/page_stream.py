@@ -23,6 +23,7 @@ class StreamPage(LocatePages):
         span: Read only the chunks that cover bytes (start, end) of `page`. Fails if that version is gone.
         digests: The concatenated digests of the page's chunks, if they are known.
         ready_max: Stop requesting data while this many chunks are in `ready`.
+        version: Read this current or kept version, and fail with NotFound if it is gone.
     """
 
     def __init__(
@@ -36,8 +37,9 @@ class StreamPage(LocatePages):
         span: tuple[int, int] | None = None,
         digests: bytes = b"",
         ready_max: float = inf,
+        version: int = 0,
     ) -> None:
-        super().__init__(directory, now + patience_s, [name])
+        super().__init__(directory, now + patience_s, [name], [version] if version else ())
         self.page = page
         self.digests = digests
         self.ready: deque[Chunk] = deque()

@@ -11,7 +11,7 @@ from dws.client.outbox import Outbox, PutItem
 from dws.client.outcome import AWAIT_TIMEOUT_S, BatchOperation
 from dws.client.spans import SpanSource
 from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, Unreachable, from_code
-from dws.limits import DEADLINE_MAX_S, EXTRA_LEVEL, KIB, SPANS_LEVEL
+from dws.limits import DEADLINE_MAX_S, EXTRA_LEVEL, HISTORY_LEVEL, KIB, SPANS_LEVEL
 from dws.messages import (
     ANY,
     Assemble,
@@ -27,9 +27,11 @@ from dws.messages import (
     RemovePage,
     Reserve,
     Reserved,
+    Revise,
     ServerRef,
     Stage,
     Staged,
+    Step,
     Unstage,
 )
 from dws.tenancy.config import top_folder
@@ -125,7 +127,7 @@ class PutBatch(BatchOperation):
         self._outbox = None
         self.release_links()
         pages = [
-            PutPage(i.name, i.size, i.digest, i.condition, i.content_type, i.expires, i.packed_extra)
+            PutPage(i.name, i.size, i.digest, i.condition, i.content_type, i.expires, i.packed_extra, i.lock)
             for i in self._items
         ]
         left_s = min(DEADLINE_MAX_S, max(0.0, self.deadline - now))
@@ -268,6 +270,8 @@ class PutBatch(BatchOperation):
             return "the balancer runs an older dws version without page expiry"
         if reserved.level < EXTRA_LEVEL and any(item.packed_extra or item.has_late_extra for item in items):
             return "the balancer runs an older dws version without extras (user metadata)"
+        if reserved.level < HISTORY_LEVEL and any(item.lock for item in items):
+            return "the balancer runs an older dws version without Object Lock"
         if primary is not None and primary.level < EXTRA_LEVEL and any(item.has_late_extra for item in items):
             return f"web server {primary.name} runs an older dws version without extras (user metadata)"
         if self._span_sources and primary is not None and min(reserved.level, primary.level) < SPANS_LEVEL:
@@ -513,7 +517,26 @@ class PutBatch(BatchOperation):
         self.finish(BatchResult(outcome.version, skipped, copies, self._new))
 
 
-class RemovePages(BatchOperation):
+class _CatalogWrite(BatchOperation):
+    """A write that needs no upload: one request to the balancer, which is repeated until it is decided."""
+
+    def request(self, deadline_s: float) -> Remove | Revise:
+        raise NotImplementedError
+
+    def place(self, now: float) -> list[Send]:
+        if not self.is_wanted():
+            return self.cancelled_by_caller(now)
+        self._may_be_decided = True
+        return [self.to_balancer(self.request(max(0.0, self.deadline - now)), ("removed", self._attempt))]
+
+    def take(self, tag: Any, message: Any, now: float) -> list[Send]:
+        return self.take_outcome(message, now)
+
+    def missed(self, tag: Any, now: float) -> list[Send]:
+        return self.place(now)
+
+
+class RemovePages(_CatalogWrite):
     """Removes pages from the cluster atomically. The result is the number of pages that existed."""
 
     def __init__(
@@ -526,20 +549,33 @@ class RemovePages(BatchOperation):
     def names(self) -> Iterable[str]:
         return self._names
 
-    def place(self, now: float) -> list[Send]:
-        if not self.is_wanted():
-            return self.cancelled_by_caller(now)
+    def request(self, deadline_s: float) -> Remove:
         pages = [RemovePage(name, condition) for name, condition in self._names.items()]
-        left_s = max(0.0, self.deadline - now)
-        request = Remove(self._batch, self._epoch, pages, left_s, self._decision)
-        self._may_be_decided = True
-        return [self.to_balancer(request, ("removed", self._attempt))]
-
-    def take(self, tag: Any, message: Any, now: float) -> list[Send]:
-        return self.take_outcome(message, now)
-
-    def missed(self, tag: Any, now: float) -> list[Send]:
-        return self.place(now)
+        return Remove(self._batch, self._epoch, pages, deadline_s, self._decision)
 
     def settled(self, outcome: Outcome) -> None:
         self.finish(len(self._names) - len(outcome.names))
+
+
+class RevisePages(_CatalogWrite):
+    """Changes the versions of pages atomically. The result is the version of any delete markers added."""
+
+    def __init__(
+        self, directory: Directory, deadline: float, new_id: Callable[[], bytes], steps: list[Step],
+        bypass_governance: bool = False,
+    ) -> None:  # fmt: skip
+        super().__init__(directory, deadline, new_id)
+        self._steps = steps
+        self._bypass_governance = bypass_governance
+
+    @property
+    def names(self) -> Iterable[str]:
+        return (step.name for step in self._steps)
+
+    def request(self, deadline_s: float) -> Revise:
+        return Revise(
+            self._batch, self._epoch, self._steps, deadline_s, self._decision, self._bypass_governance
+        )
+
+    def settled(self, outcome: Outcome) -> None:
+        self.finish(outcome.version)

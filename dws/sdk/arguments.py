@@ -2,6 +2,7 @@
 
 import io
 from collections.abc import AsyncIterable, Callable, Container, Iterable, Mapping, Sequence
+from datetime import datetime
 from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +18,7 @@ from dws.limits import (
     SPANS_MAX,
     TIME_MAX,
 )
-from dws.messages import Span
+from dws.messages import ObjectLock, Span
 from dws.names import check_name
 from dws.places import parse_place
 from dws.sdk.sources import SizedStream
@@ -96,6 +97,30 @@ def check_batch(pages: Mapping[str, object]) -> None:
         raise OverBound(f"too many pages in one batch: {len(pages):,} (limit: {BATCH_MAX_PAGES:,})")
     for name in pages:
         check_name(name)
+
+
+def check_version(version: object) -> None:
+    if type(version) is not int:
+        advice = "; convert text with dws.names.parse_version" if isinstance(version, str) else ""
+        raise TypeError(f"version: expected an int, not {_kind(version)}{advice}")
+    if not 0 <= version < 1 << 64:
+        raise BadRequest(f"version: expected a page version, or 0 for the current one, got {version}")
+
+
+def checked_time(what: str, value: object) -> float:
+    """Return a Unix time or a `datetime` as a Unix time. A `datetime` without a zone is local time."""
+    at = value.timestamp() if isinstance(value, datetime) else value
+    if not isinstance(at, int | float) or isinstance(at, bool):
+        raise TypeError(f"{what}: expected a datetime or seconds since 1970, not {_kind(value)}")
+    if not 0 <= at <= TIME_MAX:
+        raise BadRequest(f"{what}: expected a time from the year 1970 to 9999, got {value!r}")
+    return float(at)
+
+
+def checked_lock(what: str, lock: object) -> ObjectLock:
+    if not isinstance(lock, ObjectLock):
+        raise TypeError(f"{what}: expected a dws.ObjectLock, not {_kind(lock)}")
+    return ObjectLock(str(lock.mode), checked_time(what, lock.retain_until), bool(lock.legal_hold))
 
 
 def check_copies(copies: object) -> None:

@@ -5,6 +5,7 @@ import random
 import warnings
 import weakref
 from collections.abc import AsyncIterator, Callable
+from datetime import datetime
 from typing import Self
 
 import zmq
@@ -13,7 +14,7 @@ from dws.auth.keys import ClientKey
 from dws.client.download import Page
 from dws.messages import Record
 from dws.sdk.arguments import checked_key, checked_place
-from dws.sdk.site_calls import SiteCalls
+from dws.sdk.history_calls import HistoryCalls
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.dispatcher import OnSilence
@@ -52,7 +53,7 @@ def connect_async(
     return client
 
 
-class AsyncClient(SiteCalls):
+class AsyncClient(HistoryCalls):
     """An asyncio client of a dws cluster. Create it with `dws.connect_async`.
 
     All tasks of one event loop can share it, and cancelling a call does not affect other calls. Cluster
@@ -69,12 +70,21 @@ class AsyncClient(SiteCalls):
         """Close the client's connections. Calls that are in progress raise DwsError."""
         self._runner.close()
 
-    async def open(self, name: str) -> "AsyncOpenPage":
+    async def open(self, name: str, *, version: int = 0) -> "AsyncOpenPage":
         """Open a page of any size as an async iterator of verified chunks. Raises NotFound."""
-        return AsyncOpenPage(self, await self._open(name))
+        return AsyncOpenPage(self, await self._open(name, version))
 
-    async def list(self, prefix: str = "/") -> AsyncIterator[Record]:
-        """Yield the metadata of every page whose name starts with `prefix`, sorted by name."""
+    async def list(self, prefix: str = "/", *, at: float | datetime | None = None) -> AsyncIterator[Record]:
+        """Yield the metadata of every page whose name starts with `prefix`, sorted by name.
+
+        With `at`, yield the pages of that time. Folders whose history does not reach it are left out.
+        """
+        if at is not None:
+            past = await self._start_listing_at(prefix, at)
+            while (records := await past.next()) is not None:
+                for record in records:
+                    yield record
+            return
         listing = None
         while listing := await self._next_listing(prefix, listing):
             for record in listing.records:

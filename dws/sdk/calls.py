@@ -57,6 +57,8 @@ from dws.sdk.arguments import (
     check_pages,
     check_per_page,
     check_target,
+    check_version,
+    checked_lock,
     checked_names,
 )
 from dws.sdk.content_types import content_type
@@ -111,12 +113,15 @@ class ClientState:
 
 
 class ClientCalls(ClientState):
-    async def get(self, name: str) -> bytes:
-        """Return the content of a page.
+    async def get(self, name: str, *, version: int = 0) -> bytes:
+        """Return the content of a page, or with `version`, of that current or kept version.
 
         Raises NotFound if the page does not exist, and OverBound if it exceeds 64 MiB (use `download` then).
         """
         check_is_name(name)
+        if version != 0:
+            with closing(await self._open(name, version)) as reader:
+                return await _read_whole(reader)
         try:
             small, large = await self._read_small([name], None)
             return await self._read_large(large[0]) if large else small[name]
@@ -164,16 +169,8 @@ class ClientCalls(ClientState):
         return small, large
 
     async def _read_large(self, page: Page) -> bytes:
-        if page.size > GET_MAX_BYTES:
-            raise OverBound(
-                f"{page.name} is too large for get: {page.size:,} bytes (limit: {GET_MAX_BYTES:,}); "
-                f"use download or open"
-            )
-        chunks = []
         with closing(ChunkReader(self._runner, self.timeout_s, page.name, page)) as reader:
-            while chunk := await reader.next():
-                chunks.append(chunk)
-        return b"".join(chunks)
+            return await _read_whole(reader)
 
     async def _read_with_progress(
         self, reading: ReadPages, names: list[str], on_progress: Callable[[Progress], None]
@@ -195,9 +192,10 @@ class ClientCalls(ClientState):
         runner.raise_if_failed(reading)
         return reading.result
 
-    async def _open(self, name: str) -> ChunkReader:
+    async def _open(self, name: str, version: int = 0) -> ChunkReader:
         check_is_name(name)
-        reader = ChunkReader(self._runner, self.timeout_s, name)
+        check_version(version)
+        reader = ChunkReader(self._runner, self.timeout_s, name, version=version)
         try:
             await reader.locate()
         except BaseException:
@@ -205,31 +203,35 @@ class ClientCalls(ClientState):
             raise
         return reader
 
-    async def download(self, name: str, target: Path | BinaryIO, on_progress: OnProgress = None) -> Page:
+    async def download(
+        self, name: str, target: Path | BinaryIO, on_progress: OnProgress = None, *, version: int = 0
+    ) -> Page:
         """Write a page of any size to a file or binary stream, and return its name, version and size.
 
         A file is replaced atomically. A stream's `write` receives bytes or memoryviews. `on_progress` is
-        called with a Progress as data arrives. Raises NotFound if the page does not exist.
+        called with a Progress as data arrives. `version` selects a current or kept version. Raises NotFound
+        if the page or that version does not exist.
         """
         check_is_name(name)
+        check_version(version)
         check_target(target, can_await=self._runner.can_await)
         if isinstance(target, Path):
-            return await self._download_file(name, target, on_progress)
-        with closing(ChunkReader(self._runner, self.timeout_s, name, None, on_progress)) as reader:
+            return await self._download_file(name, target, on_progress, version)
+        with closing(ChunkReader(self._runner, self.timeout_s, name, None, on_progress, version)) as reader:
             while chunk := await reader.next():
                 await write_all(self._runner, target, chunk)
         return reader.page
 
-    async def _download_file(self, name: str, path: Path, on_progress: OnProgress) -> Page:
+    async def _download_file(self, name: str, path: Path, on_progress: OnProgress, version: int) -> Page:
         if path.exists() and not path.is_file():
             # Write directly to a device or pipe. A rename would replace it with a regular file.
             with await self._runner.offload(lambda: path.open("wb")) as file:
-                return await self.download(name, file, on_progress)
+                return await self.download(name, file, on_progress, version=version)
         # The temporary name omits the target's name, which may already have the maximum length.
         part = path.with_name(f".{secrets.token_hex(4)}.part")
         try:
             with part.open("wb") as file:
-                page = await self.download(name, file, on_progress)
+                page = await self.download(name, file, on_progress, version=version)
             await self._runner.offload(part.replace, path)
         finally:
             part.unlink(missing_ok=True)
@@ -246,6 +248,7 @@ class ClientCalls(ClientState):
         keep_s: float | None = None,
         expires: Mapping[str, float] | None = None,
         extras: Mapping[str, Extra] | None = None,
+        locks: Mapping[str, messages.ObjectLock] | None = None,
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
         is_wanted: IsWanted = None,
@@ -264,13 +267,14 @@ class ClientCalls(ClientState):
             expires: Maps a name to its expiry time in seconds since 1970, and overrides `keep_s`.
             extras: Maps a name to its user metadata: a dict of strings of up to 4 KiB, or a function that
                 returns one. For a stream, the function is called at the stream's end.
+            locks: Maps a name to the `dws.ObjectLock` of its new version. The bucket must have Object Lock.
             timeout_s: How long the call may go without progress.
             on_progress: Called with a Progress as bytes are sent and copies are stored.
             is_wanted: Called before the batch commits. Return False to abort the put with NeverStored.
 
         Raises:
             Conflict: A condition failed. Nothing was stored.
-            ConfigError: `conditions`, `expires` or `extras` has a name that is not in `pages`.
+            ConfigError: `conditions`, `expires`, `extras` or `locks` has a name that is not in `pages`.
             OutcomeUnknown: The balancer stopped replying, so the put may or may not have taken effect.
         """
         runner = self._runner
@@ -278,10 +282,10 @@ class ClientCalls(ClientState):
         check_batch(pages)
         check_copies(copies)
         # `content_types` and `modified` may have unused names, so that several puts can share one table.
-        check_per_page(pages, conditions=conditions, expires=expires, extras=extras)
+        check_per_page(pages, conditions=conditions, expires=expires, extras=extras, locks=locks)
         check_expiry(keep_s, expires or {})
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
-        with ExitStack() as held, _IsWantedGuard(is_wanted) as guard:
+        with ExitStack() as held, IsWantedGuard(is_wanted) as guard:
             items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
             for item in items:
                 item.condition = (conditions or {}).get(item.name, ANY)
@@ -290,6 +294,8 @@ class ClientCalls(ClientState):
                 item.expires = ceil((expires or {}).get(item.name, 0))
                 if extras and item.name in extras:
                     set_extra(item, extras[item.name])
+                if locks and item.name in locks:
+                    item.lock = checked_lock(f"locks[{item.name!r}]", locks[item.name])
             stored: BatchResult
             if on_progress is None and runner.has_concurrent_calls() and can_share(items):
                 join = partial(runner.coalescer.put, is_wanted=guard)
@@ -462,7 +468,7 @@ class ClientCalls(ClientState):
             }
             deadline = time.monotonic() + timeout_s
             operation = RemovePages(self._directory, deadline, self._runner.new_id, some)
-            with _IsWantedGuard(is_wanted) as guard:
+            with IsWantedGuard(is_wanted) as guard:
                 operation.is_wanted = guard or operation.is_wanted
                 removed += await self._runner.result(operation)
         return RemoveResult(removed)
@@ -574,7 +580,7 @@ class ClientCalls(ClientState):
         return time.monotonic() + self.timeout_s
 
 
-class _IsWantedGuard:
+class IsWantedGuard:
     """Keeps an exception in a write's `is_wanted` callback from reaching an unrelated thread that runs it.
 
     The exception cancels the write, and is re-raised in the writer's own thread when the `with` block exits.
@@ -597,6 +603,19 @@ class _IsWantedGuard:
         except Exception as error:
             self._error = error
             return False
+
+
+async def _read_whole(reader: ChunkReader) -> bytes:
+    page = reader.page
+    if page.size > GET_MAX_BYTES:
+        raise OverBound(
+            f"{page.name} is too large for get: {page.size:,} bytes (limit: {GET_MAX_BYTES:,}); "
+            f"use download or open"
+        )
+    chunks = []
+    while chunk := await reader.next():
+        chunks.append(chunk)
+    return b"".join(chunks)
 
 
 def _add_batch(result: UploadResult, items: list[PutItem], stored: BatchResult) -> None:

@@ -5,6 +5,7 @@ import random
 import sys
 import warnings
 from collections.abc import Callable, Coroutine, Iterator
+from datetime import datetime
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec
 
@@ -20,12 +21,14 @@ from dws.sdk.arguments import (
 from dws.sdk.calls import ClientCalls, ClientState
 from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.history_calls import HistoryCalls
 from dws.sdk.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.site_calls import SiteCalls
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.dispatcher import Key, OnSilence, Result
 from dws.sdk.transport.thread_runner import Runner, complete
 from dws.sdk.transport.trace_hooks import Observer
+from dws.sdk.version_calls import VersionCalls
 
 __all__ = ["Client", "OpenPage", "Progress", "PutResult", "RemoveResult", "UploadResult", "connect"]
 
@@ -75,7 +78,7 @@ def connect(
 
 
 def _blocking(
-    call: Callable[Concatenate[SiteCalls, _Arguments], Coroutine[Any, Any, Result]],
+    call: Callable[Concatenate[HistoryCalls, _Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate["Client", _Arguments], Result]:
     @wraps(call)
     def method(client: "Client", /, *arguments: _Arguments.args, **options: _Arguments.kwargs) -> Result:
@@ -106,7 +109,7 @@ class Client(ClientState):
     ) -> None:
         rng, place = random.Random(seed), checked_place(place)
         runner = Runner(balancer, context, rng, observer, on_silence, key, max_stale_s, place)
-        self._calls = SiteCalls(runner)
+        self._calls = HistoryCalls(runner)
         super().__init__(runner, timeout_s=timeout_s)
 
     def __enter__(self) -> "Client":
@@ -166,19 +169,40 @@ class Client(ClientState):
     retry_certificate = _blocking(CertificateCalls.retry_certificate)
     audit_log = _blocking(ConfigCalls.audit_log)
     sites = _blocking(SiteCalls.sites)
+    history_policy = _blocking(ConfigCalls.history_policy)
+    version_listing = _blocking(VersionCalls.version_listing)
+    has_versions = _blocking(VersionCalls.has_versions)
+    find_version = _blocking(VersionCalls.find_version)
+    revise = _blocking(VersionCalls.revise)
+    set_retention = _blocking(VersionCalls.set_retention)
+    set_legal_hold = _blocking(VersionCalls.set_legal_hold)
+    history = _blocking(HistoryCalls.history)
+    version_at = _blocking(HistoryCalls.version_at)
+    folders_without_history = _blocking(HistoryCalls.folders_without_history)
+    undo = _blocking(HistoryCalls.undo)
+    restore_version = _blocking(HistoryCalls.restore_version)
+    purge = _blocking(HistoryCalls.purge)
 
-    def open(self, name: str) -> "OpenPage":
+    def open(self, name: str, *, version: int = 0) -> "OpenPage":
         """Open a page of any size as a binary stream, with its digests verified. Raises NotFound."""
-        return OpenPage(complete(self._calls._open(name)))
+        return OpenPage(complete(self._calls._open(name, version)))
 
-    def list(self, prefix: str = "/") -> Iterator[messages.Record]:
-        """Yield the metadata of every page whose name starts with `prefix`, sorted by name."""
+    def list(self, prefix: str = "/", *, at: float | datetime | None = None) -> Iterator[messages.Record]:
+        """Yield the metadata of every page whose name starts with `prefix`, sorted by name.
+
+        With `at`, yield the pages of that time. Folders whose history does not reach it are left out.
+        """
+        if at is not None:
+            past = complete(self._calls._start_listing_at(prefix, at))
+            while (records := complete(past.next())) is not None:
+                yield from records
+            return
         listing = None
         while listing := complete(self._calls._next_listing(prefix, listing)):
             yield from listing.records
 
 
-def calls_of(client: Client) -> SiteCalls:
+def calls_of(client: Client) -> HistoryCalls:
     """Return the coroutine API behind a blocking client, so that code can be shared with the asyncio one."""
     return client._calls
 

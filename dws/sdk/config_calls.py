@@ -14,16 +14,18 @@ from msgspec.structs import replace
 
 from dws.client.download import ReadPages
 from dws.errors import BadName, BadRequest, ConfigError, NotConfigured, Refused
-from dws.limits import LOCATE_MAX_NAMES
-from dws.messages import ABSENT, FolderUsage, Record, Usage
+from dws.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
+from dws.messages import ABSENT, FolderUsage, Record, Usage, Versions, View
 from dws.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, put_audited
-from dws.sdk.calls import ClientCalls
-from dws.tenancy import audit, records, validation
+from dws.sdk.version_calls import VersionCalls
+from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import is_public, quota_of, top_folder
-from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, Setting
+from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
+from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 
 _Setting = TypeVar("_Setting", bound=Setting)
 
@@ -37,8 +39,9 @@ class BucketInfo(Struct, frozen=True):
     Attributes:
         public: False if its settings, or the balancer's `private` setting, close all of it.
         settings: Its own settings, or None if nobody has created or configured it as a bucket.
-        size_bytes: The size that counts towards its quota, including releases and unfinished S3 uploads.
+        size_bytes: The size that counts towards its quota, with releases, unfinished S3 uploads and history.
         pages: The number of its pages, including the stored files of releases.
+        kept_bytes: The size of the replaced and removed versions that it keeps.
     """
 
     name: str
@@ -48,6 +51,9 @@ class BucketInfo(Struct, frozen=True):
     pages: int
     domains: list[Domain]
     settings: Bucket | None
+    history: HistoryPolicy = NO_HISTORY
+    kept_bytes: int = 0
+    kept_versions: int = 0
 
 
 class Credentials(Struct, frozen=True):
@@ -76,7 +82,7 @@ class AccessKeyInfo(Struct, frozen=True):
         return not self.key.why_invalid(time.time())
 
 
-class ConfigCalls(ClientCalls):
+class ConfigCalls(VersionCalls):
     """Where a method takes `by`, that is the author in the audit log. The default is `user@host`.
 
     Changes raise Conflict if another client changed the same record at the same time, and Refused if a node
@@ -86,11 +92,16 @@ class ConfigCalls(ClientCalls):
     # -- buckets -------------------------------------------------------------------------------------
 
     async def create_bucket(
-        self, name: str, *, public: bool | None = None, quota_bytes: int = 0, by: str = ""
-    ) -> Bucket:
-        """Create a bucket. A new one is private by default, and an existing folder keeps its visibility."""
-        name = validation.checked_bucket(name)
-        existing, version = await self._setting(records.bucket_page(name), Bucket)
+        self, name: str, *, public: bool | None = None, quota_bytes: int = 0, history_s: float | None = None,
+        object_lock: LockSettings | None = None, by: str = "",
+    ) -> Bucket:  # fmt: skip
+        """Create a bucket. A new one is private by default, and an existing folder keeps its visibility.
+
+        By default it keeps seven days of history, or more if its folder already does. See `set_bucket`.
+        """
+        name, now = validation.checked_bucket(name), time.time()
+        before, version = await self._bucket_settings(name)
+        existing = before.get(name)
         if (existing is not None and not existing.removed_at) or name == ROOT:
             raise Refused(f"the bucket {name!r} already exists; change it with `dws bucket set`")
         if not await self._is_folder(name):
@@ -99,80 +110,142 @@ class ConfigCalls(ClientCalls):
             public = False if public is None else public
         elif public is None and existing is not None:
             public = existing.public
-        bucket = Bucket(name, _checked_public(public), _checked_quota(quota_bytes), time.time())
-        await self._change(
-            bucket, version, by, "bucket create", name, _bucket_text(public, quota_bytes or None)
-        )
+        bucket = replace(
+            existing or Bucket(name), public=_checked_public(public), quota_bytes=_checked_quota(quota_bytes),
+            created_at=now, removed_at=0.0,
+        )  # fmt: skip
+        asked = HistoryChange(history_s, object_lock=object_lock)
+        change = bucket_history.with_default_history(asked, before, name)
+        bucket = bucket_history.changed(bucket, change, before, now)
+        detail = _bucket_text(public, quota_bytes or None, asked)
+        await self._change(bucket, version, by, "bucket create", name, detail)
         return bucket
 
     async def set_bucket(
-        self, name: str, *, public: bool | None = None, quota_bytes: int | None = None, by: str = ""
-    ) -> Bucket:
-        """Change the given settings of a bucket or an existing folder. A quota of 0 removes its own quota.
+        self, name: str, *, public: bool | None = None, quota_bytes: int | None = None,
+        history_s: float | None = None, versioning: str | None = None,
+        object_lock: LockSettings | None = None, lifecycle: Sequence[LifecycleRule] | None = None,
+        by: str = "",
+    ) -> Bucket:  # fmt: skip
+        """Change the given settings of a bucket or an existing folder.
 
-        The settings of `/` apply to top-level files, and to each top-level folder without its own.
+        The visibility, quota and history of `/` apply to top-level files, and to each top-level folder
+        without its own.
+
+        Args:
+            quota_bytes: The size limit. 0 removes its own quota.
+            history_s: How long to keep replaced and removed versions: 0, seconds, or `math.inf`. A shorter
+                period also purges the versions that are already older.
+            versioning: The state of S3 versioning, "enabled" or "suspended".
+            object_lock: Turns on Object Lock and versioning for good, and sets the default retention.
+            lifecycle: The rules that replace all of the bucket's lifecycle rules.
         """
-        name = validation.checked_bucket(name)
-        if public is None and quota_bytes is None:
-            raise BadRequest("nothing to change: give the bucket's visibility or its quota")
-        bucket, version = await self._setting(records.bucket_page(name), Bucket)
-        await self._require_bucket(name, bucket)
-        bucket = replace(bucket or Bucket(name, created_at=time.time()), removed_at=0.0)
+        name, now = validation.checked_bucket(name), time.time()
+        change = HistoryChange(history_s, versioning, object_lock, lifecycle)
+        if public is None and quota_bytes is None and change == HistoryChange():
+            raise BadRequest("nothing to change: give the bucket's visibility, quota or history")
+        before, version = await self._bucket_settings(name)
+        await self._require_bucket(name, before.get(name))
+        bucket = replace(before.get(name) or Bucket(name, created_at=now), removed_at=0.0)
         if public is not None:
             bucket = replace(bucket, public=_checked_public(public))
         if quota_bytes is not None:
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
-        await self._change(bucket, version, by, "bucket set", name, _bucket_text(public, quota_bytes))
+        bucket = bucket_history.changed(bucket, change, before, now)
+        await self._change(bucket, version, by, "bucket set", name, _bucket_text(public, quota_bytes, change))
         return bucket
 
     async def remove_bucket(self, name: str, *, by: str = "") -> BucketInfo:
-        """Remove a bucket that has no pages, unfinished uploads or domains. `/` only loses its settings.
+        """Remove a bucket that has no pages, S3 versions, unfinished uploads or domains.
 
         The folder of a private bucket stays private, with its quota, so that a late upload is never public.
+        It also keeps its history. `/` loses only its visibility and its quota.
         """
         info = await self.bucket(name)
         name, now = info.name, time.time()
-        if name != ROOT and (info.size_bytes or await self._has_pages(name)):
-            held = f"{info.pages:,} pages and {info.size_bytes:,} bytes, counting any unfinished uploads"
-            advice = "`dws rm -r --releases` removes pages and releases"
-            raise Refused(f"the bucket {name!r} is not empty: it holds {held}; {advice}")
-        if name != ROOT and info.domains:
-            raise Refused(
-                f"the bucket {name!r} still has the domain {info.domains[0].host}; remove that first"
-            )
-        bucket, version = await self._setting(records.bucket_page(name), Bucket)
+        if name != ROOT:
+            await self._check_removable(info)
+        before, version = await self._bucket_settings(name)
         if name == ROOT:
-            await self._change(Bucket(ROOT), version, by, "bucket rm", name)
+            root = replace(before.get(ROOT) or Bucket(ROOT), public=None, quota_bytes=0)
+            await self._change(root, version, by, "bucket rm", name)
             return info
-        if bucket is None:
+        if (bucket := before.get(name)) is None:
             await put_audited(self, {}, AuditEntry(now, by, "bucket rm", name))
         else:
             removed = replace(bucket, public=False if bucket.public is False else None, removed_at=now)
+            removed = bucket_history.after_removal(removed, before, now)
             await self._change(removed, version, by, "bucket rm", name)
         await self.remove([S3_BUCKETS + name])
         return info
 
+    async def _check_removable(self, info: BucketInfo) -> None:
+        name, size_bytes = info.name, info.size_bytes - info.kept_bytes
+        if size_bytes or await self._has_pages(name):
+            held = f"{info.pages:,} pages and {size_bytes:,} bytes, counting any unfinished uploads"
+            advice = "`dws rm -r --releases` removes pages and releases"
+            raise Refused(f"the bucket {name!r} is not empty: it holds {held}; {advice}")
+        if info.history.versioning and await self.has_versions(f"/{name}/", View.LISTED):
+            advice = f"delete them with an S3 client, or with `dws history /{name}/ --purge`"
+            raise Refused(f"the bucket {name!r} is not empty: it has S3 versions or delete markers; {advice}")
+        if info.domains:
+            raise Refused(
+                f"the bucket {name!r} still has the domain {info.domains[0].host}; remove that first"
+            )
+
     async def buckets(self) -> list[BucketInfo]:
-        """Return every bucket and every other top-level folder by name, and `/` if it has settings."""
-        settings = {it.name: it for it in await self._settings(records.BUCKETS, Bucket)}
+        """Return every bucket and every other top-level folder by name, and `/` if it has settings.
+
+        A removed bucket or an emptied folder is included for as long as it keeps versions.
+        """
+        settings = await self._all_bucket_settings()
         names = {it.name for it in settings.values() if not it.removed_at}
         names |= {it.name.removeprefix(S3_BUCKETS) for it in await self._records(S3_BUCKETS)}
+        names.update(filter(validation.is_bucket, map(top_folder, await self._top_folders(settings))))
+        return await self._bucket_infos(sorted(names), settings)
+
+    async def _top_folders(self, settings: dict[str, Bucket]) -> list[str]:
+        folders: list[str] = []
+        if any(history_of(settings, name).keeps_versions for name in settings):
+            request = Versions("/", View.ALL, LIST_MAX_ENTRIES, delimiter="/")
+            reply = None
+            while reply := await self._next_versions(request, reply):
+                folders += reply.folders
+            return folders
         after, more = "", True
         while more:
             listing = await self.listing("/", after=after, delimiter="/")
-            names.update(filter(validation.is_bucket, map(top_folder, listing.folders)))
+            folders += listing.folders
             after, more = listing.last, listing.more
-        if root := (await self._setting(records.bucket_page(ROOT), Bucket))[0]:
-            settings[ROOT] = root
-            names.add(ROOT)
-        return await self._bucket_infos(sorted(names), settings)
+        return folders
+
+    async def _all_bucket_settings(self) -> dict[str, Bucket]:
+        settings = {it.name: it for it in await self._settings(records.BUCKETS, Bucket)}
+        return settings | (await self._bucket_settings(ROOT))[0]
+
+    async def _bucket_settings(self, name: str) -> tuple[dict[str, Bucket], int]:
+        """Return the stored settings of a bucket and of `/` by name, and the version of the bucket's page."""
+        names = list(dict.fromkeys([name, ROOT]))
+        stats = await self.stat(map(records.bucket_page, names))
+        found = {
+            each: records.bucket_in(each, it.record.extra)
+            for each, it in zip(names, stats, strict=True)
+            if it
+        }
+        return found, stats[0].record.version if stats[0] else ABSENT
 
     async def bucket(self, name: str) -> BucketInfo:
         """Return one bucket or top-level folder. Raises NotFound."""
         name = validation.checked_bucket(name)
-        found = [(await self._setting(records.bucket_page(each), Bucket))[0] for each in (name, ROOT)]
-        await self._require_bucket(name, found[0])
-        return (await self._bucket_infos([name], {it.name: it for it in found if it}))[0]
+        settings, _ = await self._bucket_settings(name)
+        await self._require_bucket(name, settings.get(name))
+        return (await self._bucket_infos([name], settings))[0]
+
+    async def history_policy(self, name: str) -> HistoryPolicy:
+        """Return the history settings that apply to a page, or to a prefix that ends with a slash."""
+        folder = folder_of(name)
+        settings, _ = await self._bucket_settings(folder if validation.is_bucket(folder) else ROOT)
+        return history_of(settings, folder) if can_have_history(name) else NO_HISTORY
 
     async def private_prefixes(self) -> tuple[str, ...]:
         """Return the balancer's `private` setting, whose prefixes stay closed whatever their buckets say."""
@@ -193,7 +266,8 @@ class ConfigCalls(ClientCalls):
         return [
             BucketInfo(
                 name, is_public(settings, name) and closed.isdisjoint((name, ROOT)), quota_of(settings, name),
-                used.size_bytes + used.parts_bytes, used.pages, domains.get(name, []), settings.get(name),
+                used.size_bytes + used.parts_bytes + used.kept_bytes, used.pages, domains.get(name, []),
+                settings.get(name), history_of(settings, name), used.kept_bytes, used.kept_versions,
             )
             for name, used in zip(names, usage, strict=True)
         ]  # fmt: skip
@@ -401,8 +475,8 @@ def _checked_quota(quota_bytes: int) -> int:
     return quota_bytes
 
 
-def _bucket_text(public: bool | None, quota_bytes: int | None) -> str:
+def _bucket_text(public: bool | None, quota_bytes: int | None, change: HistoryChange) -> str:
     parts = [] if public is None else ["public" if public else "private"]
     if quota_bytes is not None:
         parts.append(f"quota {quota_bytes:,} bytes" if quota_bytes else "no quota")
-    return ", ".join(parts)
+    return ", ".join(filter(None, [*parts, change.text]))

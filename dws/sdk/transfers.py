@@ -47,14 +47,16 @@ class ChunkReader:
 
     def __init__(
         self, runner: Dispatcher, timeout_s: float, name: str, page: Page | None = None,
-        on_progress: OnProgress = None,
+        on_progress: OnProgress = None, version: int = 0,
     ) -> None:  # fmt: skip
         self._runner = runner
         self._on_progress = on_progress
         self._reported_bytes = -1
         self._is_waiting = False
         now = time.monotonic()
-        self._stream = StreamPage(runner.directory, now, timeout_s, name, page, ready_max=_READY_MAX)
+        self._stream = StreamPage(
+            runner.directory, now, timeout_s, name, page, ready_max=_READY_MAX, version=version
+        )
         runner.begin(self._stream)
 
     @property

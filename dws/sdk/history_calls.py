@@ -1,0 +1,306 @@
+"""The client methods for a bucket's history: looking at earlier times, undoing changes, and purging.
+
+A `target` is a page or a folder. With a trailing slash it is only the folder.
+"""
+
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Final
+
+from msgspec import Struct
+
+from dws.errors import BadRequest, Conflict, Full, NotFound, Refused, TooFewServers
+from dws.limits import LIST_MAX_ENTRIES
+from dws.messages import Action, LivePeriod, PageVersion, Record, Step, VersionList, Versions, View
+from dws.names import check_name, format_version
+from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_time
+from dws.sdk.audited import put_audited
+from dws.sdk.results import OnProgress, Progress
+from dws.sdk.site_calls import SiteCalls
+from dws.sdk.undo_plan import UndoChange, batches_of, change_for, fences_for
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.history import folder_of, history_of
+from dws.tenancy.records import ROOT, Bucket
+
+#: How far a time may lie in the future, because the clocks of two hosts differ.
+_SKEW_S: Final = 60.0
+_PURGE_STEPS: Final = 500
+
+
+class HistoryEvent(Struct, frozen=True):
+    """One change of a page.
+
+    Attributes:
+        at: The Unix time on the balancer's clock, or 0 if the page predates its bucket's history.
+        action: "put", "restore" (a kept version became current again) or "remove".
+        page: The version that was stored, restored or removed.
+    """
+
+    at: float
+    action: str
+    page: PageVersion
+
+    @property
+    def is_current(self) -> bool:
+        """True if this change made the page what it is now."""
+        revision = self.page.revision
+        return revision.is_current and self.at == revision.since and self.action != "remove"
+
+
+class UndoResult(Struct, frozen=True):
+    """What `undo` changed or, in a dry run, would change.
+
+    Attributes:
+        started_at: The time on the balancer's clock before the first change. An undo to it reverses this one.
+        skipped: The top-level folders that were left alone, because their history does not reach that time.
+            `/` stands for the top-level files. It is empty unless the target is `/`.
+    """
+
+    changes: list[UndoChange]
+    started_at: float
+    skipped: list[str]
+    warnings: list[str]
+
+
+class PurgeResult(Struct, frozen=True):
+    """The versions that `purge` deleted or, in a dry run, would delete, and those that a lock protects."""
+
+    purged: list[PageVersion]
+    locked: list[PageVersion]
+    warnings: list[str]
+
+
+class _Coverage:
+    """Tells which top-level folders have a complete history from the Unix time `at` on."""
+
+    def __init__(self, settings: dict[str, Bucket], at: float) -> None:
+        self._settings = settings
+        self._at = at
+        self._now = time.time()
+        self._known: dict[str, bool] = {}
+        if at > self._now + _SKEW_S:
+            raise BadRequest(f"{_time_text(at)} is in the future")
+
+    def covers(self, folder: str) -> bool:
+        if folder not in self._known:
+            self._known[folder] = not self._gap(folder)
+        return self._known[folder]
+
+    def require(self, prefix: str) -> None:
+        """Raise Refused unless the history of the prefix, or for `/` that of any folder, reaches the time."""
+        if prefix == ROOT and any(map(self.covers, self._settings)):
+            return
+        if gap := self._gap(folder_of(prefix)):
+            raise Refused(gap)
+
+    def _gap(self, folder: str) -> str:
+        since = history_of(self._settings, folder).complete_since(self._now)
+        what = ROOT if folder == ROOT else f"/{folder}/"
+        if since is None:
+            return f"{what} keeps no history; turn it on with `dws bucket set NAME --history 30d`"
+        if self._at >= since:
+            return ""
+        return f"the history of {what} reaches back to {_time_text(since)}, and not to {_time_text(self._at)}"
+
+
+class HistoryCalls(SiteCalls):
+    """A time is a `datetime` or seconds since 1970. Methods that take one raise Refused if the bucket's
+    history does not reach back that far."""
+
+    async def history(self, target: str) -> list[HistoryEvent]:
+        """Return the changes that are still on record, by page name and newest first."""
+        events: list[HistoryEvent] = []
+        await self._each_version(target, View.ALL, 0.0, lambda page: events.extend(_events_of(page)))
+        return sorted(events, key=lambda event: (event.page.name, -event.at))
+
+    async def version_at(self, name: str, at: float | datetime) -> Record:
+        """Return the metadata of the version that a page had at a time. Raises NotFound if it had none."""
+        check_is_name(name)
+        check_name(name)
+        at = checked_time("at", at)
+        (await self._coverage(at)).require(name)
+        reply = await self._ask_versions(Versions(name, View.AT, 1, at=at, exact=True))
+        if not reply.versions or (record := reply.versions[0].record) is None:
+            raise NotFound(f"no such page at {_time_text(at)}: {name}")
+        return record
+
+    async def folders_without_history(self, at: float | datetime) -> list[str]:
+        """Return the top-level folders whose history does not reach a time. `/` is the top-level files."""
+        coverage = await self._coverage(checked_time("at", at))
+        folders = {info.name for info in await self.buckets()} - {ROOT}
+        if (await self.listing(ROOT, delimiter="/")).records:
+            folders.add(ROOT)
+        return sorted(folder for folder in folders if not coverage.covers(folder))
+
+    async def _start_listing_at(self, prefix: str, at: float | datetime) -> "PastListing":
+        check_listing(LIST_MAX_ENTRIES, prefix=prefix)
+        at = checked_time("at", at)
+        coverage = await self._coverage(at)
+        coverage.require(prefix if "/" in prefix[1:] else ROOT)
+        return PastListing(self, Versions(prefix, View.AT, LIST_MAX_ENTRIES, at=at), coverage)
+
+    async def undo(
+        self, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
+        on_progress: OnProgress = None,
+    ) -> UndoResult:  # fmt: skip
+        """Bring a page or folder back to a time: restore what it had, and remove what was added since.
+
+        No content is transferred or copied. The changes are made in atomic batches. After an interruption,
+        call it again with the same time. Raises Conflict if another client changes one of the pages.
+        """
+        to = checked_time("to", to)
+        coverage = await self._coverage(to)
+        coverage.require(_folder_in(target))
+        skipped = await self.folders_without_history(to) if target == ROOT else []
+        changes, started_at = await self._undo_changes(target, to, coverage)
+        if dry_run or not changes:
+            return UndoResult(changes, started_at, skipped, [])
+        fences: dict[str, int] = {}
+        # A deploy may have changed a site before its fence was rewritten, so the plan is made again.
+        while unfenced := fences_for(changes) - fences.keys():
+            for name in sorted(unfenced):
+                fences[name] = (await self.put({name: secrets.token_bytes(16)})).version
+            changes, started_at = await self._undo_changes(target, to, coverage)
+        detail = f"to {_time_text(to)}, {len(changes):,} pages"
+        warnings = await self._log(AuditEntry(time.time(), by, "undo", target, detail))
+        progress = Progress(0, len(changes), 0, None, 0, 0, "")
+        try:
+            for count, steps in batches_of(changes, fences):
+                await self.revise(steps)
+                progress.pages_done, progress.text = progress.pages_done + count, steps[-1].name
+                if on_progress is not None:
+                    on_progress(progress)
+        except Conflict as error:
+            done = f"{progress.pages_done:,} of {len(changes):,} pages were brought back"
+            raise Conflict(
+                f"another client is changing {target}; {done}; stop it and retry ({error})"
+            ) from None
+        for name, version in fences.items():
+            await self._remove_fence(name, version)
+        return UndoResult(changes, started_at, skipped, warnings)
+
+    async def _undo_changes(
+        self, target: str, to: float, coverage: _Coverage
+    ) -> tuple[list[UndoChange], float]:
+        changes: list[UndoChange] = []
+
+        def add(page: PageVersion) -> None:
+            if coverage.covers(folder_of(page.name)):
+                changes.append(change_for(page))
+
+        return changes, await self._each_version(target, View.CHANGED, to, add)
+
+    async def _remove_fence(self, name: str, version: int) -> None:
+        # If a deploy has rewritten the fence since the last change, the fence is now that deploy's.
+        with suppress(Conflict):
+            await self.remove([name], conditions={name: version})
+
+    async def restore_version(self, name: str, version: int) -> None:
+        """Make a kept version of a page current again. Raises NotFound."""
+        check_version(version)
+        await self.revise([Step(Action.RESTORE, name, version)])
+
+    async def purge(
+        self, target: str, *, version: int = 0, dry_run: bool = False, bypass_governance: bool = False,
+        by: str = "",
+    ) -> PurgeResult:  # fmt: skip
+        """Delete the kept versions of a page or folder for good, or only `version` of a page.
+
+        Current versions and locked ones stay. This needs the admin role. Raises NotFound for an unknown
+        `version`, and BadRequest for a current one.
+        """
+        check_version(version)
+        kept: list[PageVersion] = []
+        now = await self._each_version(target, View.ALL, 0.0, kept.append, version)
+        if version and not kept:
+            raise NotFound(f"no such version of {target}: {format_version(version)}")
+        if version and kept[0].revision.is_current:
+            raise BadRequest(f"that is the current version of {target}; remove or replace the page first")
+        result = PurgeResult([], [], [])
+        for page in (each for each in kept if not each.revision.is_current):
+            lock = page.revision.lock
+            (result.locked if lock and lock.protects(now, bypass_governance) else result.purged).append(page)
+        if dry_run or not result.purged:
+            return result
+        for start in range(0, len(result.purged), _PURGE_STEPS):
+            steps = [
+                Step(Action.PURGE, it.name, it.version) for it in result.purged[start : start + _PURGE_STEPS]
+            ]
+            await self.revise(steps, bypass_governance=bypass_governance)
+            if not start:
+                # Only now is it certain that this client may purge.
+                entry = AuditEntry(
+                    time.time(), by, "history purge", target, f"{len(result.purged):,} versions"
+                )
+                result.warnings.extend(await self._log(entry))
+        return result
+
+    async def _log(self, entry: AuditEntry) -> list[str]:
+        """Add an audit entry, or return a warning. Full disks must prevent neither a purge nor an undo."""
+        try:
+            await put_audited(self, {}, entry)
+        except (Full, TooFewServers) as error:
+            return [f"the audit log has no entry for this {entry.action}: {error}"]
+        return []
+
+    async def _coverage(self, at: float) -> _Coverage:
+        return _Coverage(await self._all_bucket_settings(), at)
+
+    async def _each_version(
+        self, target: str, view: View, at: float, take: Callable[[PageVersion], None], version: int = 0
+    ) -> float:
+        """Pass a target's versions to `take`, or only `version`, and return the balancer's time."""
+        folder, now = _folder_in(target), 0.0
+        requests = [] if version else [Versions(folder, view, LIST_MAX_ENTRIES, at=at)]
+        if target != folder:
+            requests.insert(0, Versions(target, view, LIST_MAX_ENTRIES, at=at, exact=True, version=version))
+        elif version:
+            raise BadRequest(f"a version belongs to one page, but {target} is a folder")
+        for request in requests:
+            reply = None
+            while reply := await self._next_versions(request, reply):
+                now = reply.now
+                for page in reply.versions:
+                    take(page)
+        return now
+
+
+class PastListing:
+    """Fetches the pages of an earlier time in parts, without the folders that have no history of it."""
+
+    def __init__(self, calls: HistoryCalls, request: Versions, coverage: _Coverage) -> None:
+        self._calls = calls
+        self._request = request
+        self._coverage = coverage
+        self._reply: VersionList | None = None
+
+    async def next(self) -> list[Record] | None:
+        """Return the next records, which may be none, or None at the end."""
+        self._reply = reply = await self._calls._next_versions(self._request, self._reply)
+        if reply is None:
+            return None
+        return [it.record for it in reply.versions if it.record and self._coverage.covers(folder_of(it.name))]
+
+
+def _folder_in(target: str) -> str:
+    """Validate a target, and return it as a folder."""
+    check_is_name(target)
+    if target != ROOT:
+        check_name(target.removesuffix("/"))
+    return target.removesuffix("/") + "/"
+
+
+def _events_of(page: PageVersion) -> Iterable[HistoryEvent]:
+    revision = page.revision
+    periods = [*revision.earlier, LivePeriod(revision.since, revision.until, revision.was_removed)]
+    for index, period in reversed(list(enumerate(periods))):
+        if period.was_removed:
+            yield HistoryEvent(period.until, "remove", page)
+        yield HistoryEvent(period.since, "restore" if index else "put", page)
+
+
+def _time_text(at: float) -> str:
+    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -1,0 +1,118 @@
+"""The client methods that list, lock and delete individual page versions. S3 versioning is built on them."""
+
+import time
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.client.upload import RevisePages
+from dws.errors import BadRequest, OverBound, Refused
+from dws.limits import BATCH_MAX_PAGES, LIST_MAX_ENTRIES
+from dws.messages import NULL_VERSION, Action, ObjectLock, PageVersion, Step, VersionList, Versions, View
+from dws.names import check_name
+from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_lock, checked_time
+from dws.sdk.calls import ClientCalls, IsWanted, IsWantedGuard
+
+_OLD_BALANCER: Final = "history needs dws 0.2.0 or later on every node; first upgrade the balancer"
+
+
+class VersionCalls(ClientCalls):
+    async def version_listing(
+        self, prefix: str = "/", *, view: View = View.ALL, at: float | datetime = 0.0, after: str = "",
+        after_version: int = 0, delimiter: str = "", limit: int = LIST_MAX_ENTRIES,
+    ) -> VersionList:  # fmt: skip
+        """Return up to `limit` versions of the pages that start with `prefix`, by name and newest first.
+
+        If the result's `more` is True, call again with its `after` and `after_version`. That may be the case
+        even if it is empty. `at` is the time for the views AT and CHANGED. `delimiter` works as in `listing`.
+        """
+        check_listing(limit, prefix=prefix, after=after, delimiter=delimiter)
+        _check_version_or_null(after_version)
+        request = Versions(prefix, View(view), limit, after, after_version, delimiter, checked_time("at", at))
+        return await self._ask_versions(request)
+
+    async def has_versions(self, prefix: str, view: View = View.ALL) -> bool:
+        """Return True if any page that starts with `prefix` has a version or delete marker in this view."""
+        check_listing(1, prefix=prefix)
+        reply = None
+        while reply := await self._next_versions(Versions(prefix, View(view), 1), reply):
+            if reply.versions:
+                return True
+        return False
+
+    async def find_version(self, name: str, version: int = 0, view: View = View.ALL) -> PageVersion | None:
+        """Return one version of a page with its times and its lock, or None. 0 selects the newest one."""
+        check_is_name(name)
+        check_name(name)
+        _check_version_or_null(version)
+        reply = await self._ask_versions(Versions(name, View(view), 1, exact=True, version=version))
+        return next(iter(reply.versions), None)
+
+    async def revise(
+        self, steps: Sequence[Step], *, bypass_governance: bool = False, timeout_s: float = 30.0,
+        is_wanted: IsWanted = None,
+    ) -> int:  # fmt: skip
+        """Take up to 1,000 steps atomically, and return the version of any delete markers that they add.
+
+        Raises:
+            Conflict: A step's condition failed.
+            Locked: Object Lock forbids a step. `bypass_governance` overrides governance retention.
+            NotAllowed: A step or `bypass_governance` needs the admin role.
+            NotFound: A version to restore or to lock does not exist.
+        """
+        if not 0 < len(steps) <= BATCH_MAX_PAGES:
+            raise OverBound(f"a request must have 1 to {BATCH_MAX_PAGES:,} steps, got {len(steps):,}")
+        for step in steps:
+            check_is_name(step.name)
+            check_name(step.name)
+            _check_version_or_null(step.version)
+        deadline, new_id = time.monotonic() + timeout_s, self._runner.new_id
+        operation = RevisePages(self._directory, deadline, new_id, list(steps), bool(bypass_governance))
+        with IsWantedGuard(is_wanted) as guard:
+            operation.is_wanted = guard or operation.is_wanted
+            version: int = await self._runner.result(operation)
+        return version
+
+    async def set_retention(
+        self, name: str, mode: str, until: float | datetime, *, version: int = 0,
+        bypass_governance: bool = False,
+    ) -> None:  # fmt: skip
+        """Protect a version, by default the current one, until a time. The bucket must have Object Lock.
+
+        `mode` is "governance" or "compliance". Raises Locked for anything but an extension of a retention
+        that is in force. With `bypass_governance`, an admin can change one in governance mode, or end it by
+        passing "" and 0.
+        """
+        lock = checked_lock("until", ObjectLock(mode, checked_time("until", until)))
+        await self.revise(
+            [Step(Action.RETAIN, name, version, lock=lock)], bypass_governance=bypass_governance
+        )
+
+    async def set_legal_hold(self, name: str, on: bool, *, version: int = 0) -> None:
+        """Protect a version until further notice, or release it. Releasing needs the admin role."""
+        await self.revise([Step(Action.HOLD, name, version, lock=ObjectLock(legal_hold=bool(on)))])
+
+    async def _next_versions(self, request: Versions, before: VersionList | None) -> VersionList | None:
+        """Fetch the reply that continues the partial reply `before`, or return None at the end."""
+        if before is None:
+            return await self._ask_versions(request)
+        if not before.more:
+            return None
+        return await self._ask_versions(
+            replace(request, after=before.after, after_version=before.after_version)
+        )
+
+    async def _ask_versions(self, request: Versions) -> VersionList:
+        try:
+            reply: VersionList = await self._call(request)
+        except BadRequest as error:
+            # The arguments were checked, so the balancer does not know the request.
+            raise Refused(f"{_OLD_BALANCER} ({error})") from None
+        return reply
+
+
+def _check_version_or_null(version: int) -> None:
+    if version != NULL_VERSION:
+        check_version(version)

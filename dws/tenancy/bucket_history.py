@@ -1,0 +1,159 @@
+"""Changes to a bucket's history, S3 versioning, Object Lock and lifecycle rules, and their validation.
+
+Every function raises BadRequest for an invalid value, and Refused for a change that is not allowed.
+"""
+
+from collections.abc import Mapping, Sequence
+from math import ceil, inf
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.errors import BadRequest, OverBound, Refused
+from dws.extras import pack_extra
+from dws.limits import EXTRA_MAX_BYTES, KEEP_MAX_S, NAME_MAX_BYTES, TIME_MAX
+from dws.messages import LOCK_MODES
+from dws.tenancy.history import DEFAULT_HISTORY_S, history_of
+from dws.tenancy.records import (
+    ENABLED,
+    FOREVER,
+    ROOT,
+    SUSPENDED,
+    Bucket,
+    LifecycleRule,
+    LockSettings,
+    extra_of,
+)
+
+_RULE_ID_MAX: Final = 255
+
+
+class HistoryChange(Struct, frozen=True):
+    """New values for some of a bucket's settings. None leaves a setting as it is."""
+
+    history_s: float | None = None
+    versioning: str | None = None
+    object_lock: LockSettings | None = None
+    lifecycle: Sequence[LifecycleRule] | None = None
+
+    @property
+    def text(self) -> str:
+        """The change as the audit log shows it, or "" if it changes nothing."""
+        parts = []
+        if self.history_s is not None:
+            period = {0: "off", inf: "forever"}.get(self.history_s) or f"{ceil(self.history_s):,} s"
+            parts.append(f"history {period}")
+        if self.versioning is not None:
+            parts.append(f"versioning {self.versioning}")
+        if (lock := self.object_lock) is not None:
+            parts.append(f"Object Lock {lock.mode} {lock.retain_s:,} s" if lock.mode else "Object Lock")
+        if self.lifecycle is not None:
+            parts.append(f"lifecycle rules: {len(self.lifecycle)}")
+        return ", ".join(parts)
+
+
+def with_default_history(change: HistoryChange, buckets: Mapping[str, Bucket], name: str) -> HistoryChange:
+    """Return the change for a new bucket. The default never shortens a history that its folder has."""
+    if change.history_s is None and history_of(buckets, name).keep_s < DEFAULT_HISTORY_S:
+        return replace(change, history_s=DEFAULT_HISTORY_S)
+    return change
+
+
+def changed(bucket: Bucket, change: HistoryChange, before: Mapping[str, Bucket], now: float) -> Bucket:
+    """Return `bucket` with the change applied. `before` has the stored settings of the bucket and of `/`."""
+    if change == HistoryChange():
+        return bucket
+    if bucket.name == ROOT and change != HistoryChange(change.history_s):
+        raise BadRequest("versioning, Object Lock and lifecycle rules apply to one bucket, and not to /")
+    bucket = replace(bucket, history_since=_complete_since(before, bucket.name, now))
+    if change.history_s is not None:
+        bucket = replace(bucket, history_s=_checked_history(change.history_s))
+    if change.object_lock is not None:
+        bucket = replace(bucket, object_lock=_checked_lock(change.object_lock), versioning=ENABLED)
+    if change.versioning is not None:
+        bucket = replace(bucket, versioning=_checked_versioning(change.versioning, bucket))
+    if change.lifecycle is not None:
+        bucket = replace(bucket, lifecycle=_checked_rules(change.lifecycle))
+        _check_size(bucket)
+    return bucket
+
+
+def after_removal(bucket: Bucket, before: Mapping[str, Bucket], now: float) -> Bucket:
+    """Return a removed bucket without its S3 settings. Its history stays, so the removal can be undone."""
+    since = _complete_since(before, bucket.name, now) if bucket.history_s else 0.0
+    return replace(bucket, history_since=since, versioning="", object_lock=None, lifecycle=())
+
+
+def _complete_since(buckets: Mapping[str, Bucket], name: str, now: float) -> float:
+    since = history_of(buckets, name).complete_since(now)
+    return now if since is None else since
+
+
+def _checked_history(history_s: float) -> int:
+    if history_s == inf:
+        return FOREVER
+    if type(history_s) not in (int, float) or not 0 <= history_s <= KEEP_MAX_S:
+        wanted = "0 for none, seconds up to 100 years, or math.inf to keep versions forever"
+        raise BadRequest(f"history_s must be {wanted}, got {history_s!r}")
+    return ceil(history_s)
+
+
+def _checked_versioning(versioning: str, bucket: Bucket) -> str:
+    if versioning not in (ENABLED, SUSPENDED):
+        raise BadRequest(f"versioning must be {ENABLED!r} or {SUSPENDED!r}, got {versioning!r}")
+    if versioning == SUSPENDED and bucket.object_lock is not None:
+        raise Refused(f"versioning cannot be suspended, because the bucket {bucket.name!r} has Object Lock")
+    return versioning
+
+
+def _checked_lock(settings: LockSettings) -> LockSettings:
+    if not isinstance(settings, LockSettings):
+        raise TypeError(f"object_lock: expected LockSettings, not {type(settings).__name__}")
+    _check_seconds("a default retention", settings.retain_s)
+    if settings.mode not in (LOCK_MODES if settings.retain_s else ("",)):
+        raise BadRequest(f"a default retention needs both a period and a mode ({' or '.join(LOCK_MODES)})")
+    return settings
+
+
+def _checked_rules(rules: Sequence[LifecycleRule]) -> tuple[LifecycleRule, ...]:
+    for rule in rules:
+        _check_rule(rule)
+    ids = [rule.id for rule in rules if rule.id]
+    if len(set(ids)) < len(ids):
+        raise BadRequest("two lifecycle rules have the same id")
+    return tuple(rules)
+
+
+def _check_rule(rule: LifecycleRule) -> None:
+    if not isinstance(rule, LifecycleRule):
+        raise TypeError(f"lifecycle: expected LifecycleRule objects, not {type(rule).__name__}")
+    flags = (type(rule.id), type(rule.prefix), type(rule.is_enabled), type(rule.expire_markers))
+    if flags != (str, str, bool, bool):
+        raise TypeError("a lifecycle rule's id and prefix must be str, and its flags must be bool")
+    for age_s in (rule.expire_s, rule.noncurrent_s, rule.abort_s):
+        _check_seconds("an age in a lifecycle rule", age_s)
+    if type(rule.expire_at) is not int or not 0 <= rule.expire_at <= TIME_MAX:
+        raise BadRequest(f"expire_at must be whole seconds since 1970, got {rule.expire_at!r}")
+    if not (rule.expire_s or rule.expire_at or rule.noncurrent_s or rule.expire_markers or rule.abort_s):
+        raise BadRequest("a lifecycle rule needs at least one action")
+    if len(rule.id) > _RULE_ID_MAX or len(rule.prefix) > NAME_MAX_BYTES:
+        limits = f"{_RULE_ID_MAX} characters, and its prefix {NAME_MAX_BYTES:,}"
+        raise BadRequest(f"the id of a lifecycle rule may have {limits}")
+    if rule.prefix.startswith("/"):
+        raise BadRequest(
+            f"a lifecycle prefix is relative to the bucket, so {rule.prefix[:80]!r} never matches"
+        )
+
+
+def _check_seconds(what: str, seconds: int) -> None:
+    if type(seconds) is not int or not 0 <= seconds <= KEEP_MAX_S:
+        raise BadRequest(f"{what} must be a whole number of seconds up to 100 years, got {seconds!r}")
+
+
+def _check_size(bucket: Bucket) -> None:
+    try:
+        pack_extra(extra_of(bucket))
+    except OverBound:
+        limit = f"a bucket's settings may take {EXTRA_MAX_BYTES:,} bytes, which is enough for about 50 rules"
+        raise BadRequest(f"too many lifecycle rules: {limit}") from None
