@@ -16,6 +16,7 @@ from loadgen.bench.browsers import BROWSER_STAGES
 from loadgen.bench.certificates import CERTIFICATE_STAGES
 from loadgen.bench.figures import Result, conclude
 from loadgen.bench.growth import measure_growth
+from loadgen.bench.history import HISTORY_STAGES
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
@@ -63,7 +64,7 @@ def _measure(run: Run, options: Options) -> None:
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
         web_stages = (*BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES)
-        measure_round(run, (*STAGES, *web_stages, *S3_STAGES))
+        measure_round(run, (*STAGES, *web_stages, *S3_STAGES, *HISTORY_STAGES))
         if run.wants(*table.GROWTH):
             measure_growth(run)
         run.end_round()

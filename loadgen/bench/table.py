@@ -128,6 +128,23 @@ CERTIFICATES: Final = {
     for kind, (title, unit) in _TLS_ROWS.items()
     for size, count in (("one", "1 certificate"), ("many", "1,000 certificates"))
 }
+_WRITES: Final = {
+    "upload": "put 100,000 new pages in batches",
+    "replace": "replace them in batches",
+    "rm": "remove them in batches",
+    "put-one": "replace pages one by one, 16 callers",
+    "rm-one": "remove pages one by one, 16 callers",
+}
+HISTORY: Final = {
+    f"{side}-{kind}": (f"{bucket}: {title}", "pages/s")
+    for kind, title in _WRITES.items()
+    for side, bucket in (("plain", "without history"), ("history", "with history"))
+} | {"history-undo": ("with history: undo the removal of 100,000 pages", "pages/s")}
+VERSIONS: Final = {
+    f"versions-{kind}-{size}": (f"{title} a page with {count}", "µs")
+    for kind, title in (("read", "read"), ("list", "list the folder of"))
+    for size, count in (("one", "1 version"), ("many", "100,000 versions"))
+}
 APPS_DWS: Final = {
     "app": ("dws: hello-world WSGI app through a proxy gateway, wrk -t1 -c32", "requests/s"),
     "app-p99": ("dws: hello-world app at half its maximum rate: p99", "µs"),
@@ -164,7 +181,7 @@ ROUNDS: Final = {
     **BARE, **CLUSTER, **CALLERS, **WEED, **HTTP_DWS, **HTTP_NGINX, **APPS_DWS, **APPS_PEER, **BROWSERS,
     **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL, **TENANTS, **CERTIFICATES,
 }  # fmt: skip
-ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **GROWTH}
+ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **HISTORY, **VERSIONS, **GROWTH}
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
     "http-proxy": "browser-first",
@@ -268,6 +285,10 @@ GOALS: Final = (
     Goal("tls-restart-many", "tls-restart-one", 1.2, "restart with 1,000 certificates vs one", at_most=True),
     Goal("tls-new-many", "tls-new-one", 1.2, "first start with 1,000 certificates vs one", at_most=True),
     Goal("tls-rate-many", "tls-rate-one", 0.8, "TLS handshakes with 1,000 certificates vs one"),
+    *(Goal(f"history-{it}", f"plain-{it}", 0.85, f"{text}: history vs none") for it, text in _WRITES.items()),
+    Goal("history-undo", "history-upload", 1, "undo of 100,000 removed pages vs their upload"),
+    Goal("versions-read-many", "versions-read-one", 1.1, "read, 100,000 versions vs one", at_most=True),
+    Goal("versions-list-many", "versions-list-one", 1.1, "listing, 100,000 versions vs one", at_most=True),
     Goal("s3-put", "weed-s3-put", 1.2, "S3 PUT of 4 KiB objects (fsynced) vs weed s3 (not fsynced)"),
     Goal("s3-up", "weed-s3-up", 1, "1 GiB multipart upload (fsynced) vs weed s3 (not fsynced)"),
     Goal("s3-down", "weed-s3-down", 1, "1 GiB ranged download vs weed s3"),
@@ -319,6 +340,8 @@ GROUPS: Final = {
     "releases": _sides(*_RELEASE_GOALS),
     "tenants": tuple(TENANTS),
     "certificates": tuple(CERTIFICATES),
+    "history": tuple(HISTORY),
+    "versions": tuple(VERSIONS),
     "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL),
     "growth": tuple(GROWTH),
 }

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadgen.bench import browsers, certificates, long_tail, s3, stages, table, tenants
+from loadgen.bench import browsers, certificates, history, long_tail, s3, stages, table, tenants
 from loadgen.bench.driving import DriverFailed, drive, serving, together
 from loadgen.bench.figures import Machine, Result
 from loadgen.bench.jobs import Appends, Chunks, Commits, Done, Echoes, Lookups
@@ -77,12 +77,13 @@ def test_every_goal_and_group_names_keys_that_are_measured() -> None:
         assert goal.subject in table.ALL and (not goal.peer or goal.peer in table.ALL)
     assert {key for keys in table.GROUPS.values() for key in keys} <= set(table.ALL)
     all_stages = (*stages.STAGES, *browsers.BROWSER_STAGES, *long_tail.LONG_TAIL_STAGES, *s3.S3_STAGES)
+    all_stages += history.HISTORY_STAGES
     staged = [
         key
         for keys, _ in (*all_stages, *tenants.TENANT_STAGES, *certificates.CERTIFICATE_STAGES)
         for key in keys
     ]
-    assert sorted(staged) == sorted({**table.ROUNDS, **table.KEYED, **table.S3_DWS, **table.S3_WEED})
+    assert sorted(staged) == sorted(table.ALL.keys() - table.GROWTH.keys())
     assert len(table.goals_of(list(table.ALL))) == len(table.GOALS)
     assert not table.goals_of(["lookup-1"])
 
