@@ -5,6 +5,7 @@ Annotations are read from the source, because aliases such as Version and Count 
 """
 
 import ast
+import builtins
 import inspect
 import re
 from collections.abc import Collection
@@ -19,7 +20,8 @@ PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference/protocol.md"
 STRUCTS = {
     kind.__struct_config__.tag or name: kind
     for name, kind in vars(messages).items()
-    if isinstance(kind, type) and kind.__module__ == messages.__name__ and not name.startswith("_")
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and kind.__module__ == messages.__name__
+    if not name.startswith("_")
 }
 
 _TABLE = re.compile(r"^\| \w+ \| definition \|.*\n(?:\|.*\n)+", re.M)
@@ -56,7 +58,7 @@ def _fields(kind: type[msgspec.Struct], known: Collection[str]) -> str:
 def _default(field: msgspec.structs.FieldInfo) -> str:
     if field.required:
         return ""
-    if field.default is msgspec.NODEFAULT:
+    if field.default is msgspec.NODEFAULT or isinstance(field.default, msgspec.Struct):
         return " = []"  # an empty list, or a structure with all fields left off
     return " = nil" if field.default is None else f" = {msgspec.json.encode(field.default).decode()}"
 
@@ -72,7 +74,9 @@ def _type(node: ast.expr, known: Collection[str]) -> str:
             return _TAGS.get(name, name)
         case ast.BinOp(left, ast.BitOr(), right):
             return f"{_type(left, known)} or {_type(right, known)}"
-        case ast.Subscript(ast.Name("list"), item):
+        case ast.Subscript(ast.Name("list"), item) | ast.Subscript(
+            ast.Name("tuple"), ast.Tuple([item, ast.Constant(value=builtins.Ellipsis)])
+        ):
             return f"[{_type(item, known)}]"
         case ast.Subscript(ast.Name("tuple"), ast.Tuple(items)):
             return f"({', '.join(_type(item, known) for item in items)})"

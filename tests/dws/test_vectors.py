@@ -26,6 +26,7 @@ from dws.messages import (
     NO_ROOM,
     NOT_HELD,
     Abort,
+    Action,
     AppBeat,
     AppBody,
     AppGo,
@@ -91,8 +92,10 @@ from dws.messages import (
     Mark,
     NodeStats,
     NodeStatsAre,
+    ObjectLock,
     Outcome,
     PageStat,
+    PageVersion,
     Pause,
     Ping,
     Pong,
@@ -117,6 +120,8 @@ from dws.messages import (
     Reserve,
     Reserved,
     Resume,
+    Revise,
+    Revision,
     ServerRef,
     ServerStatus,
     SilentPair,
@@ -127,6 +132,7 @@ from dws.messages import (
     Stat,
     Stated,
     Status,
+    Step,
     Stored,
     Sums,
     SumsAre,
@@ -136,6 +142,9 @@ from dws.messages import (
     UsageIs,
     Verified,
     Verify,
+    VersionList,
+    Versions,
+    View,
     Visits,
     Welcome,
     Why,
@@ -205,6 +214,9 @@ STATUS_OF_WEB_1 = ServerStatus(
 SHOP = "tcp://192.0.2.21:6001"
 CALL = 9
 CHOICE = Choice("web-1", "alive", True, 4.5e-4, 2.0, 4e-4, 0.0, 1.0, 5e-5, 1, "eligible")
+RESTORE = Step(Action.RESTORE, "/a", OLD, ABSENT)
+LOCK = ObjectLock("governance", 1_900_000_000.0)
+MARKER = Revision(OLD, 40, 1_800_000_000.0, 1_800_000_000.0, is_null=False, is_marker=True)
 
 #: (envelope, message, data frame) of one message of each tag.
 SAMPLES: list[tuple[str, Any, bytes | None]] = [
@@ -252,6 +264,9 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     (REPLY, Stated([PageStat(SMALL, [Holder("web-1", "alive")]), None]), None),
     (REQUEST, Why("/index.html"), None),
     (REPLY, Because("least-load", VERSION, "web-1", [CHOICE]), None),
+    (REQUEST, Revise(BATCH, EPOCH, [RESTORE, Step(Action.RETAIN, "/b", lock=LOCK)], 30.0, 41), None),
+    (REQUEST, Versions("/shop/", View.AT, 1_000, at=1_800_000_000.0), None),
+    (REPLY, VersionList([PageVersion("/a", MARKER, None, 0, True)], [], True, "/a", OLD, 1.9e9), None),
     (REQUEST, Usage(["shop", "/"]), None),
     (REPLY, UsageIs([FolderUsage(5_000, 3, 1_024), FolderUsage()]), None),
     (REQUEST, Status(), None),
