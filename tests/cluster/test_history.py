@@ -36,7 +36,8 @@ def test_undo_brings_back_bytes_types_and_metadata_and_can_be_undone(client: dws
     client.put({"/undone/large": large})
     client.put(
         {"/undone/a": b"one", "/undone/sub/b": b"two", "/undone/same": b"three"},
-        content_types={"/undone/a": "text/x-a"}, extras={"/undone/a": {"k": "v"}}, modified={"/undone/a": 5.0},
+        content_types={"/undone/a": "text/x-a"}, extras={"/undone/a": {"k": "v"}},
+        modified={"/undone/a": 5.0},
     )  # fmt: skip
     before, good = list(client.list("/undone/")), time.time()
     client.remove(["/undone/a", "/undone/large"])
