@@ -1,7 +1,7 @@
 """The catalog's `history` database, which holds revisions and the records of kept versions.
 
-A key is the page key, the version (8 bytes, big endian) and one byte for the kind of value. A kept version's
-two entries are therefore neighbours, and a page's record is moved between databases without being decoded.
+A key is the version (8 bytes, big endian), the page key and one byte for the kind of value. The pages of one
+batch share a version, so their entries are neighbours, and a commit rewrites few blocks of the file.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,21 +27,22 @@ def apply_history(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, decisio
     """Apply a catalog update's changes of history. Call this before applying its puts and removals."""
     mark_history(txn, tables)
     pages, history = tables.pages, tables.history
+    entries: list[tuple[bytes, bytes]] = []
     for name, change in decision.page_changes():
         key = page_key(name)
         if change.kept:
             kept = txn.get(key, db=pages)
             assert kept is not None, f"{name} has no current version to keep"
-            txn.put(key + number_key(change.kept) + _RECORD, kept, db=history)
+            entries.append((number_key(change.kept) + key + _RECORD, kept))
         if change.is_restored:
-            restored = txn.pop(key + number_key(change.current) + _RECORD, db=history)
+            restored = txn.pop(number_key(change.current) + key + _RECORD, db=history)
             assert restored is not None, f"{name} has no such version to restore"
             txn.put(key, encode(replace(decode_record(restored), expires=change.expires)), db=pages)
-        for revision in change.revisions:
-            txn.put(key + number_key(revision.version) + _REVISION, encode((name, revision)), db=history)
+        entries += [(number_key(it.version) + key + _REVISION, encode((name, it))) for it in change.revisions]
         for version in change.purged:
-            txn.delete(key + number_key(version) + _RECORD, db=history)
-            txn.delete(key + number_key(version) + _REVISION, db=history)
+            txn.delete(number_key(version) + key + _RECORD, db=history)
+            txn.delete(number_key(version) + key + _REVISION, db=history)
+    txn.cursor(db=history).putmulti(sorted(entries))
 
 
 def put_history(
@@ -50,7 +51,7 @@ def put_history(
     """Add revisions and kept versions to a catalog that is being rebuilt."""
     for entry in entries:
         mark_history(txn, tables)
-        key = page_key(entry.name) + number_key(entry.revision.version)
+        key = number_key(entry.revision.version) + page_key(entry.name)
         if entry.record is not None:
             txn.put(key + _RECORD, encode(entry.record), db=tables.history)
         txn.put(key + _REVISION, encode((entry.name, entry.revision)), db=tables.history)
