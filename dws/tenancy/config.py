@@ -87,4 +87,6 @@ class ClusterConfig:
         domain = self.domain_of(host) if host else None
         if domain is None or not domain.prefix:
             return True
-        return folder in self.buckets if domain.prefix == ROOT else not is_below(name, domain.prefix)
+        if domain.prefix == ROOT:
+            return self.buckets.get(folder, _DEFAULTS).has_admin_settings
+        return not is_below(name, domain.prefix)

@@ -107,6 +107,11 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     object_lock: LockSettings | None = None
     lifecycle: tuple[LifecycleRule, ...] = ()
 
+    @property
+    def has_admin_settings(self) -> bool:
+        """True if it has its own visibility, quota or history period. Any S3 writer can set the rest."""
+        return self.public is not None or bool(self.quota_bytes) or self.history_s is not None
+
 
 class AccessKey(Struct, frozen=True, omit_defaults=True):
     """A named credential for S3, HTTP and deploys. Times are Unix timestamps, and 0 means never.

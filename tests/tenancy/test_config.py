@@ -20,6 +20,7 @@ def config_of(*settings: Setting, private: tuple[str, ...] = ()) -> ClusterConfi
 
 SETTINGS = (
     Bucket("a", public=False), Bucket("b", public=False), Bucket("open", public=True), Bucket("adopted"),
+    Bucket("versioned", versioning="enabled"), Bucket("limited", quota_bytes=1),
     Domain("a.test", "/a/"), Domain("www.b.test", "/b/www/"), Domain("*.b.test", "/b/any/"),
     Domain("root.test", "/"), Domain("old.test", redirect_to="https://a.test"),
     Domain("gone.test", "/a/", removed_at=1.0),
@@ -47,6 +48,8 @@ SETTINGS = (
         ("/adopted/x", "", False, True),
         ("/_dws/status", "", False, True),
         ("/css/x", "root.test", False, False),
+        ("/versioned/x", "root.test", False, False),
+        ("/limited/x", "root.test", False, True),
         ("/open/x", "", False, False),
         ("/open/x", "root.test", False, False),
     ],
