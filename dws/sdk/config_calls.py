@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.client.download import ReadPages
-from dws.errors import BadName, BadRequest, ConfigError, NotConfigured, Refused
+from dws.errors import BadName, BadRequest, ConfigError, Conflict, NotConfigured, Refused
 from dws.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.messages import ABSENT, FolderUsage, Record, Usage, Versions, View
 from dws.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
@@ -125,7 +125,7 @@ class ConfigCalls(VersionCalls):
         self, name: str, *, public: bool | None = None, quota_bytes: int | None = None,
         history_s: float | None = None, versioning: str | None = None,
         object_lock: LockSettings | None = None, lifecycle: Sequence[LifecycleRule] | None = None,
-        by: str = "",
+        expected: Bucket | None = None, by: str = "",
     ) -> Bucket:  # fmt: skip
         """Change the given settings of a bucket or an existing folder.
 
@@ -139,6 +139,7 @@ class ConfigCalls(VersionCalls):
             versioning: The state of S3 versioning, "enabled" or "suspended".
             object_lock: Turns on Object Lock and versioning for good, and sets the default retention.
             lifecycle: The rules that replace all of the bucket's lifecycle rules.
+            expected: Raise Conflict unless these are still its settings. `Bucket(name)` stands for none.
         """
         name, now = validation.checked_bucket(name), time.time()
         change = HistoryChange(history_s, versioning, object_lock, lifecycle)
@@ -146,7 +147,10 @@ class ConfigCalls(VersionCalls):
             raise BadRequest("nothing to change: give the bucket's visibility, quota or history")
         before, version = await self._bucket_settings(name)
         await self._require_bucket(name, before.get(name))
-        bucket = replace(before.get(name) or Bucket(name, created_at=now), removed_at=0.0)
+        stored = before.get(name)
+        if expected not in (None, stored if stored and not stored.removed_at else Bucket(name)):
+            raise Conflict(f"the settings of the bucket {name!r} were changed by another client")
+        bucket = replace(stored or Bucket(name, created_at=now), removed_at=0.0)
         if public is not None:
             bucket = replace(bucket, public=_checked_public(public))
         if quota_bytes is not None:
