@@ -25,8 +25,3 @@ def key_encoder(query: Mapping[str, str]) -> Callable[[str], str]:
     if encoding not in ("", "url"):
         raise S3Error("InvalidArgument", f"encoding-type must be 'url', got {encoding[:40]!r}")
     return quote if encoding else str
-
-
-def check_version(version: str | None) -> None:
-    if version and version != "null":
-        raise S3Error("NoSuchVersion", "versioning is not supported: the only valid version id is 'null'")

@@ -67,4 +67,5 @@ class Authenticator:
         chain.check_head(exchange.method, exchange.raw_path, query, exchange.headers)
         if key is not None:
             self._on_key_use(key)
-        return Authenticated(Permissions(config, grant, key), signature.payload, chain)
+        author = f"access key {key.name}" if key else f"stateless key {signature.access_key}"
+        return Authenticated(Permissions(config, grant, key, author), signature.payload, chain)

@@ -4,16 +4,23 @@ A named access key creates a private bucket, whose settings let it exist while e
 a folder without settings, for which a hidden marker page does the same.
 """
 
-from dws.errors import Conflict, NotAllowed, NotFound, Refused
+from typing import Final
+
+from dws.errors import Conflict, Refused
+from dws.messages import View
+from dws.s3.bucket_settings import change_settings, retry_conflicts
 from dws.s3.errors import S3Error
 from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
 from dws.s3.request import S3Request
 from dws.s3.responses import OWNER, respond_xml
-from dws.s3.storage import Storage, no_such_bucket
-from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
-from dws.tenancy.config import top_folder
-from dws.tenancy.records import AccessKey, Bucket
+from dws.s3.storage import Storage
+from dws.s3.xml import XML_MAX_BYTES, element, fields, parse_document, timestamp
+from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.records import Bucket, LockSettings
 from dws.tenancy.validation import is_bucket
+
+_LOCK_ENABLED: Final = "x-amz-bucket-object-lock-enabled"
 
 
 async def list_buckets(storage: Storage, request: S3Request) -> None:
@@ -35,12 +42,14 @@ async def list_buckets(storage: Storage, request: S3Request) -> None:
 
 async def create_bucket(storage: Storage, request: S3Request) -> None:
     """Create a bucket, ignoring the region. An existing bucket is not an error, as rclone expects."""
-    if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
-        raise S3Error("NotImplemented", "Object Lock is not supported")
+    wants_lock = request.headers.get(_LOCK_ENABLED, "false").lower()
+    if wants_lock not in ("true", "false"):
+        raise S3Error("InvalidArgument", f"{_LOCK_ENABLED} must be true or false, got {wants_lock[:40]!r}")
+    lock = LockSettings() if wants_lock == "true" else None
     body = await request.body.whole(XML_MAX_BYTES)
     # An upload of an XML file with the bucket in Host must not look successful.
-    if body and parse(body).tag not in ("CreateBucketConfiguration", "CreateBucketConstraint"):
-        raise malformed("is not a CreateBucketConfiguration")
+    if body:
+        parse_document(body, "CreateBucketConfiguration", "CreateBucketConstraint")
     bucket, permissions = request.bucket, request.permissions
     if permissions.named_key is None:
         permissions.check(bucket, writes=True)
@@ -51,14 +60,24 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
             check_new_bucket(bucket)
         if permissions.named_key is None:
             await storage.mark(bucket)
+            if is_new and lock is not None:
+                await change_settings(
+                    storage, request, lambda it: None if it.object_lock else HistoryChange(object_lock=lock)
+                )
         elif is_new:
-            await _create_private(storage, bucket, permissions.named_key)
+            await _create_private(storage, bucket, lock, permissions.author)
+    if lock is not None:
+        settings = (await storage.current_config()).bucket(bucket)
+        if settings is None or settings.object_lock is None:
+            advice = "enable versioning, and then use PutObjectLockConfiguration"
+            text = f"the bucket {bucket!r} already exists without Object Lock: {advice}"
+            raise S3Error("BucketAlreadyOwnedByYou", text)
     request.respond(200)
 
 
-async def _create_private(storage: Storage, bucket: str, key: AccessKey) -> None:
+async def _create_private(storage: Storage, bucket: str, lock: LockSettings | None, author: str) -> None:
     try:
-        await storage.client.create_bucket(bucket, by=_author(key))
+        await storage.client.create_bucket(bucket, object_lock=lock, by=author)
     except (Conflict, Refused):
         # Parallel uploads of one client may all try to create the bucket.
         if (await storage.current_config()).bucket(bucket) is None:
@@ -71,48 +90,47 @@ async def head_bucket(storage: Storage, request: S3Request) -> None:
 
 
 async def delete_bucket(storage: Storage, request: S3Request) -> None:
-    """Delete an empty bucket and its incomplete multipart uploads."""
+    """Delete an empty bucket and its incomplete multipart uploads. Its history stays."""
     bucket = request.bucket
-    await storage.require_bucket(bucket)
-    settings = request.permissions.config.bucket(bucket)
-    key = _key_that_may_delete(request, settings) if settings else None
-    if await storage.has_pages(bucket):
-        text = f"the bucket {bucket!r} still contains objects, or website releases that S3 listings hide"
-        raise S3Error("BucketNotEmpty", text)
-    await storage.remove_below(f"{UPLOADS}{bucket}/")
-    await storage.remove_below(f"{PARTS}{bucket}/")
-    if key is not None:
-        await _remove_settings(storage, bucket, key)
+
+    async def attempt(config: ClusterConfig) -> None:
+        await storage.require_bucket(bucket)
+        if (settings := config.bucket(bucket)) is not None:
+            _check_may_delete(request, settings)
+        await _check_empty(storage, settings or Bucket(bucket))
+        await storage.remove_below(f"{UPLOADS}{bucket}/")
+        await storage.remove_below(f"{PARTS}{bucket}/")
+        if settings is not None:
+            await storage.client.remove_bucket(bucket, by=request.permissions.author)
+
+    await retry_conflicts(storage, bucket, attempt)
     await storage.unmark(bucket)
     request.respond(204)
 
 
-def _key_that_may_delete(request: S3Request, settings: Bucket) -> AccessKey:
-    """Return the request's named key, or raise S3Error if it may not remove what an administrator has set."""
-    key, domains = request.permissions.named_key, request.permissions.config.domains.values()
+async def _check_empty(storage: Storage, settings: Bucket) -> None:
+    if await storage.has_pages(settings.name):
+        content = "objects,"
+    elif settings.versioning and await storage.client.has_versions(f"/{settings.name}/", View.LISTED):
+        content = "object versions or delete markers,"
+    else:
+        return
+    text = f"the bucket {settings.name!r} still contains {content} or website releases that S3 listings hide"
+    raise S3Error("BucketNotEmpty", text)
+
+
+def _check_may_delete(request: S3Request, settings: Bucket) -> None:
+    """Raise S3Error if the sender may not remove what an administrator has set."""
+    permissions = request.permissions
+    key, domains = permissions.named_key, permissions.config.domains.values()
     host = next((it.host for it in domains if top_folder(it.prefix) == settings.name), "")
     has = f"the bucket {settings.name!r} has"
-    if key is None:
+    if key is None and settings.has_admin_settings:
         text = f"{has} settings, so only a named access key or `dws bucket rm` can delete it"
         raise S3Error("AccessDenied", text)
-    if (settings.quota_bytes or host) and not key.admin:
-        text = f"{has} a {'domain' if host else 'quota'}, so only an admin key can delete it"
-        raise S3Error("AccessDenied", text)
+    retention = settings.object_lock is not None and settings.object_lock.mode
+    for name, value in (("domain", host), ("quota", settings.quota_bytes), ("default retention", retention)):
+        if value and not permissions.is_admin:
+            raise S3Error("AccessDenied", f"{has} a {name}, so only an admin key can delete it")
     if host:
         raise S3Error("InvalidBucketState", f"{has} a domain; first remove it with `dws domain rm {host}`")
-    return key
-
-
-async def _remove_settings(storage: Storage, bucket: str, key: AccessKey) -> None:
-    try:
-        await storage.client.remove_bucket(bucket, by=_author(key))
-    except NotFound:
-        raise no_such_bucket(bucket) from None
-    except NotAllowed:
-        raise
-    except (Conflict, Refused) as error:
-        raise S3Error("InvalidBucketState", str(error)) from None
-
-
-def _author(key: AccessKey) -> str:
-    return f"access key {key.name}"

@@ -44,6 +44,10 @@ class WriteCondition(NamedTuple):
 UNCONDITIONAL: Final = WriteCondition()
 
 
+def sent_condition(headers: Mapping[str, str]) -> WriteCondition:
+    return WriteCondition(*map(headers.get, DELETE_CONDITIONS))
+
+
 def evaluate_read(headers: Mapping[str, str], record: Record) -> ConditionResult:
     """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416."""
     if _READ_FIELDS.isdisjoint(headers):

@@ -1,23 +1,36 @@
 """Server-side S3 copies. The web servers transfer the bytes, which never pass through the gateway."""
 
 import re
-from typing import Final
-from urllib.parse import unquote_to_bytes
+from typing import Final, NamedTuple
+from urllib.parse import unquote, unquote_to_bytes
 
 from dws.errors import SourceChanged
-from dws.messages import ANY, Record, Span
-from dws.s3.arguments import check_version
+from dws.messages import ANY, ObjectLock, Record, Span
 from dws.s3.conditions import check_source
 from dws.s3.errors import S3Error
+from dws.s3.locks import sent_lock
 from dws.s3.metadata import ETAG, Metadata, checksums_of, etag_of, sent_metadata, stored_metadata
 from dws.s3.names import check_bucket, name_of
 from dws.s3.request import S3Request
-from dws.s3.responses import respond_when_done
+from dws.s3.responses import Result, respond_when_done
 from dws.s3.storage import Storage
+from dws.s3.version_ids import LATEST, id_of, parse_id
 from dws.s3.xml import fields, timestamp
 
 COPY_SOURCE: Final = "x-amz-copy-source"
 _RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
+
+
+class CopySource(NamedTuple):
+    """The version that a copy reads, and the response header with its id.
+
+    Attributes:
+        is_by_id: True if the request names a version in a bucket with versioning.
+    """
+
+    record: Record
+    headers: list[tuple[str, str]]
+    is_by_id: bool
 
 
 async def copy_object(storage: Storage, request: S3Request) -> None:
@@ -25,43 +38,52 @@ async def copy_object(storage: Storage, request: S3Request) -> None:
     directive = request.headers.get("x-amz-metadata-directive", "COPY").upper()
     if directive not in ("COPY", "REPLACE"):
         raise S3Error("InvalidArgument", "x-amz-metadata-directive must be COPY or REPLACE")
-    source = await source_of(storage, request)
+    source, headers, is_by_id = await source_of(storage, request)
     if directive == "COPY":
-        if source.name == name and "x-amz-storage-class" not in request.headers:
+        if source.name == name and not is_by_id and "x-amz-storage-class" not in request.headers:
             raise S3Error("InvalidRequest", "to copy an object onto itself, use metadata directive REPLACE")
         metadata = stored_metadata(source)
     await storage.require_bucket(request.bucket, for_writing=True)
-    condition = await storage.condition(request, name)
+    lock, condition = sent_lock(request), await storage.condition(request, name)
     metadata = metadata.plus({ETAG: etag_of(source)} | checksums_of(source))
-    work = copy(storage, request, name, whole(source), metadata, condition=condition)
-    await respond_when_done(request, "CopyObjectResult", work)
+    work = copy(storage, request, name, whole(source), metadata, condition=condition, lock=lock)
+    await respond_when_done(request, "CopyObjectResult", work, headers=headers)
 
 
 async def copy(
     storage: Storage, request: S3Request, name: str, span: Span, metadata: Metadata, *, condition: int = ANY,
-    expires: int = 0,
-) -> str:  # fmt: skip
-    """Copy a byte range of an object to the page `name`, and return the S3 response's XML elements."""
+    expires: int = 0, lock: ObjectLock | None = None,
+) -> Result:  # fmt: skip
+    """Copy a byte range of an object to the page `name`, and return the S3 response."""
     try:
-        at = await storage.put(request, name, span, metadata, condition=condition, expires=expires)
+        at, headers = await storage.put(
+            request, name, span, metadata, condition=condition, expires=expires, lock=lock
+        )
     except SourceChanged:
         raise S3Error("SlowDown", "the source object changed during the copy; retry the request") from None
-    return fields(ETag=f'"{metadata.pairs[ETAG]}"', LastModified=timestamp(at))
+    return Result(fields(ETag=f'"{metadata.pairs[ETAG]}"', LastModified=timestamp(at)), headers)
 
 
-async def source_of(storage: Storage, request: S3Request) -> Record:
-    """Return the metadata of an S3 copy's source object, after checking read access and preconditions."""
-    path, _, version = request.headers[COPY_SOURCE].partition("?versionId=")
+async def source_of(storage: Storage, request: S3Request) -> CopySource:
+    """Return the source of an S3 copy, after checking read access and preconditions."""
+    path, _, version_id = request.headers[COPY_SOURCE].partition("?versionId=")
     try:
         bucket, _, key = unquote_to_bytes(path.encode("latin-1")).decode().removeprefix("/").partition("/")
     except UnicodeError:
         raise S3Error("InvalidArgument", f"{COPY_SOURCE} is not valid UTF-8") from None
     check_bucket(bucket)
     request.permissions.check(bucket, key)
-    check_version(version)
-    record = await storage.require_object(bucket, key)
+    version = parse_id(unquote(version_id))
+    try:
+        record, revision = await storage.require_object(request.permissions.settings_of(bucket), key, version)
+    except S3Error as error:
+        # The headers of a delete marker would seem to describe the destination.
+        code = "InvalidRequest" if error.code == "MethodNotAllowed" else error.code
+        raise S3Error(code, str(error)) from None
     check_source(request.headers, record)
-    return record
+    if revision is None:
+        return CopySource(record, [], False)
+    return CopySource(record, [(f"{COPY_SOURCE}-version-id", id_of(revision))], version != LATEST)
 
 
 def whole(record: Record) -> Span:

@@ -1,10 +1,10 @@
-"""ListObjects, ListObjectsV2 and ListObjectVersions. A response normally takes one balancer request."""
+"""ListObjects and ListObjectsV2. A response normally takes one balancer request."""
 
 from base64 import b64decode, urlsafe_b64encode
-from typing import Final
+from typing import Final, NamedTuple
 
 from dws.limits import NAME_MAX_BYTES
-from dws.messages import Listing
+from dws.messages import Listing, Record
 from dws.names import RELEASES_FOLDER, is_in_releases
 from dws.s3.arguments import key_encoder, limit_of
 from dws.s3.errors import S3Error
@@ -19,13 +19,22 @@ from dws.s3.xml import element, escaped, fields, timestamp
 _SKIPPED_MAX: Final = 1_000
 
 
+class ListingRange(NamedTuple):
+    """What a listing request selects. `prefix` and `after` are page names."""
+
+    prefix: str
+    after: str
+    delimiter: str
+    limit: int
+
+
 async def list_objects(storage: Storage, request: S3Request) -> None:
     query, encode = request.query, key_encoder(request.query)
     if query.get("list-type", "1") not in ("1", "2"):
         raise S3Error("InvalidArgument", "list-type must be 1 or 2")
     if query.get("list-type") == "2":
         token, start = query.get("continuation-token"), query.get("start-after")
-        listing, last = await _page(storage, request, _key_in(token) if token else start or "")
+        listing, last = await list_page(storage, request, _key_in(token) if token else start or "")
         own = fields(
             KeyCount=len(listing.records) + len(listing.folders),
             StartAfter=start and encode(start),
@@ -35,20 +44,12 @@ async def list_objects(storage: Storage, request: S3Request) -> None:
         owner = OWNER if query.get("fetch-owner") == "true" else ""
     else:
         marker = query.get("marker", "")
-        listing, last = await _page(storage, request, marker)
+        listing, last = await list_page(storage, request, marker)
         own, owner = fields(Marker=encode(marker), NextMarker=last and encode(last)), OWNER
-    respond_xml(request, "ListBucketResult", own, *_entries(request, listing, "Contents", owner))
-
-
-async def list_versions(storage: Storage, request: S3Request) -> None:
-    """Handle ListObjectVersions, with one version per object. Some tools use it to empty a bucket."""
-    marker, encode = request.query.get("key-marker", ""), key_encoder(request.query)
-    listing, last = await _page(storage, request, marker)
-    own = fields(
-        KeyMarker=encode(marker), NextKeyMarker=last and encode(last), NextVersionIdMarker=last and "null"
-    )
-    only = fields(VersionId="null", IsLatest=True)
-    respond_xml(request, "ListVersionsResult", own, *_entries(request, listing, "Version", only + OWNER))
+    bucket = request.bucket
+    objects = [object_xml("Contents", encode(key_of(bucket, it.name)), it, owner) for it in listing.records]
+    folders = [folder_xml(encode(key_of(bucket, folder))) for folder in listing.folders]
+    respond_xml(request, "ListBucketResult", own, head_xml(request, listing.more), *objects, *folders)
 
 
 def _key_in(token: str) -> str:
@@ -58,15 +59,21 @@ def _key_in(token: str) -> str:
         raise S3Error("InvalidArgument", "invalid continuation token") from None
 
 
-async def _page(storage: Storage, request: S3Request, after: str) -> tuple[Listing, str | None]:
-    """Return one batch of an S3 listing and, if more results follow, its last object key or folder."""
-    query, bucket = request.query, request.bucket
+def requested_range(request: S3Request, after: str) -> ListingRange:
+    """Return the range of a listing that continues after the object key `after`. Raises S3Error."""
+    query = request.query
     limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
     if delimiter.endswith(" ") or len(delimiter) > NAME_MAX_BYTES:
         # A trailing space would match the space that is appended to the name of a folder marker.
         text = f"the delimiter must not end in a space or be longer than {NAME_MAX_BYTES:,} characters"
         raise S3Error("InvalidArgument", text)
-    prefix, after = span_of(bucket, query.get("prefix", ""), after)
+    return ListingRange(*span_of(request.bucket, query.get("prefix", ""), after), delimiter, limit)
+
+
+async def list_page(storage: Storage, request: S3Request, after: str) -> tuple[Listing, str | None]:
+    """Return one batch of an S3 listing and, if more results follow, its last object key or folder."""
+    bucket = request.bucket
+    prefix, after, delimiter, limit = requested_range(request, after)
     listing = Listing([], False)
     if limit and len(prefix) <= NAME_MAX_BYTES:
         listing = await _without_releases(storage, prefix, after, delimiter, limit)
@@ -84,29 +91,38 @@ async def _without_releases(storage: Storage, prefix: str, after: str, delimiter
         folders = [each for each in listing.folders if not is_in_releases(each)]
         if records or folders or not listing.more:
             return Listing(records, listing.more, folders)
-        site, is_inside, _rest = listing.last.partition(RELEASES_FOLDER)
-        after = max(listing.last, f"{site}{RELEASES_FOLDER}\U0010ffff" if is_inside else "")
+        after = after_releases(listing.last)
     text = f"the listing would skip over {_SKIPPED_MAX:,} hidden website release folders: use a longer prefix"
     raise S3Error("InvalidArgument", text)
 
 
-def _entries(request: S3Request, listing: Listing, tag: str, per_object: str) -> list[str]:
+def after_releases(name: str) -> str:
+    """Return where a listing continues after `name`: past its release folder, if it is in one."""
+    site, is_inside, _rest = name.partition(RELEASES_FOLDER)
+    return max(name, f"{site}{RELEASES_FOLDER}\U0010ffff" if is_inside else "")
+
+
+def head_xml(request: S3Request, is_truncated: bool) -> str:
     """Return the XML elements common to ListObjects, ListObjectsV2 and ListObjectVersions responses."""
-    query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
-    head = fields(
-        Name=bucket,
+    query, encode = request.query, key_encoder(request.query)
+    return fields(
+        Name=request.bucket,
         Prefix=encode(query.get("prefix", "")),
         Delimiter=encode(query.get("delimiter", "")) or None,
         MaxKeys=limit_of(query, "max-keys"),
         EncodingType=query.get("encoding-type") or None,
-        IsTruncated=listing.more,
+        IsTruncated=is_truncated,
     )
+
+
+def object_xml(tag: str, key: str, record: Record, details: str) -> str:
     # Formatted by hand for speed: there can be a thousand entries, and only the key needs escaping.
-    objects = [
-        f"<{tag}><Key>{escaped(encode(key_of(bucket, record.name)))}</Key>"
+    return (
+        f"<{tag}><Key>{escaped(key)}</Key>"
         f'<LastModified>{timestamp(record.modified)}</LastModified><ETag>"{etag_of(record)}"</ETag>'
-        f"<Size>{record.size}</Size><StorageClass>STANDARD</StorageClass>{per_object}</{tag}>"
-        for record in listing.records
-    ]
-    folders = [fields(Prefix=encode(key_of(bucket, folder))) for folder in listing.folders]
-    return [head, *objects, *(element("CommonPrefixes", folder) for folder in folders)]
+        f"<Size>{record.size}</Size><StorageClass>STANDARD</StorageClass>{details}</{tag}>"
+    )
+
+
+def folder_xml(key: str) -> str:
+    return element("CommonPrefixes", fields(Prefix=key))

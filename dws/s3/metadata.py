@@ -28,8 +28,8 @@ _STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", 
 OVERRIDES: Final = {f"response-{name}": name for name in (*_STANDARD, "content-type")}
 #: Content types that clients send by default when they do not know the real type.
 _DEFAULT_TYPES: Final = ("binary/octet-stream", "application/x-www-form-urlencoded")
-#: To ignore these would let a client believe that its object is encrypted, locked or appended to.
-_UNSUPPORTED: Final = ("x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes")
+#: To ignore these would let a client believe that its object is encrypted or appended to.
+_UNSUPPORTED: Final = ("x-amz-server-side-encryption", "x-amz-write-offset-bytes")
 _NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
 _TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
@@ -53,7 +53,7 @@ def sent_metadata(headers: HeaderFields) -> Metadata:
             pairs[name] = ",".join(headers.get_all(name))
             _check_field(name, pairs[name])
         elif name.startswith(_UNSUPPORTED):
-            raise S3Error("NotImplemented", f"{name[:80]}: dws does not encrypt, lock or append to objects")
+            raise S3Error("NotImplemented", f"{name[:80]}: dws does not encrypt or append to objects")
     if sum(len(name) + len(value.encode()) for name, value in pairs.items()) > METADATA_MAX_BYTES:
         raise S3Error("MetadataTooLarge", f"object metadata too large (limit: {METADATA_MAX_BYTES:,} bytes)")
     kind = headers.get("content-type", "").strip()

@@ -1,7 +1,7 @@
 """S3 multipart uploads. All state is in the cluster, so any gateway can continue an upload.
 
 An upload is stored as an empty page with the object's key and metadata, and each part as another page. All
-expire a week after the upload began. On completion, the web servers concatenate the parts in one write. The
+expire together (see upload_expiry.py). On completion, the web servers concatenate the parts in one write. The
 object records its upload id, so a client that missed the response can retry without a second write.
 """
 
@@ -15,31 +15,33 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
+import msgspec
 from blake3 import blake3
 
 from dws.errors import Conflict, SourceChanged
-from dws.messages import Record
+from dws.messages import ObjectLock, Record
 from dws.s3.arguments import key_encoder, limit_of, parse_uint
 from dws.s3.checksums import CHECKSUM_PREFIX
 from dws.s3.copies import copy, requested_span, source_of, whole
 from dws.s3.errors import S3Error
+from dws.s3.locks import sent_lock
 from dws.s3.metadata import ETAG, Metadata, etag_of, sent_metadata, stored_metadata
 from dws.s3.names import PARTS, UPLOADS, name_of
 from dws.s3.request import S3Request
-from dws.s3.responses import ACCOUNT, OWNER, respond_when_done, respond_xml
-from dws.s3.storage import Storage
+from dws.s3.responses import ACCOUNT, OWNER, Result, respond_when_done, respond_xml
+from dws.s3.storage import Storage, new_version_headers
 from dws.s3.upload_checks import check_object, stated_values
+from dws.s3.upload_expiry import abort_headers, expiry_of, expiry_of_new_upload, is_overdue
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
 from dws.sdk.content_types import content_type
-from dws.temporary_pages import MULTIPART_KEEP_S
 
-KEEP_S: Final = MULTIPART_KEEP_S
 PARTS_MAX: Final = 10_000
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")
 #: Keys in the `extra` of an upload page and of the completed object.
 _KEY: Final = "key"
 _UPLOAD: Final = "upload"
+_LOCK: Final = "lock"
 #: A digest of the size and checksums that were verified, so that a retry with other values does not succeed.
 _VERIFIED: Final = "verified"
 _UPLOAD_ELEMENTS: Final = element("Initiator", ACCOUNT) + OWNER + fields(StorageClass="STANDARD")
@@ -51,10 +53,13 @@ async def create_upload(storage: Storage, request: S3Request) -> None:
     # Uploads of one key are listed by id, so ids must sort by start time.
     upload_id = f"{time.time_ns():016x}{secrets.token_hex(8)}"
     metadata = Metadata(sent.content_type or content_type(name), sent.pairs | {_KEY: request.key})
-    end = int(time.time()) + KEEP_S
+    if (lock := sent_lock(request)) is not None:
+        metadata = metadata.plus({_LOCK: msgspec.json.encode(lock).decode()})
+    end = expiry_of_new_upload(request.settings, request.key)
     await storage.put(request, f"{UPLOADS}{request.bucket}/{upload_id}", b"", metadata, expires=end)
     details = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
-    respond_xml(request, "InitiateMultipartUploadResult", details)
+    headers = abort_headers(request.settings, request.key, end)
+    respond_xml(request, "InitiateMultipartUploadResult", details, headers=headers)
 
 
 async def upload_part(storage: Storage, request: S3Request) -> None:
@@ -65,18 +70,19 @@ async def upload_part(storage: Storage, request: S3Request) -> None:
 
 async def copy_part(storage: Storage, request: S3Request) -> None:
     name = _part_name(request, _part_number(request.query.get("partNumber", "")))
-    upload, source = await _upload(storage, request), await source_of(storage, request)
+    upload = await _upload(storage, request)
+    source, headers, _ = await source_of(storage, request)
     span, etag = requested_span(request, source), etag_of(source)
     if span != whole(source) or "-" in etag:
         # An MD5 would require reading the bytes here. This hash also differs when the content differs.
         etag = blake3(b"%b%d-%d" % (source.digest, span.start, span.end)).hexdigest(16)
     work = copy(storage, request, name, span, Metadata("", {ETAG: etag}), expires=upload.expires)
-    await respond_when_done(request, "CopyPartResult", work)
+    await respond_when_done(request, "CopyPartResult", work, headers=headers)
 
 
 async def abort_upload(storage: Storage, request: S3Request) -> None:
     await _upload(storage, request)
-    await _discard(storage, request)
+    await _discard(storage, _path(request))
     request.respond(204)
 
 
@@ -123,33 +129,38 @@ def _named_part(part: Element) -> NamedPart:
     return NamedPart(part.findtext("ETag", "").strip().strip('"').lower(), checksums)
 
 
-async def _complete(storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart]) -> str:
+async def _complete(storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart]) -> Result:
     md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts.values())), usedforsecurity=False)
     marks = {ETAG: f"{md5.hexdigest()}-{len(parts)}", _UPLOAD: request.query["uploadId"]}
     if stated := stated_values(request.headers):
         marks[_VERIFIED] = blake3(repr(sorted(stated.items())).encode()).hexdigest(16)
 
-    async def is_complete() -> bool:
+    async def completed() -> list[tuple[str, str]] | None:
+        """Return the response headers if the upload is already complete."""
         record = await storage.record(name)
-        return record is not None and marks.items() <= record.extra.items()
+        if record is None or not marks.items() <= record.extra.items():
+            return None
+        return new_version_headers(request, record.version)
 
-    if not await is_complete():
+    if (headers := await completed()) is None:
         try:
-            await _concatenate(storage, request, name, parts, marks)
+            headers = await _concatenate(storage, request, name, parts, marks)
         except (S3Error, Conflict):
             # An earlier attempt by the same client may have completed the upload in the meantime.
-            if not await is_complete():
+            if (headers := await completed()) is None:
                 raise
-    await _discard(storage, request)
+    await _discard(storage, _path(request))
     bucket, key = request.bucket, request.key
     location = f"{request.exchange.scheme}://{request.headers.get('host', '')}/{quote(f'{bucket}/{key}')}"
-    return fields(Location=location, Bucket=bucket, Key=key, ETag=f'"{marks[ETAG]}"')
+    return Result(fields(Location=location, Bucket=bucket, Key=key, ETag=f'"{marks[ETAG]}"'), headers)
 
 
 async def _concatenate(
     storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart], marks: dict[str, str]
-) -> None:
-    metadata = stored_metadata(await _upload(storage, request)).plus(marks)
+) -> list[tuple[str, str]]:
+    upload = await _upload(storage, request)
+    metadata = stored_metadata(upload).plus(marks)
+    lock = msgspec.json.decode(upload.extra[_LOCK], type=ObjectLock) if _LOCK in upload.extra else None
     listed = storage.client.list(_parts_prefix(request))
     stored = {number: record async for record in listed if (number := _number_of(record)) in parts}
     for number, (etag, checksums) in parts.items():
@@ -159,8 +170,9 @@ async def _concatenate(
             raise S3Error("InvalidPart", f"part {number} was not uploaded with the checksum listed for it")
     check_object(request.headers, [stored[number] for number in parts])
     spans = [whole(stored[number]) for number in parts]
+    condition = await storage.condition(request, name)
     try:
-        await storage.put(request, name, spans, metadata, condition=await storage.condition(request, name))
+        return (await storage.put(request, name, spans, metadata, condition=condition, lock=lock)).headers
     except SourceChanged:
         raise S3Error("SlowDown", "a part changed while completing the upload; retry the request") from None
 
@@ -174,7 +186,7 @@ def _invalid_part(number: int) -> S3Error:
 async def list_parts(storage: Storage, request: S3Request) -> None:
     query, limit = request.query, limit_of(request.query, "max-parts")
     marker = parse_uint("part-number-marker", query.get("part-number-marker") or "0")
-    await _upload(storage, request)
+    upload, settings = await _upload(storage, request), request.settings
     after = _part_name(request, min(marker, PARTS_MAX))
     listing = await storage.client.listing(_parts_prefix(request), after=after, limit=limit or 1)
     records = listing.records[:limit]
@@ -183,7 +195,9 @@ async def list_parts(storage: Storage, request: S3Request) -> None:
         NextPartNumberMarker=_number_of(records[-1]) if records else marker, MaxParts=limit,
         IsTruncated=bool(limit) and listing.more,
     )  # fmt: skip
-    respond_xml(request, "ListPartsResult", head, _UPLOAD_ELEMENTS, *map(_part_entry, records))
+    headers = abort_headers(settings, request.key, expiry_of(settings, request.key, upload))
+    entries = map(_part_entry, records)
+    respond_xml(request, "ListPartsResult", head, _UPLOAD_ELEMENTS, *entries, headers=headers)
 
 
 def _part_entry(part: Record) -> str:
@@ -222,6 +236,9 @@ async def _first_uploads(storage: Storage, request: S3Request, count: int) -> li
     # Scan all uploads of the bucket: their page names hold only the id, as key and id may not both fit.
     async for record in storage.client.list(f"{UPLOADS}{request.bucket}/"):
         key = record.extra.get(_KEY, "")
+        if is_overdue(request.settings, key, record):
+            await _discard(storage, record.name.removeprefix(UPLOADS))
+            continue
         entry = (key, record.name.rpartition("/")[2], record.modified)
         if delimiter and (cut := key.find(delimiter, len(prefix))) >= 0:
             entry = (key[: cut + len(delimiter)], "", 0.0)
@@ -237,15 +254,18 @@ async def _upload(storage: Storage, request: S3Request) -> Record:
     record = await storage.record(UPLOADS + _path(request))
     if record is None or record.extra.get(_KEY) != request.key:
         raise _no_upload()
+    if is_overdue(request.settings, request.key, record):
+        await _discard(storage, _path(request))
+        raise _no_upload()
     # An upload without parts outlives `dws bucket rm`, and must not bring the bucket back.
     await storage.require_bucket(request.bucket)
     return record
 
 
-async def _discard(storage: Storage, request: S3Request) -> None:
+async def _discard(storage: Storage, path: str) -> None:
     # Remove the upload page first, so that no new parts start. A part in flight stays until it expires.
-    await storage.client.remove([UPLOADS + _path(request)])
-    await storage.remove_below(_parts_prefix(request))
+    await storage.client.remove([UPLOADS + path])
+    await storage.remove_below(f"{PARTS}{path}/")
 
 
 def _path(request: S3Request) -> str:
@@ -255,7 +275,7 @@ def _path(request: S3Request) -> str:
 
 
 def _no_upload() -> S3Error:
-    text = "no such multipart upload for this object: it may be completed, aborted, or over a week old"
+    text = "no such multipart upload for this object: it may be completed, aborted, or expired"
     return S3Error("NoSuchUpload", text)
 
 

@@ -2,7 +2,8 @@
 
 Entries are trusted only under a lease, during which the balancer delays writes until this process is
 notified. `find` therefore never returns a version that was replaced before the call began. Because leases
-slow writers down, none is taken while each object is read only once, as during a restore.
+slow writers down, none is taken while each object is read only once, as during a restore. A change
+of a version's lock ends its entry like any other write. Requests for a version by its id do not come here.
 """
 
 from sys import getsizeof
@@ -11,11 +12,15 @@ from typing import Final
 from msgspec import Struct
 
 from dws.cache import Cache, Section
+from dws.client.download import replaced
 from dws.client.lookup import LocatedPage, Lookup
 from dws.http.content.conditional import http_date, page_type
 from dws.limits import KIB
-from dws.messages import Record
+from dws.messages import Record, Revision, View
+from dws.s3.locks import lock_headers
 from dws.s3.metadata import etag_of, stored_metadata
+from dws.s3.version_ids import VERSION_ID, id_of
+from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 
@@ -34,21 +39,23 @@ class CachedObject(Struct, frozen=True, gc=False):
 
 
 class ObjectCache:
-    def __init__(self, cache: Cache, lease: LeaseKeeper, lookups: LookupBatcher) -> None:
+    def __init__(self, cache: Cache, lease: LeaseKeeper, lookups: LookupBatcher, client: AsyncClient) -> None:
+        self._client = client
         self._objects: Section[str, CachedObject] = Section(cache)
         self._lease = lease
         self._lookups = lookups
 
-    async def find(self, name: str) -> CachedObject | None:
+    async def find(self, name: str, *, is_versioned: bool = False) -> CachedObject | None:
         """Return the current version of the object with this page name, or None. Raises DwsError."""
         cached = self._objects.get(name)
-        if cached is not None and self._lease.covers((cached.lookup,)):
-            return cached
+        if cached is not None and (VERSION_ID in cached.fields) == is_versioned:
+            if self._lease.covers((cached.lookup,)):
+                return cached
         lookup = await self._lookups.locate(name)
         if (page := lookup.pages.get(name)) is None:
             return None
         record = await self._lookups.record(page)
-        fields = _fields_of(record)
+        fields = fields_of(record, await self._revision(page) if is_versioned else None)
         size_bytes = _ENTRY_BYTES + 2 * (getsizeof(name) + len(record.packed_extra))
         size_bytes += _FIELD_BYTES * len(fields)
         cached = CachedObject(page, record, fields, lookup)
@@ -56,16 +63,24 @@ class ObjectCache:
             self._objects.put(name, cached, size_bytes)
         return cached
 
+    async def _revision(self, page: LocatedPage) -> Revision:
+        found = await self._client.find_version(page.name, page.version, View.LISTED)
+        if found is None:
+            raise replaced(page.name)
+        return found.revision
+
     def forget(self, name: str) -> None:
         """Drop an object's entry, because the version that it describes could not be read."""
         self._objects.drop(name)
 
 
-def _fields_of(record: Record) -> dict[str, str]:
-    return stored_metadata(record).pairs | {
+def fields_of(record: Record, revision: Revision | None) -> dict[str, str]:
+    """Return the headers of a response with a whole object. `revision` is None without versioning."""
+    fields = stored_metadata(record).pairs | {
         "etag": f'"{etag_of(record)}"',
         "last-modified": http_date(record.modified // 1),
         "content-type": page_type(record),
         "content-length": str(record.size),
         "accept-ranges": "bytes",
     }
+    return fields | {VERSION_ID: id_of(revision)} | lock_headers(revision.lock) if revision else fields

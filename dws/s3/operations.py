@@ -9,8 +9,19 @@ from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from dws.s3 import buckets, copies, listing, multipart, objects
-from dws.s3.arguments import check_version
+from dws.s3 import (
+    bucket_lifecycle,
+    bucket_lock,
+    bucket_versioning,
+    buckets,
+    copies,
+    deletes,
+    listing,
+    multipart,
+    objects,
+    retention,
+    version_listing,
+)
 from dws.s3.checksums import CHECKSUM_PREFIX
 from dws.s3.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
 from dws.s3.errors import S3Error
@@ -23,6 +34,7 @@ from dws.s3.request import READS, S3Request
 from dws.s3.storage import Storage
 from dws.s3.unsupported import UNSUPPORTED, respond_unsupported
 from dws.s3.upload_checks import OBJECT_SIZE
+from dws.s3.version_ids import NULL_ID
 
 
 class _Scope(Enum):
@@ -45,7 +57,8 @@ class _Operation(NamedTuple):
 
 #: MinIO's clients add `metadata` to ask for optional elements.
 _LISTING: Final = ("prefix", "delimiter", "encoding-type", "max-keys", "metadata")
-_READ_PARAMETERS: Final = (*OVERRIDES, "partNumber", ANY_WITH_VALUE)
+_VERSION: Final = "versionId"
+_READ_PARAMETERS: Final = (*OVERRIDES, _VERSION, "partNumber", ANY_WITH_VALUE)
 _OPERATIONS: Final = {
     ("GET", "service", ""): _Operation(
         buckets.list_buckets, ("prefix", "max-buckets", "continuation-token", "bucket-region")
@@ -59,11 +72,13 @@ _OPERATIONS: Final = {
         scope=_Scope.LISTED_PREFIX,
     ),
     ("GET", "bucket", "versions"): _Operation(
-        listing.list_versions, (*_LISTING, "key-marker", "version-id-marker"), scope=_Scope.LISTED_PREFIX
+        version_listing.list_versions,
+        (*_LISTING, "key-marker", "version-id-marker"),
+        scope=_Scope.LISTED_PREFIX,
     ),
-    ("POST", "bucket", "delete"): _Operation(objects.delete_objects, scope=_Scope.ANY_PART),
+    ("POST", "bucket", "delete"): _Operation(deletes.delete_objects, scope=_Scope.ANY_PART),
     ("PUT", "object", ""): _Operation(objects.put_object, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX)),
-    ("DELETE", "object", ""): _Operation(objects.delete_object, (), DELETE_CONDITIONS),
+    ("DELETE", "object", ""): _Operation(deletes.delete_object, (_VERSION,), DELETE_CONDITIONS),
     ("PUT", "copy", ""): _Operation(copies.copy_object, (), (*WRITE_CONDITIONS, *SOURCE_CONDITIONS)),
     ("GET", "bucket", "uploads"): _Operation(
         multipart.list_uploads,
@@ -82,6 +97,17 @@ _OPERATIONS: Final = {
         multipart.complete_upload, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX, OBJECT_SIZE)
     ),
     ("DELETE", "object", "uploadId"): _Operation(multipart.abort_upload),
+    ("GET", "bucket", "versioning"): _Operation(bucket_versioning.get_versioning),
+    ("PUT", "bucket", "versioning"): _Operation(bucket_versioning.put_versioning),
+    ("GET", "bucket", "object-lock"): _Operation(bucket_lock.get_lock_configuration),
+    ("PUT", "bucket", "object-lock"): _Operation(bucket_lock.put_lock_configuration),
+    ("GET", "bucket", "lifecycle"): _Operation(bucket_lifecycle.get_lifecycle),
+    ("PUT", "bucket", "lifecycle"): _Operation(bucket_lifecycle.put_lifecycle),
+    ("DELETE", "bucket", "lifecycle"): _Operation(bucket_lifecycle.delete_lifecycle),
+    ("GET", "object", "retention"): _Operation(retention.get_retention, (_VERSION,)),
+    ("PUT", "object", "retention"): _Operation(retention.put_retention, (_VERSION,), (CHECKSUM_PREFIX,)),
+    ("GET", "object", "legal-hold"): _Operation(retention.get_legal_hold, (_VERSION,)),
+    ("PUT", "object", "legal-hold"): _Operation(retention.put_legal_hold, (_VERSION,), (CHECKSUM_PREFIX,)),
 }
 _SUPPORTED: Final = frozenset(subresource for _, _, subresource in _OPERATIONS)
 _SUBRESOURCES: Final = (_SUPPORTED | UNSUPPORTED) - {""}
@@ -102,7 +128,6 @@ class Operations:
         method, target, subresource = request.method, _target(request), _subresource(request)
         if target != "service":
             check_bucket(request.bucket)
-        check_version(request.query.get("versionId"))
         if method in READS and target == "object" and not subresource:
             _check_request(request, _READ_PARAMETERS, READ_CONDITIONS)
             await self._reader.get_object(request)
@@ -140,6 +165,8 @@ def _check_scope(request: S3Request, scope: _Scope) -> None:
 
 
 def _check_request(request: S3Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:
+    if _VERSION not in parameters and request.query.get(_VERSION, "") not in ("", NULL_ID):
+        raise S3Error("InvalidArgument", f"this operation does not accept a {_VERSION}")
     if name := unknown_parameter(request, parameters):
         if not request.bucket:
             raise S3Error("InvalidRequest", f"unexpected query parameter {name[:40]!r}: {_NO_BUCKET}")

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from dws.s3.errors import S3Error
 from dws.tenancy.config import ClusterConfig, is_public
-from dws.tenancy.records import AccessKey, Grant
+from dws.tenancy.records import AccessKey, Bucket, Grant
 
 
 class Permissions(Struct, frozen=True):
@@ -20,11 +20,26 @@ class Permissions(Struct, frozen=True):
         config: The cluster's configuration when the request began.
         grant: The sender's prefixes. None on a cluster without keys, where all public buckets are open.
         named_key: The sender's access key, unless it is a stateless one or the cluster has no keys.
+        author: The sender's name in the audit log.
     """
 
     config: ClusterConfig
     grant: Grant | None = None
     named_key: AccessKey | None = None
+    author: str = "S3 client"
+
+    @property
+    def is_admin(self) -> bool:
+        """True for an admin key, and on a cluster without keys. A stateless key is never an admin key."""
+        return self.grant is None or (self.named_key is not None and self.named_key.admin)
+
+    def check_admin(self, action: str) -> None:
+        if not self.is_admin:
+            raise S3Error("AccessDenied", f"only an admin access key may {action}")
+
+    def settings_of(self, bucket: str) -> Bucket:
+        """Return a bucket's settings, or empty ones if it has none."""
+        return self.config.bucket(bucket) or Bucket(bucket)
 
     def allows_part_of(self, bucket: str, *, writes: bool = False) -> bool:
         """Return True if the sender may use at least some object keys of the bucket."""

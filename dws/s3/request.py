@@ -17,6 +17,8 @@ from dws.s3.bodies import Body, UploadLimits
 from dws.s3.checksums import BodyCheck
 from dws.s3.errors import S3Error
 from dws.s3.signatures import joined
+from dws.s3.version_ids import parse_id
+from dws.tenancy.records import Bucket
 
 READS: Final = ("GET", "HEAD")
 
@@ -59,6 +61,16 @@ class S3Request:
         self._limits = limits
         self._common = common
         self._body: Body | None = None
+
+    @property
+    def settings(self) -> Bucket:
+        """The settings of the request's bucket when the request began."""
+        return self.permissions.settings_of(self.bucket)
+
+    @property
+    def version(self) -> int:
+        """The version that the `versionId` parameter names, or LATEST. Raises S3Error if it is invalid."""
+        return parse_id(self.query.get("versionId"))
 
     @property
     def body(self) -> Body:

@@ -7,19 +7,23 @@ is cached for a second to save a lookup per upload, so an upload into a just-del
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from dws.errors import TryAgain, Unreachable
-from dws.messages import ANY, Record
-from dws.s3.conditions import DELETE_CONDITIONS, UNCONDITIONAL, WriteCondition, version_to_replace
+from dws.http.content.conditional import http_date
+from dws.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
+from dws.s3.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata
 from dws.s3.names import BUCKETS, name_of
 from dws.s3.request import S3Request
+from dws.s3.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
 from dws.sdk.async_client import AsyncClient
+from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import ENABLED, Bucket
 
 #: How long a read is retried, so that it outlasts a restart of the balancer, and the pause in between.
 RETRY_S: Final = 10.0
@@ -28,6 +32,24 @@ RETRY_PAUSE_S: Final = 0.1
 _WRITE_S: Final = 45.0
 _BUCKET_CACHE_TTL_S: Final = 1.0
 _BUCKET_CACHE_MAX: Final = 4_096
+
+
+class StoredObject(NamedTuple):
+    """One version of an object. `revision` is None in a bucket without versioning."""
+
+    record: Record
+    revision: Revision | None = None
+
+    @property
+    def lock(self) -> ObjectLock:
+        return (self.revision.lock if self.revision else None) or ObjectLock()
+
+
+class Written(NamedTuple):
+    """The modification time of a new page, and the response header with its version id, if it has one."""
+
+    modified: float
+    headers: list[tuple[str, str]]
 
 
 class Storage:
@@ -93,11 +115,24 @@ class Storage:
         [stat] = await self.client.stat([name])
         return None if stat is None else stat.record
 
-    async def require_object(self, bucket: str, key: str) -> Record:
-        record = await self.record(name_of(bucket, key))
-        if record is None:
-            raise await self.not_found(bucket, key)
-        return record
+    async def listed_version(self, name: str, version: int) -> PageVersion | None:
+        """Return a version or delete marker that S3 clients can see, or None."""
+        return await self.client.find_version(name, version, View.LISTED)
+
+    async def require_object(self, bucket: Bucket, key: str, version: int = LATEST) -> StoredObject:
+        """Return a version of an object. Raises S3Error if it is missing, or is a delete marker."""
+        name = name_of(bucket.name, key)
+        if bucket.versioning:
+            if (found := await self.listed_version(name, version)) is not None:
+                if found.record is None:
+                    raise _marker_error(key, found.revision, is_named=version != LATEST)
+                return StoredObject(found.record, found.revision)
+        elif version in (LATEST, NULL_VERSION):
+            if (record := await self.record(name)) is not None:
+                return StoredObject(record)
+            version = LATEST
+        missing = await self.not_found(bucket.name, key)
+        raise missing if version == LATEST else no_such_version(key, version)
 
     async def not_found(self, bucket: str, key: str) -> S3Error:
         """Return the error for a missing object. Raises S3Error if the whole bucket is missing."""
@@ -116,7 +151,7 @@ class Storage:
     async def condition(self, request: S3Request, name: str) -> int:
         """Check an S3 write's If-* headers. Return the object version to require at commit (ANY: no check).
         """
-        return await self.version_for(name, WriteCondition(*map(request.headers.get, DELETE_CONDITIONS)))
+        return await self.version_for(name, sent_condition(request.headers))
 
     async def version_for(self, name: str, condition: WriteCondition) -> int:
         """Raise S3Error if an S3 write's preconditions fail. Return the version that the object must still
@@ -127,28 +162,31 @@ class Storage:
 
     async def put(
         self, request: S3Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
-        expires: int = 0, late_pairs: Callable[[], Mapping[str, str]] = dict,
-    ) -> float:  # fmt: skip
-        """Write a page and return its modification time. The callback `late_pairs` supplies metadata that is
-        known only after the content has been read, such as its MD5."""
+        expires: int = 0, lock: ObjectLock | None = None, late_pairs: Callable[[], Mapping[str, str]] = dict,
+    ) -> Written:  # fmt: skip
+        """Write a page as exactly one new version. The callback `late_pairs` supplies metadata that is known
+        only after the content has been read, such as its MD5."""
         now = time.time()
+        is_object = name.startswith(f"/{request.bucket}/")
 
-        async def is_skipped(pairs: dict[str, str]) -> bool:
-            result = await self.client.put(
+        async def write(pairs: dict[str, str]) -> PutResult:
+            return await self.client.put(
                 {name: source}, conditions={name: condition}, content_types={name: metadata.content_type},
                 extras={name: lambda: {**pairs, **late_pairs()}}, modified={name: now},
-                expires={name: expires}, timeout_s=_WRITE_S, is_wanted=request.exchange.is_awaited,
+                expires={name: expires}, locks={name: lock} if lock else None, timeout_s=_WRITE_S,
+                is_wanted=request.exchange.is_awaited,
             )  # fmt: skip
-            return bool(result.skipped)
 
-        if await is_skipped(metadata.pairs):
-            # An identical page would keep its old time, and `aws s3 sync` would upload the file every time.
-            await is_skipped(metadata.pairs | {"again": repr(now)})
-        return now
+        # The cluster skips an identical page. That would add no version and keep the old time, so that
+        # `aws s3 sync` would upload the file every time.
+        if (is_object and request.settings.versioning) or (result := await write(metadata.pairs)).skipped:
+            result = await write(metadata.pairs | {"again": repr(now)})
+        return Written(now, new_version_headers(request, result.version) if is_object else [])
 
     async def put_body(
-        self, request: S3Request, name: str, metadata: Metadata, *, condition: int = ANY, expires: int = 0
-    ) -> list[tuple[str, str]]:
+        self, request: S3Request, name: str, metadata: Metadata, *, condition: int = ANY, expires: int = 0,
+        lock: ObjectLock | None = None,
+    ) -> list[tuple[str, str]]:  # fmt: skip
         """Store the request body as the page `name`, and return the response headers."""
         body = request.body
 
@@ -156,8 +194,17 @@ class Storage:
             return {ETAG: f"{quote}{body.md5.hex()}{quote}"} | dict([body.checksum] if body.checksum else [])
 
         source = await body.source()
-        await self.put(request, name, source, metadata, condition=condition, expires=expires, late_pairs=sums)
-        return list(sums('"').items())
+        written = await self.put(
+            request, name, source, metadata, condition=condition, expires=expires, lock=lock, late_pairs=sums
+        )
+        return [*sums('"').items(), *written.headers]
+
+    async def revise(self, request: S3Request, steps: Sequence[Step], *, bypass_governance: bool) -> int:
+        """Change versions atomically, and return the version of any delete markers that this adds."""
+        is_wanted = request.exchange.is_awaited
+        return await self.client.revise(
+            steps, bypass_governance=bypass_governance, timeout_s=_WRITE_S, is_wanted=is_wanted
+        )
 
     async def remove(self, request: S3Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
         is_wanted = request.exchange.is_awaited
@@ -169,6 +216,19 @@ class Storage:
             listing = await self.client.listing(prefix, after=after)
             await self.client.remove([record.name for record in listing.records], timeout_s=_WRITE_S)
             after, more = listing.last, listing.more
+
+
+def new_version_headers(request: S3Request, version: int) -> list[tuple[str, str]]:
+    """Return the header with the id of a version that the request stored. A null version has none."""
+    return [(VERSION_ID, format_id(version))] if request.settings.versioning == ENABLED else []
+
+
+def _marker_error(key: str, marker: Revision, *, is_named: bool) -> S3Error:
+    headers = [DELETE_MARKER, (VERSION_ID, id_of(marker))]
+    if not is_named:
+        return S3Error("NoSuchKey", f"the latest version of {key[:80]!r} is a delete marker", headers)
+    headers += [("last-modified", http_date(marker.since // 1)), ("allow", "DELETE")]
+    return S3Error("MethodNotAllowed", f"version {id_of(marker)} of {key[:80]!r} is a delete marker", headers)
 
 
 def no_such_bucket(bucket: str) -> S3Error:

@@ -1,4 +1,4 @@
-"""Responses for S3 features that dws lacks, such as versioning, ACLs, lifecycles and tags.
+"""Responses for S3 features that dws lacks, such as ACLs, policies and tags.
 
 Reading such a setting returns the same response as S3 does when it is unset, so clients can continue.
 Changing it returns NotImplemented, so that nobody relies on it.
@@ -26,14 +26,11 @@ _BUCKET_DEFAULTS: Final = {
     "logging": ("BucketLoggingStatus", ""),
     "notification": ("NotificationConfiguration", ""),
     "requestPayment": ("RequestPaymentConfiguration", fields(Payer="BucketOwner")),
-    "versioning": ("VersioningConfiguration", ""),
 }
 #: Subresource → the error code that means "not configured".
 _NOT_SET: Final = {
     "cors": "NoSuchCORSConfiguration",
     "encryption": "ServerSideEncryptionConfigurationNotFoundError",
-    "lifecycle": "NoSuchLifecycleConfiguration",
-    "object-lock": "ObjectLockConfigurationNotFoundError",
     "ownershipControls": "OwnershipControlsNotFoundError",
     "policy": "NoSuchBucketPolicy",
     "policyStatus": "NoSuchBucketPolicy",
@@ -43,14 +40,14 @@ _NOT_SET: Final = {
     "website": "NoSuchWebsiteConfiguration",
 }
 UNSUPPORTED: Final = frozenset({
-    *_BUCKET_DEFAULTS, *_NOT_SET, "analytics", "attributes", "intelligent-tiering", "inventory", "legal-hold",
-    "metrics", "restore", "retention", "select", "session", "torrent",
+    *_BUCKET_DEFAULTS, *_NOT_SET, "analytics", "attributes", "intelligent-tiering", "inventory", "metrics",
+    "restore", "select", "session", "torrent",
 })  # fmt: skip
 
 
 async def respond_unsupported(storage: Storage, request: S3Request, subresource: str) -> None:
     if request.key:
-        await storage.require_object(request.bucket, request.key)
+        await storage.require_object(request.settings, request.key, request.version)
     else:
         await storage.require_bucket(request.bucket)
     defaults = _OBJECT_DEFAULTS if request.key else _BUCKET_DEFAULTS

@@ -6,8 +6,9 @@ over a limit. The parser is fed in pieces, because it collects all attributes of
 
 import re
 import time
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import Final
+from typing import Final, TypeVar
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
@@ -27,6 +28,8 @@ _PIECE_BYTES: Final = 64 * KIB
 _NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
 _SPECIAL: Final = re.compile("[&<>\x00-\x08\x0b-\x1f\ud800-\udfff\ufffe\uffff]")
 _ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}
+
+_Value = TypeVar("_Value")
 
 
 def escaped(text: str) -> str:
@@ -102,3 +105,39 @@ def parse(body: bytes) -> Element:
     except (expat.ExpatError, LookupError, ValueError) as error:  # the last two: unsupported encoding
         raise malformed(f"cannot be parsed: {error}") from None
     return builder.close()
+
+
+def parse_document(body: bytes, *names: str) -> Element:
+    """Parse an XML request body whose root element has one of these names. Raises S3Error."""
+    if (document := parse(body)).tag not in names:
+        raise malformed(f"is not a {names[0]}")
+    return document
+
+
+def children(parent: Element, *supported: str) -> dict[str, Element]:
+    """Return the children of an element by name. Raises S3Error for text, or for a repeated or other child.
+
+    A setting that was ignored would let a client rely on something that does not happen.
+    """
+    found: dict[str, Element] = {}
+    for child in parent:
+        if child.tag not in supported:
+            raise S3Error("NotImplemented", f"{child.tag[:80]} in {parent.tag} is not supported")
+        if found.setdefault(child.tag, child) is not child:
+            raise malformed(f"has more than one {child.tag} in {parent.tag}")
+    if supported and (parent.text or "").strip():
+        raise malformed(f"has text instead of elements in {parent.tag}")
+    return found
+
+
+def required(parent: Element, name: str) -> Element:
+    if (child := parent.find(name)) is None:
+        raise malformed(f"has no {name} in {parent.tag}")
+    return child
+
+
+def choice(node: Element, values: Mapping[str, _Value]) -> _Value:
+    """Return the value for an element's text. Raises S3Error if the text is not among the keys."""
+    if (text := (node.text or "").strip()) not in values:
+        raise malformed(f"must have {' or '.join(values)} as {node.tag}, got {text[:40]!r}")
+    return values[text]

@@ -33,6 +33,8 @@ ROUTES: list[Route] = [
 ]
 #: CreateBucket of an existing bucket, HeadBucket and GetBucketLocation need only some grant in the bucket.
 FOR_ANY_GRANT = {("PUT", "bucket", ""), ("HEAD", "bucket", ""), ("GET", "bucket", "location")}
+BUCKET_SETTINGS = ("versioning", "object-lock", "lifecycle")
+OBJECT_LOCKS = ("retention", "legal-hold")
 COPY = "x-amz-copy-source"
 
 
@@ -110,7 +112,11 @@ def test_a_prefix_grant_allows_every_operation_within_it(cluster: KeyedCluster) 
     sender = cluster.named(write=[f"/{bucket}/uploads/"])
     source = Data(sender, bucket, "uploads/").path
     for route in ROUTES:
-        if route[2] not in UNSUPPORTED and route != ("DELETE", "bucket", ""):
+        if route[1] == "bucket" and route[2] in BUCKET_SETTINGS:
+            assert sender(f"{route[0]} /{bucket}?{route[2]}").code == "AccessDenied"
+        elif route[2] in OBJECT_LOCKS:
+            assert not is_denied(Data(sender, bucket, "uploads/x").send(sender, route, source)), route
+        elif route[2] not in UNSUPPORTED and route != ("DELETE", "bucket", ""):
             response = Data(sender, bucket, "uploads/x").send(sender, route, source)
             assert response.status < 300 and not is_denied(response), route
     for listing in ("list-type=2", "versions", "uploads"):

@@ -26,9 +26,10 @@ from dws.s3.hosts import suspected_buckets
 from dws.s3.metadata import overrides_of, sent_metadata
 from dws.s3.multipart import named_parts
 from dws.s3.names import is_bucket, key_of, name_of, span_of
-from dws.s3.responses import respond_when_done
+from dws.s3.responses import Result, respond_when_done
 from dws.s3.upload_checks import check_object
 from dws.s3.xml import fields, parse
+from dws.tenancy.records import Bucket
 from tests.balancer.desk import record
 
 TEXTS = sorted("".join(letters) for count in range(4) for letters in product(" !/a", repeat=count))
@@ -111,7 +112,7 @@ def test_the_metadata_cache_is_bounded_in_bytes() -> None:
 
     async def cached_bytes() -> int:
         lookups: Any = SimpleNamespace(locate=locate, record=record_of)
-        cache = object_cache.ObjectCache(Cache(MIB // 4), Mock(), lookups)
+        cache = object_cache.ObjectCache(Cache(MIB // 4), Mock(), lookups, Mock())
         before = tracemalloc.get_traced_memory()[0]
         for number in range(50):
             await cache.find(f"/bucket/{number}")
@@ -228,12 +229,13 @@ class WaitingClient:
 )
 def test_a_client_gets_white_space_until_long_work_ends(error: Exception | None, told: str) -> None:
     client: Any = WaitingClient()
+    client.settings = Bucket("bucket")
 
-    async def work() -> str:
+    async def work() -> Result:
         await client.has_waited.wait()
         if error:
             raise error
-        return fields(ETag="done")
+        return Result(fields(ETag="done"))
 
     asyncio.run(respond_when_done(client, "Result", work(), keepalive_s=0))
     assert client.document[0].text == told

@@ -219,6 +219,26 @@ def test_listings_page_by_page_and_deleting_many(s3: Any, bucket: str) -> None:
     assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
 
 
+def test_a_cluster_without_keys_allows_what_needs_an_admin(
+    s3: Any, pages: dws.Client, at: dict[str, str]
+) -> None:
+    at["Bucket"] = bucket = secrets.token_hex(8)
+    s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
+    info = pages.bucket(bucket)
+    assert (info.public, info.history.keep_s, info.history.versioning) == (True, 0, "enabled")
+    at["VersionId"] = s3.put_object(
+        **at, ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=time.time() + 3600,
+        ObjectLockLegalHoldStatus="ON",
+    )["VersionId"]  # fmt: skip
+    s3.put_object_legal_hold(**at, LegalHold={"Status": "OFF"})
+    with refused("AccessDenied"):
+        s3.delete_object(**at)
+    s3.delete_object(**at, BypassGovernanceRetention=True)
+    s3.delete_bucket(Bucket=bucket)
+    with refused("NoSuchBucket"):
+        s3.get_bucket_versioning(Bucket=bucket)
+
+
 def test_what_dws_has_not_changes_nothing(s3: Any, bucket: str, at: dict[str, str]) -> None:
     s3.delete_bucket_lifecycle(Bucket=bucket)
     s3.put_object(**at, Body=b"kept", ACL="private")
@@ -233,7 +253,7 @@ def test_what_dws_has_not_changes_nothing(s3: Any, bucket: str, at: dict[str, st
     with refused("NotImplemented"):
         s3.rename_object(**at, RenameSource="other")
     with refused("NoSuchVersion"):
-        s3.delete_object(**at, VersionId="3")
+        s3.delete_object(**at, VersionId="3.1")
     assert s3.get_object(**at)["Body"].read() == b"kept"
 
 

@@ -1,0 +1,56 @@
+"""The conversion between S3's lifecycle XML and lifecycle rules."""
+
+import pytest
+
+from dws.s3.bucket_lifecycle import parse_rules, rule_xml
+from dws.s3.errors import S3Error
+from dws.tenancy.records import LifecycleRule
+
+DAY_S = 86_400
+DAYS = "<Expiration><Days>1</Days></Expiration>"
+
+
+def parsed(rules: str) -> tuple[LifecycleRule, ...]:
+    return parse_rules(f"<LifecycleConfiguration>{rules}</LifecycleConfiguration>".encode())
+
+
+def rule(content: str) -> LifecycleRule:
+    return parsed(f"<Rule><Status>Enabled</Status>{content}</Rule>")[0]
+
+
+@pytest.mark.parametrize("form", ["{}", "<Filter>{}</Filter>", "<Filter><And>{}</And></Filter>"])
+def test_every_form_of_a_prefix(form: str) -> None:
+    assert rule(form.format("<Prefix> a/</Prefix>") + DAYS) == LifecycleRule(prefix=" a/", expire_s=DAY_S)
+
+
+def test_times_are_rounded_up_to_days() -> None:
+    exact = LifecycleRule("<a>", "b&", False, 1, DAY_S + 1, DAY_S, True, 2 * DAY_S + 1)
+    rounded = LifecycleRule("<a>", "b&", False, DAY_S, 2 * DAY_S, DAY_S, True, 3 * DAY_S)
+    assert parsed(rule_xml(exact)) == (rounded,)
+
+
+@pytest.mark.parametrize(
+    ("content", "code", "named"),
+    [
+        ("<Transition><Days>1</Days></Transition>", "NotImplemented", "Transition"),
+        ("<Filter><Tag/></Filter>", "NotImplemented", "Tag"),
+        ("<Filter><And><Prefix/><ObjectSizeLessThan/></And></Filter>", "NotImplemented", "ObjectSize"),
+        ("<Filter><Prefix><Key>a</Key></Prefix></Filter>", "NotImplemented", "Key"),
+        (
+            "<NoncurrentVersionExpiration><NewerNoncurrentVersions/></NoncurrentVersionExpiration>",
+            "NotImplemented",
+            "NewerNoncurrentVersions",
+        ),
+        ("<Filter>logs/</Filter>", "MalformedXML", "Filter"),
+        ("<Filter/><Prefix>a</Prefix>", "MalformedXML", "Prefix"),
+        (DAYS * 2, "MalformedXML", "Expiration"),
+        ("<AbortIncompleteMultipartUpload/>", "MalformedXML", "DaysAfterInitiation"),
+        ("<Expiration><Days>0</Days></Expiration>", "InvalidArgument", "Days"),
+        ("<Expiration><Date>soon</Date></Expiration>", "InvalidArgument", "ISO 8601"),
+        ("<Expiration><Date>2030-01-01T10:00:00Z</Date></Expiration>", "InvalidArgument", "midnight"),
+    ],
+)
+def test_a_refusal_names_its_cause(content: str, code: str, named: str) -> None:
+    with pytest.raises(S3Error, match=named) as caught:
+        rule(content)
+    assert caught.value.code == code

@@ -1,0 +1,379 @@
+"""Versioning, Object Lock and lifecycle rules as boto3 sees them, on one real cluster with keys."""
+
+import random
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from math import inf
+from typing import Any
+
+import pytest
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from dws.errors import Conflict
+from dws.limits import MIB
+from dws.names import format_version
+from dws.s3.names import PARTS
+from dws.tenancy.records import LifecycleRule, LockSettings
+from tests.s3.keyed_cluster import KeyedCluster, Sender, keyed_cluster, new_name
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+DAY = timedelta(days=1)
+LATER = datetime.now(UTC).replace(microsecond=0) + DAY
+LARGE = random.Random(0).randbytes(2 * MIB + 5)
+GOVERNED = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": LATER}
+ENABLED = {"Status": "Enabled"}
+INVALID = "InvalidArgument"
+
+
+class Api:
+    """A boto3 client whose calls all go to one bucket."""
+
+    def __init__(self, client: Any, bucket: str) -> None:
+        self.client, self.bucket = client, bucket
+
+    def __getattr__(self, operation: str) -> Callable[..., Any]:
+        return partial(getattr(self.client, operation), Bucket=self.bucket)
+
+    def put(self, key: str, body: bytes = b"", **options: Any) -> Any:
+        return self.put_object(Key=key, Body=body, **options).get("VersionId")
+
+    def read(self, key: str, **options: Any) -> Any:
+        return self.get_object(Key=key, **options)["Body"].read()
+
+    def versions(self) -> list[str]:
+        listing = self.list_object_versions()
+        return [it["VersionId"] for it in listing.get("Versions", []) + listing.get("DeleteMarkers", [])]
+
+    def set_default(self, **retention: Any) -> None:
+        rule = {"Rule": {"DefaultRetention": retention}} if retention else {}
+        self.put_object_lock_configuration(ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", **rule})
+
+
+def failure(call: Callable[..., Any], *args: Any, **options: Any) -> dict[str, str]:
+    """Return the error code, the message and the headers of a call that must fail."""
+    with pytest.raises(ClientError) as caught:
+        call(*args, **options)
+    return caught.value.response["Error"] | caught.value.response["ResponseMetadata"]["HTTPHeaders"]
+
+
+def code(call: Callable[..., Any], *args: Any, **options: Any) -> str:
+    return failure(call, *args, **options)["Code"]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
+    with keyed_cluster(tmp_path_factory.mktemp("versioning")) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def clients(cluster: KeyedCluster) -> Iterator[dict[str, Any]]:
+    import boto3  # not installed where the fast tests are collected
+
+    def connect(sender: Sender) -> Any:
+        return boto3.client(
+            "s3", endpoint_url=f"http://{sender.address}", region_name="dws",
+            aws_access_key_id=sender.credentials.access_key,
+            aws_secret_access_key=sender.credentials.secret_key,
+            config=Config(proxies={}, signature_version="s3v4", retries={"total_max_attempts": 1}),
+        )  # fmt: skip
+
+    senders = {
+        "writer": cluster.named(write=["/"]),
+        "admin": cluster.named(admin=True),
+        "stateless": cluster.stateless(("/",)),
+    }
+    with ExitStack() as stack:
+        yield {name: stack.enter_context(closing(connect(sender))) for name, sender in senders.items()}
+
+
+@pytest.fixture
+def plain(clients: dict[str, Any]) -> Api:
+    api = Api(clients["writer"], new_name())
+    api.create_bucket()
+    return api
+
+
+@pytest.fixture
+def s3(plain: Api) -> Api:
+    plain.put_bucket_versioning(VersioningConfiguration=ENABLED)
+    return plain
+
+
+@pytest.fixture
+def locked(clients: dict[str, Any]) -> Api:
+    api = Api(clients["writer"], new_name())
+    api.create_bucket(ObjectLockEnabledForBucket=True)
+    return api
+
+
+@pytest.fixture
+def admin(clients: dict[str, Any], locked: Api) -> Api:
+    return Api(clients["admin"], locked.bucket)
+
+
+def test_history_alone_looks_unversioned(cluster: KeyedCluster, plain: Api) -> None:
+    assert [plain.put("a", b"1"), plain.put("a", b"2")] == [None, None]
+    assert "Status" not in plain.get_bucket_versioning()
+    assert "VersionId" not in plain.head_object(Key="a", VersionId="null")
+    assert plain.versions() == ["null"]
+    old = cluster.admin.version_listing(f"/{plain.bucket}/").versions[-1].version
+    assert code(plain.read, "a", VersionId=format_version(old)) == "NoSuchVersion"
+    plain.put_bucket_versioning(VersioningConfiguration=ENABLED)
+    assert code(plain.read, "a", VersionId=format_version(old)) == "NoSuchVersion"
+    assert plain.head_object(Key="a")["VersionId"] == "null"
+    new = plain.put("a", b"3")
+    assert (plain.versions(), plain.read("a", VersionId="null")) == ([new, "null"], b"2")
+
+
+@pytest.mark.parametrize("body", [b"", b"small", LARGE], ids=len)
+def test_old_versions_are_read_and_copied(s3: Api, body: bytes) -> None:
+    old, new = s3.put("a", body, Metadata={"n": "1"}), s3.put("a", b"new")
+    got = s3.get_object(Key="a", VersionId=old)
+    assert (got["Body"].read(), got["VersionId"], got["Metadata"]) == (body, old, {"n": "1"})
+    assert not body or s3.read("a", VersionId=old, Range="bytes=-3") == body[-3:]
+    source = {"Bucket": s3.bucket, "Key": "a", "VersionId": old}
+    copied = s3.copy_object(Key="a", CopySource=source)
+    assert (copied["CopySourceVersionId"], s3.read("a")) == (old, body)
+    upload = {"Key": "a", "UploadId": s3.create_multipart_upload(Key="a")["UploadId"]}
+    part = s3.upload_part_copy(**upload, PartNumber=1, CopySource=source)
+    assert part["CopySourceVersionId"] == old and "VersionId" not in part
+    parts = {"Parts": [{"PartNumber": 1, "ETag": part["CopyPartResult"]["ETag"]}]}
+    [joined] = {s3.complete_multipart_upload(**upload, MultipartUpload=parts)["VersionId"] for _ in range(2)}
+    assert (s3.versions(), s3.read("a")) == ([joined, copied["VersionId"], new, old], body)
+
+
+def test_every_put_makes_one_version(s3: Api) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        ids = list(pool.map(lambda _: s3.put("a", b"same"), range(24)))
+    assert sorted(s3.versions()) == sorted(set(ids)) == sorted(ids)
+
+
+def test_delete_markers(s3: Api) -> None:
+    first, second = s3.put("a", b"1"), s3.put("a", b"2")
+    assert {s3.read("a") for _ in range(10)} == {b"2"}
+    deleted = s3.delete_object(Key="a")
+    marker = deleted["VersionId"]
+    assert deleted["DeleteMarker"]
+    for call, options, expected in (
+        (s3.get_object, {}, "NoSuchKey"),
+        (s3.head_object, {}, "404"),
+        (s3.get_object, {"VersionId": marker}, "MethodNotAllowed"),
+    ):
+        got = failure(call, Key="a", **options)
+        assert (got["Code"], got["x-amz-delete-marker"], got["x-amz-version-id"]) == (
+            expected,
+            "true",
+            marker,
+        )
+    assert code(s3.copy_object, Key="b", CopySource=f"{s3.bucket}/a?versionId={marker}") == "InvalidRequest"
+    assert code(s3.read, "a", VersionId="x") == code(s3.delete_object, Key="a", VersionId="x") == INVALID
+    assert code(s3.delete_bucket) == "BucketNotEmpty"
+    assert s3.delete_object(Key="a", VersionId=marker)["DeleteMarker"]
+    assert {s3.read("a") + s3.read("a", VersionId=second) for _ in range(10)} == {b"22"}
+    assert code(s3.delete_object, Key="a", VersionId=first, IfMatch="0" * 32) == "PreconditionFailed"
+    for _ in range(2):
+        assert "DeleteMarker" not in s3.delete_object(Key="a", VersionId=second)
+    assert {(s3.read("a"), code(s3.read, "a", VersionId=second)) for _ in range(10)} == {
+        (b"1", "NoSuchVersion")
+    }
+    s3.delete_object(Key="a", VersionId=first)
+    assert {code(s3.read, "a") for _ in range(10)} == {"NoSuchKey"}
+    s3.delete_bucket()
+
+
+def test_suspended_versioning_replaces_the_null_version(s3: Api) -> None:
+    kept = s3.put("a", b"kept")
+    refused = code(s3.put_bucket_versioning, VersioningConfiguration=ENABLED | {"MFADelete": "Enabled"})
+    assert refused == "NotImplemented"
+    s3.put_bucket_versioning(VersioningConfiguration={"Status": "Suspended", "MFADelete": "Disabled"})
+    assert s3.get_bucket_versioning()["Status"] == "Suspended"
+    assert [s3.put("a", b"1"), s3.put("a", b"2"), s3.versions()] == [None, None, ["null", kept]]
+    assert s3.delete_object(Key="a")["VersionId"] == "null"
+    assert s3.versions() == [kept, "null"]
+    assert s3.delete_object(Key="a", VersionId="null")["DeleteMarker"]
+    assert s3.read("a") == b"kept"
+
+
+@pytest.mark.parametrize("delimiter", ["", "/"])
+def test_paging_lists_every_entry_once(cluster: KeyedCluster, plain: Api, delimiter: str) -> None:
+    # More pages than the balancer examines for one reply are only in the history.
+    for batch in range(5 if delimiter else 0):
+        names = [f"/{plain.bucket}/b-gone/{batch}-{number}" for number in range(900)]
+        cluster.admin.put(dict.fromkeys(names, b""))
+        cluster.admin.remove(names)
+    plain.put("a &+")
+    plain.put_bucket_versioning(VersioningConfiguration=ENABLED)
+    cluster.admin.put({f"/{plain.bucket}/_dws-releases/{number}": b"" for number in range(5)})
+    expected = [("a &+", "null")]
+    for key in ("z", "d/x", "d/", "c", "a &+"):
+        ids = [plain.put(key), plain.delete_object(Key=key)["VersionId"], plain.put(key)]
+        expected[:0] = [(key, it) for it in reversed(ids)]
+    expected.sort(key=lambda it: it[0])
+    if delimiter:
+        expected[7:13] = [("d/", "")]
+    for size in (1, 2, 5, 1000):
+        found, latest = [], []
+        pages = plain.client.get_paginator("list_object_versions")
+        for page in pages.paginate(Bucket=plain.bucket, Delimiter=delimiter, MaxKeys=size):
+            entries = page.get("Versions", []) + page.get("DeleteMarkers", [])
+            latest += [it["Key"] for it in entries if it["IsLatest"]]
+            named = [(it["Key"], it["VersionId"]) for it in entries]
+            named += [(it["Prefix"], "") for it in page.get("CommonPrefixes", [])]
+            assert len(named) == min(size, len(expected) - len(found))
+            found += sorted(named, key=expected.index)
+        assert found == expected
+        assert latest == sorted({key for key, version in expected if version})
+    raw = cluster.named(read=["/"])(f"GET /{plain.bucket}?versions&prefix=c")
+    assert raw.texts("VersionId") == [version for key, version in expected if key == "c"]
+
+
+def test_only_an_admin_key_overrides_governance(clients: dict[str, Any], locked: Api, admin: Api) -> None:
+    at, free = {"Key": "a", "VersionId": locked.put("a", **GOVERNED)}, locked.put("b")
+    assert {locked.head_object(Key="a")["ObjectLockRetainUntilDate"] for _ in range(10)} == {LATER}
+    locked.put_object_retention(Key="a", Retention={"Mode": "GOVERNANCE", "RetainUntilDate": LATER + DAY})
+    assert {locked.head_object(Key="a")["ObjectLockRetainUntilDate"] for _ in range(10)} == {LATER + DAY}
+    shorter, bypass = {"Mode": "GOVERNANCE", "RetainUntilDate": LATER}, {"BypassGovernanceRetention": True}
+    for api in (locked, Api(clients["stateless"], locked.bucket)):
+        assert "admin" in failure(api.delete_object, **at, **bypass)["Message"]
+        assert code(api.put_object_retention, **at, Retention=shorter, **bypass) == "AccessDenied"
+    locked.delete_object(Key="b", VersionId=free, **bypass)
+    assert locked.delete_object(Key="a")["DeleteMarker"]
+    assert code(admin.delete_object, **at) == "AccessDenied"
+    admin.put_object_retention(**at, Retention=shorter, **bypass)
+    assert locked.get_object_retention(**at)["Retention"] == shorter
+    admin.put_object_retention(**at, Retention={}, **bypass)
+    assert code(locked.get_object_retention, **at) == "NoSuchObjectLockConfiguration"
+    locked.put_object_retention(**at, Retention=shorter | {"Mode": "COMPLIANCE"})
+    assert code(admin.delete_object, **at, **bypass) == "AccessDenied"
+
+
+def test_only_an_admin_key_releases_a_legal_hold(locked: Api, admin: Api) -> None:
+    at = {"Key": "a", "VersionId": locked.put("a")}
+    for status in ("OFF", "ON"):
+        locked.put_object_legal_hold(**at, LegalHold={"Status": status})
+        assert locked.get_object_legal_hold(**at)["LegalHold"] == {"Status": status}
+    assert code(locked.put_object_legal_hold, **at, LegalHold={"Status": "OFF"}) == "AccessDenied"
+    assert code(admin.delete_object, **at, BypassGovernanceRetention=True) == "AccessDenied"
+    admin.put_object_legal_hold(**at, LegalHold={"Status": "OFF"})
+    locked.delete_object(**at)
+    locked.delete_bucket()
+
+
+def test_lock_headers_on_copies_and_multipart_uploads(locked: Api, s3: Api) -> None:
+    lock = GOVERNED | {"ObjectLockLegalHoldStatus": "ON"}
+    upload = {"Key": "a", "UploadId": locked.create_multipart_upload(Key="a", **lock)["UploadId"]}
+    parts = [{"PartNumber": 1, "ETag": locked.upload_part(**upload, PartNumber=1, Body=b"a")["ETag"]}]
+    locked.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    locked.copy_object(Key="b", CopySource=f"{locked.bucket}/a", **lock)
+    locked.copy_object(Key="c", CopySource=f"{locked.bucket}/a")
+    assert [lock.items() <= locked.head_object(Key=key).items() for key in "abc"] == [True, True, False]
+    assert code(s3.put, "a", **lock) == code(s3.create_multipart_upload, Key="a", **lock) == "InvalidRequest"
+    assert code(locked.put, "a", ObjectLockMode="GOVERNANCE") == INVALID
+    assert code(locked.put, "a", **GOVERNED | {"ObjectLockRetainUntilDate": LATER - 2 * DAY}) == INVALID
+
+
+def test_deleting_many_reports_each_locked_version(locked: Api) -> None:
+    objects = [
+        {"Key": key, "VersionId": locked.put(key, **(GOVERNED if key in "be" else {}))} for key in "abcde"
+    ]
+    result = locked.delete_objects(
+        Delete={"Objects": [*objects, {"Key": "b"}, {"Key": "f", "VersionId": "?"}]}
+    )
+    errors = [(it["Key"], it["Code"]) for it in result["Errors"]]
+    assert errors == [("b", "AccessDenied"), ("e", "AccessDenied"), ("f", INVALID)]
+    *deleted, added = result["Deleted"]
+    assert deleted == [objects[0], objects[2], objects[3]]
+    marker = {"Key": "b", "VersionId": added["DeleteMarkerVersionId"]}
+    assert locked.versions() == [objects[1]["VersionId"], objects[4]["VersionId"], marker["VersionId"]]
+    assert locked.delete_objects(Delete={"Objects": [marker]})["Deleted"] == [marker | added]
+
+
+def test_only_an_admin_key_weakens_the_default_retention(locked: Api, admin: Api, plain: Api) -> None:
+    for default in ({"Mode": "GOVERNANCE", "Days": 365}, {"Mode": "COMPLIANCE", "Years": 1}):
+        locked.set_default(**default)
+        configuration = locked.get_object_lock_configuration()["ObjectLockConfiguration"]
+        assert configuration["Rule"]["DefaultRetention"] == default
+    for weaker in ({}, {"Mode": "GOVERNANCE", "Years": 2}, {"Mode": "COMPLIANCE", "Days": 1}):
+        assert code(locked.set_default, **weaker) == "AccessDenied"
+    assert code(locked.delete_bucket) == "AccessDenied"
+    admin.set_default(Mode="GOVERNANCE", Days=2)
+    locked.put("a")
+    assert locked.head_object(Key="a")["ObjectLockRetainUntilDate"] > LATER + DAY
+    suspended = code(admin.put_bucket_versioning, VersioningConfiguration={"Status": "Suspended"})
+    assert suspended == code(plain.set_default) == "InvalidBucketState"
+    assert code(plain.create_bucket, ObjectLockEnabledForBucket=True) == "BucketAlreadyOwnedByYou"
+    assert code(plain.get_object_lock_configuration) == "ObjectLockConfigurationNotFoundError"
+
+
+def test_a_change_needs_the_settings_that_were_checked(cluster: KeyedCluster, locked: Api) -> None:
+    checked = cluster.admin.bucket(locked.bucket).settings
+    locked.set_default(Mode="COMPLIANCE", Days=1)
+    with pytest.raises(Conflict):
+        cluster.admin.set_bucket(locked.bucket, object_lock=LockSettings(), expected=checked)
+
+
+def test_recreating_a_bucket_keeps_its_history(cluster: KeyedCluster, s3: Api) -> None:
+    cluster.admin.set_bucket(s3.bucket, history_s=inf)
+    s3.delete_object(Key="a", VersionId=s3.put("a", b"kept"))
+    before = cluster.admin.bucket(s3.bucket).history
+    s3.delete_bucket()
+    s3.create_bucket()
+    after = cluster.admin.bucket(s3.bucket)
+    assert (after.history.keep_s, after.history.since, after.kept_versions) == (inf, before.since, 1)
+    assert s3.versions() == [] and "Status" not in s3.get_bucket_versioning()
+
+
+def test_parallel_settings_of_a_stateless_key(cluster: KeyedCluster, clients: dict[str, Any]) -> None:
+    s3 = Api(clients["stateless"], new_name())
+    s3.create_bucket()
+    rules = [
+        {
+            "ID": "old", "Filter": {"Prefix": "logs/"}, "Status": "Disabled",
+            "Expiration": {"Date": datetime(2100, 1, 1, tzinfo=UTC)},
+            "NoncurrentVersionExpiration": {"NoncurrentDays": 3},
+        }
+    ]  # fmt: skip
+    calls = [
+        partial(s3.put_bucket_versioning, VersioningConfiguration=ENABLED),
+        partial(s3.put_bucket_lifecycle_configuration, LifecycleConfiguration={"Rules": rules}),
+    ]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda call: call(), calls * 4))
+    assert s3.get_bucket_lifecycle_configuration()["Rules"] == rules
+    info = cluster.admin.bucket(s3.bucket)
+    assert (info.public, info.history.keep_s, info.history.versioning) == (True, 0, "enabled")
+    assert all(
+        it.by.startswith("stateless key") for it in cluster.admin.audit_log() if it.target == s3.bucket
+    )
+    s3.delete_bucket_lifecycle()
+    assert code(s3.get_bucket_lifecycle_configuration) == "NoSuchLifecycleConfiguration"
+    s3.delete_bucket()
+    assert code(s3.put_bucket_versioning, VersioningConfiguration=ENABLED) == "NoSuchBucket"
+
+
+def test_lifecycle_rules_end_uploads(cluster: KeyedCluster, plain: Api) -> None:
+    rule = ENABLED | {
+        "ID": "slow",
+        "Prefix": "a",
+        "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 30},
+    }
+    plain.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": [rule]})
+    began = int(time.time())
+    long, other = (plain.create_multipart_upload(Key=key) for key in "ab")
+    assert long["AbortRuleId"] == "slow" and "AbortDate" not in other
+    upload = {"Key": "a", "UploadId": long["UploadId"]}
+    plain.upload_part(**upload, PartNumber=1, Body=b"a")
+    [part] = cluster.admin.list(f"{PARTS}{plain.bucket}/")
+    assert part.expires == plain.list_parts(**upload)["AbortDate"].timestamp() >= began + 30 * 86_400
+    cluster.admin.set_bucket(plain.bucket, lifecycle=[LifecycleRule(prefix="a", abort_s=1)])
+    until(lambda: len(plain.list_multipart_uploads()["Uploads"]) == 1, "the older upload is aborted")
+    assert code(plain.list_parts, **upload) == "NoSuchUpload"
+    assert not list(cluster.admin.list(f"{PARTS}{plain.bucket}/"))
