@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
+from math import ceil
 from typing import Final
 
 from msgspec import Struct
@@ -103,7 +104,8 @@ class _Coverage:
             return f"{what} keeps no history; turn it on with `dws bucket set NAME --history 30d`"
         if self._at >= since:
             return ""
-        return f"the history of {what} reaches back to {_time_text(since)}, and not to {_time_text(self._at)}"
+        start = _time_text(ceil(since))  # rounded up, so that the printed time is inside the history
+        return f"the history of {what} reaches back to {start}, and not to {_time_text(self._at)}"
 
 
 class HistoryCalls(SiteCalls):
