@@ -5,9 +5,11 @@ A `target` is a page or a folder. With a trailing slash it is only the folder.
 
 import secrets
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import groupby, islice
 from math import ceil
 from typing import Final
 
@@ -112,11 +114,20 @@ class HistoryCalls(SiteCalls):
     """A time is a `datetime` or seconds since 1970. Methods that take one raise Refused if the bucket's
     history does not reach back that far."""
 
-    async def history(self, target: str) -> list[HistoryEvent]:
-        """Return the changes that are still on record, by page name and newest first."""
+    async def history(self, target: str, *, per_page: int = 0) -> list[HistoryEvent]:
+        """Return the changes that are still on record, by page name and newest first.
+
+        With `per_page`, return only that many of each page's newest changes, and do not fetch the others.
+        """
+        if type(per_page) is not int or per_page < 0:
+            raise BadRequest(f"per_page must be a number of changes, or 0 for all, got {per_page!r}")
         events: list[HistoryEvent] = []
-        await self._each_version(target, View.ALL, 0.0, lambda page: events.extend(_events_of(page)))
-        return sorted(events, key=lambda event: (event.page.name, -event.at))
+        await self._each_version(
+            target, View.ALL, 0.0, lambda page: events.extend(_events_of(page)), per_page=per_page
+        )
+        events.sort(key=lambda event: (event.page.name, -event.at))
+        pages = groupby(events, key=lambda event: event.page.name)
+        return [event for _, some in pages for event in islice(some, per_page or None)]
 
     async def version_at(self, name: str, at: float | datetime) -> Record:
         """Return the metadata of the version that a page had at a time. Raises NotFound if it had none."""
@@ -252,9 +263,14 @@ class HistoryCalls(SiteCalls):
         return _Coverage(await self._all_bucket_settings(), at)
 
     async def _each_version(
-        self, target: str, view: View, at: float, take: Callable[[PageVersion], None], version: int = 0
-    ) -> float:
-        """Pass a target's versions to `take`, or only `version`, and return the balancer's time."""
+        self, target: str, view: View, at: float, take: Callable[[PageVersion], None], version: int = 0,
+        per_page: int = 0,
+    ) -> float:  # fmt: skip
+        """Pass a target's versions to `take`, or only `version`, and return the balancer's time.
+
+        With `per_page`, no more of a page's versions are fetched once that many have arrived.
+        """
+        seen: Counter[str] = Counter()
         folder, now = _folder_in(target), 0.0
         requests = [] if version else [Versions(folder, view, LIST_MAX_ENTRIES, at=at)]
         if target != folder:
@@ -267,6 +283,10 @@ class HistoryCalls(SiteCalls):
                 now = reply.now
                 for page in reply.versions:
                     take(page)
+                if per_page:
+                    seen.update(page.name for page in reply.versions)
+                    if seen[reply.after] >= per_page:
+                        reply.after_version, reply.more = 0, reply.more and not request.exact
         return now
 
 
