@@ -45,6 +45,15 @@ def parse_duration(text: str) -> float:
     raise ValueError(f"{text!r} is not a duration, such as 50ms, 90s, 10m or 2h")
 
 
+def parse_period(text: str) -> float:
+    """Like `parse_duration`, but reject what could be misread: a plain number, and months such as `3M`."""
+    if re.search(r"M(?![A-Za-z])|(?i:mo)", text):
+        raise ValueError(f"{text!r}: write months as days (30d) and minutes as 5min")
+    if is_plain_number(text):
+        raise ValueError(f"{text!r} has no unit: write 30d, 12h or 90s")
+    return parse_duration(text)
+
+
 def parse_size(text: str) -> int:
     """Return the bytes in a size. `10GiB` and `10G` use powers of 1024, and `10GB` uses powers of 1000."""
     match = re.fullmatch(rf"({_NUMBER})\s*([a-z]*)", text.strip().lower())
