@@ -85,11 +85,6 @@ def _status_json(status: ClusterStatus, relay: str) -> dict[str, Any]:
 
 def status_text(status: ClusterStatus, relay: str = "") -> str:
     """Format the report of `dws status`. `relay` is the balancer that forwarded the request, if any."""
-    copies = ", ".join(
-        f"{output.pages_text(count)} with {label} {'copy' if label == '1' else 'copies'}"
-        for label, count in zip(("no live", "1", "2", "3 or more"), status.page_copies, strict=True)
-        if count
-    )
     states = [server.state for server in status.servers]
     apps = summarize_apps(status.apps)
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)) or "none known"
@@ -97,8 +92,7 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
         (
             f"cluster   {status.cluster.hex() or 'none yet'}, epoch {status.epoch},"
             f" decision {status.decision:,}, up {output.duration_text(status.uptime_s)}",
-            f"pages     {output.pages_text(status.pages)}, {output.bytes_text(status.bytes_visible)}"
-            + (f": {copies}" if copies else ""),
+            *_contents_text(status),
             f"work      policy {status.policy}, {status.lookups:,} lookups,"
             f" {status.open_batches:,} uploads open, {status.garbage:,} obsolete copies to delete",
             f"servers   {summary}",
@@ -119,6 +113,21 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
             *(f"note      {output.printable(app.name)}: {note}" for app in apps if (note := _app_note(app))),
         )
     )
+
+
+def _contents_text(status: ClusterStatus) -> list[str]:
+    """Return the lines for the pages, the kept versions, and the copies of both."""
+    pages = f"pages     {output.pages_text(status.pages)}, {output.bytes_text(status.bytes_visible)}"
+    count_text = "{:,}".format if status.kept_versions else output.pages_text
+    copies = ", ".join(
+        f"{count_text(count)} with {label} {'copy' if label == '1' else 'copies'}"
+        for label, count in zip(("no live", "1", "2", "3 or more"), status.page_copies, strict=True)
+        if count
+    )
+    if not status.kept_versions:
+        return [f"{pages}: {copies}" if copies else pages]
+    kept = f"{output.counted(status.kept_versions, 'kept version')}, {output.bytes_text(status.kept_bytes)}"
+    return [pages, f"history   {kept}", f"copies    of pages and kept versions: {copies}"]
 
 
 def _versions_text(status: ClusterStatus) -> Iterator[str]:

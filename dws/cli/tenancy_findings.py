@@ -35,7 +35,9 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
             config.keys.values(), key.server.decode() if key else "", time.time()
         )
         if any(bucket.quota_bytes for bucket in config.buckets.values()):
-            yield from rules.quota_findings(config, {it.name: it.size_bytes for it in client.buckets()})
+            infos = client.buckets()
+            sizes, kept = {it.name: it.size_bytes for it in infos}, {it.name: it.kept_bytes for it in infos}
+            yield from rules.quota_findings(config, sizes, kept)
         if key is not None:
             yield from rules.certificate_findings(client.certificates())
         yield from _empty_domains(client, status, config)

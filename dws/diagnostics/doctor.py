@@ -347,14 +347,15 @@ def _copies(status: ClusterStatus) -> Iterator[Finding]:
         if server.state in _UNAVAILABLE
     ]
     where = f"; unavailable servers: {', '.join(absent)}" if absent else ""
+    what = "pages or kept versions" if status.kept_versions else "pages"
     if none:
         yield problem(
-            "no-copy", "cluster", f"{none:,} pages have no live copy and cannot be read{where}",
+            "no-copy", "cluster", f"{none:,} {what} have no live copy and cannot be read{where}",
             "bring the unavailable servers back; `dws stat NAME` shows which servers stored a page",
         )  # fmt: skip
     if few:
         yield problem(
-            "too-few-copies", "cluster", f"{few:,} pages have fewer live copies than required{where}",
+            "too-few-copies", "cluster", f"{few:,} {what} have fewer live copies than required{where}",
             _repair_remedy(status),
         )  # fmt: skip
     if status.copies == 1:

@@ -13,6 +13,7 @@ from typing import Final
 from dws.diagnostics.findings import Finding, notice, problem
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, is_public, quota_of
+from dws.tenancy.history import history_of
 from dws.tenancy.records import ROOT, AccessKey
 
 #: The quota that `dws restore` gives a bucket until its pages are stored. No user would choose this number.
@@ -60,14 +61,27 @@ def keyless_findings(config: ClusterConfig) -> Iterator[Finding]:
         yield notice("private-without-keys", "cluster", text, "enable authentication: see dws keys --help")
 
 
-def quota_findings(config: ClusterConfig, sizes: Mapping[str, int]) -> Iterator[Finding]:
-    """Yield a finding for each bucket that is nearly full, or whose quota a restore has lifted."""
+def quota_findings(
+    config: ClusterConfig, sizes: Mapping[str, int], kept: Mapping[str, int]
+) -> Iterator[Finding]:
+    """Yield a finding for each bucket that is nearly full, or whose quota a restore has lifted.
+
+    Args:
+        sizes: The bytes that count towards each bucket's quota.
+        kept: How many of those bytes belong to kept versions.
+    """
     for name, size_bytes in sizes.items():
         quota_bytes = quota_of(config.buckets, name)
         if quota_bytes and 100 * size_bytes >= _QUOTA_PERCENT * quota_bytes:
             percent = 100 * size_bytes // quota_bytes
             text = f"the bucket uses {percent} % of its quota: {size_bytes:,} of {quota_bytes:,} bytes"
-            remedy = f"remove files, or raise the quota: dws bucket set {shlex.quote(name)} --quota SIZE"
+            free = "remove files"
+            if kept_bytes := kept.get(name):
+                text += f", of which its history keeps {kept_bytes:,}"
+                free = "purge kept versions with `dws history NAME --purge`, shorten its --history"
+            elif history_of(config.buckets, name).keeps_versions:
+                free = "remove files and purge them from its history with `dws history NAME --purge`"
+            remedy = f"{free}, or raise the quota: dws bucket set {shlex.quote(name)} --quota SIZE"
             yield notice("bucket-full", name, text, remedy)
     for name, bucket in config.buckets.items():
         if bucket.quota_bytes == LIFTED_QUOTA_BYTES:

@@ -41,7 +41,7 @@ def test_a_bucket_that_is_public_by_default(config: ClusterConfig, is_reported: 
     ],
 )
 def test_quotas(bucket: Bucket, size_bytes: int, codes: list[str]) -> None:
-    assert [it.code for it in rules.quota_findings(config_of(bucket), {"shop": size_bytes})] == codes
+    assert [it.code for it in rules.quota_findings(config_of(bucket), {"shop": size_bytes}, {})] == codes
 
 
 @pytest.mark.parametrize(
@@ -64,3 +64,9 @@ def test_private_buckets_without_keys() -> None:
     assert not list(rules.keyless_findings(config_of(Bucket("blog", True))))
     [finding] = rules.keyless_findings(config_of(Bucket("blog", True), Bucket("shop", False)))
     assert finding.text.endswith(": shop")
+
+
+def test_the_advice_for_a_full_bucket_names_its_history() -> None:
+    config = config_of(Bucket("shop", quota_bytes=100, history_s=60))
+    [finding] = rules.quota_findings(config, {"shop": 95}, {"shop": 40})
+    assert "history keeps 40" in finding.text and "--purge" in finding.next

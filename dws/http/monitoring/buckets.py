@@ -15,11 +15,16 @@ _log = logging.getLogger("dws.http.monitoring")
 
 
 class BucketSize(Struct, frozen=True):
-    """The bytes that count towards a bucket's quota, and that quota, which is 0 if there is none."""
+    """The bytes that count towards a bucket's quota, and that quota, which is 0 if there is none.
+
+    The size includes `kept_bytes`, the size of the replaced and removed versions.
+    """
 
     name: str
     size_bytes: int
     quota_bytes: int
+    kept_versions: int = 0
+    kept_bytes: int = 0
 
 
 async def query_bucket_sizes(
@@ -43,7 +48,10 @@ async def query_bucket_sizes(
             _log.debug("the metrics lack the sizes of buckets: %s", reply)
             return []
         sizes += [
-            BucketSize(name, used.size_bytes + used.parts_bytes, quota_of(config.buckets, name))
+            BucketSize(
+                name, used.size_bytes + used.parts_bytes + used.kept_bytes, quota_of(config.buckets, name),
+                used.kept_versions, used.kept_bytes,
+            )
             for name, used in zip(some, reply.folders, strict=True)
-        ]
+        ]  # fmt: skip
     return sizes

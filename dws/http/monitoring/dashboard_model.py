@@ -208,6 +208,8 @@ class DashboardModel:
             "copies": status.copies,
             "pages": status.pages,
             "bytes": status.bytes_visible,
+            "kept_versions": status.kept_versions,
+            "kept_bytes": status.kept_bytes,
             "page_copies": list(status.page_copies),
             "open_batches": status.open_batches,
             "orders": status.counters.get("orders open", 0),

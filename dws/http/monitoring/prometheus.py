@@ -59,6 +59,8 @@ _CLUSTER_GAUGES: Final = (
     ("dws_epoch", "The balancer's generation number, which increases at each start.", "epoch"),
     ("dws_pages", "Number of visible pages.", "pages"),
     ("dws_visible_bytes", "Total size of all visible pages, not counting replicas.", "bytes_visible"),
+    ("dws_kept_versions", "Number of replaced and removed versions that buckets keep.", "kept_versions"),
+    ("dws_kept_bytes", "Total size of all kept versions, not counting replicas.", "kept_bytes"),
     ("dws_copies_wanted", "Default number of copies of each page.", "copies"),
     ("dws_open_batches", "Uploads and deletions that are not yet committed or aborted.", "open_batches"),
     ("dws_garbage_records", "Obsolete page copies that servers have yet to delete.", "garbage"),
@@ -236,7 +238,7 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     yield InfoMetricFamily("dws_cluster", "The cluster's ID and load balancing policy.", about)
     for name, text, field in _CLUSTER_GAUGES:
         yield GaugeMetricFamily(name, text, getattr(status, field))
-    text = "Number of pages, grouped by how many copies they have on live servers."
+    text = "Number of pages and kept versions, grouped by how many copies they have on live servers."
     copies = GaugeMetricFamily("dws_pages_by_copies", text, labels=["copies"])
     for label, count in zip(_COPIES, status.page_copies, strict=True):
         copies.add_metric([label], count)
@@ -369,11 +371,17 @@ def _bucket_metrics(buckets: Sequence[BucketSize]) -> Iterator[Metric]:
     text = "Bytes that count towards the bucket's quota."
     sizes = GaugeMetricFamily("dws_bucket_size_bytes", text, labels=["bucket"])
     quotas = GaugeMetricFamily("dws_bucket_quota_bytes", "The bucket's quota, if any.", labels=["bucket"])
+    text = "Number of replaced and removed versions that the bucket keeps."
+    versions = GaugeMetricFamily("dws_bucket_kept_versions", text, labels=["bucket"])
+    text = "Size of the bucket's kept versions, which is part of dws_bucket_size_bytes."
+    kept = GaugeMetricFamily("dws_bucket_kept_bytes", text, labels=["bucket"])
     for bucket in buckets:
+        versions.add_metric([bucket.name], bucket.kept_versions)
+        kept.add_metric([bucket.name], bucket.kept_bytes)
         sizes.add_metric([bucket.name], bucket.size_bytes)
         if bucket.quota_bytes:
             quotas.add_metric([bucket.name], bucket.quota_bytes)
-    yield from (sizes, quotas)
+    yield from (sizes, quotas, versions, kept)
 
 
 def _node_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
