@@ -4,9 +4,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.cli import output
+from dws.cli import bucket_retention, exits, output, prompts
+from dws.cli.bucket_retention import RetentionFlags
 from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import top_folder
+from dws.tenancy.records import LockSettings
+from dws.tenancy.validation import checked_bucket
 from dws.units import parse_size
 
 if TYPE_CHECKING:
@@ -35,7 +39,7 @@ _private_option = click.option(
 )
 _quota_option = click.option(
     "--quota", "quota_bytes", metavar="SIZE", callback=_quota,
-    help="Limit its size, including releases and unfinished uploads, such as 5GiB or `none`.",
+    help="Limit its size, including releases, history and unfinished uploads, such as 5GiB or `none`.",
 )  # fmt: skip
 
 
@@ -44,6 +48,7 @@ _quota_option = click.option(
 Examples:
   dws bucket create shop --quota 5GiB    create a private bucket
   dws bucket set shop --public           let anyone read it
+  dws bucket set shop --history 30d      keep replaced and removed versions for 30 days
   dws bucket set / --private             make every folder private that has no setting of its own
   dws bucket ls
 """
@@ -60,41 +65,98 @@ def bucket() -> None:
 @_public_option
 @_private_option
 @_quota_option
+@bucket_retention.history_option
+@prompts.yes_option
 @json_option
 @client_options
 @pass_session
-def create(session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None) -> None:
+def create(
+    session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
+    history_s: float | None, yes: bool,
+) -> int:  # fmt: skip
     """Create a bucket.
 
     A new bucket is private. An existing folder keeps its visibility, unless you pass --public or --private.
+    By default, it keeps replaced and removed versions for 7 days.
     """
     visibility = _visibility(public, private)
     with session.client() as client:
-        made = client.create_bucket(name, public=visibility, quota_bytes=quota_bytes or 0)
+        # A removed bucket, or a folder that inherits the history of `/`, may already keep versions.
+        if not bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes):
+            return exits.FAILED
+        made = client.create_bucket(
+            name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s
+        )
         _report_change(session, client, made.name)
         if holders := _keys_granted(client, made.name):
             output.warn(f"these existing access keys already have access to it: {holders}")
+    return exits.OK
 
 
-@bucket.command("set", epilog="\b\nExamples:\n  dws bucket set shop --private --quota 10GiB\n")
+@bucket.command(
+    "set",
+    epilog="""\b
+Examples:
+  dws bucket set shop --private --quota 10GiB
+  dws bucket set shop --history 30d
+  dws bucket set vault --object-lock --retention governance:30d
+  dws bucket set shop --prefix logs/ --expire 90d
+  dws bucket set shop --prefix logs/ --clear-lifecycle
+""",
+)
 @click.argument("name")
 @_public_option
 @_private_option
 @_quota_option
+@bucket_retention.retention_options
+@prompts.yes_option
 @json_option
 @client_options
 @pass_session
-def set_(session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None) -> None:
-    """Change the visibility or quota of a bucket or top-level folder.
+def set_(
+    session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
+    history_s: float | None, versioning: str | None, object_lock: bool, retention: LockSettings | None,
+    expire_s: int | None, noncurrent_s: int | None, abort_s: int | None, clear_lifecycle: bool,
+    prefix: str | None, yes: bool,
+) -> int:  # fmt: skip
+    """Change the settings of a bucket or top-level folder.
 
-    The settings of / apply to top-level files, and to each top-level folder that has none of its own.
+    The visibility, quota and history of / apply to top-level files, and to each top-level folder that has
+    none of its own. A shorter history deletes the versions that are already older, so it asks first.
+
+    The lifecycle flags change the rule for --prefix, or for the whole bucket, and leave the other rules as
+    they are. `dws bucket show` lists the rules.
     """
     visibility = _visibility(public, private)
-    if visibility is None and quota_bytes is None:
-        raise click.UsageError("nothing to change; pass --public, --private or --quota")
+    flags = RetentionFlags(
+        history_s,
+        versioning,
+        object_lock,
+        retention,
+        expire_s,
+        noncurrent_s,
+        abort_s,
+        clear_lifecycle,
+        prefix,
+    )
+    if prefix is not None and not (flags.ages or clear_lifecycle):
+        raise click.UsageError("--prefix requires a lifecycle flag, such as --expire")
+    if visibility is None and quota_bytes is None and flags == RetentionFlags():
+        raise click.UsageError("nothing to change; pass --public, --private, --quota or --history")
     with session.client() as client:
-        changed = client.set_bucket(name, public=visibility, quota_bytes=quota_bytes)
+        change = HistoryChange()
+        if flags != RetentionFlags():
+            info = client.bucket(name)
+            change = bucket_retention.change_for(flags, info)
+            may_purge = bucket_retention.confirm_purge(client, info.name, history_s, yes=yes)
+            if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
+                return exits.FAILED
+        changed = client.set_bucket(
+            name, public=visibility, quota_bytes=quota_bytes, history_s=change.history_s,
+            versioning=change.versioning, object_lock=change.object_lock, lifecycle=change.lifecycle,
+        )  # fmt: skip
         _report_change(session, client, changed.name)
+    return exits.OK
 
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket ls\n")
@@ -102,7 +164,11 @@ def set_(session: Session, /, name: str, public: bool, private: bool, quota_byte
 @client_options
 @pass_session
 def ls(session: Session, /) -> None:
-    """List the buckets and other top-level folders, with their sizes and readers."""
+    """List the buckets and other top-level folders, with their sizes, history and readers.
+
+    SIZE includes KEPT, the size of the replaced and removed versions. A removed bucket is listed for as long
+    as it keeps any.
+    """
     with session.client() as client:
         buckets, keys = client.buckets(), _valid_keys(client)
     if session.json:
@@ -110,15 +176,18 @@ def ls(session: Session, /) -> None:
     elif buckets:
         rows = (
             (
-                it.name,
+                f"{it.name} (removed)" if _is_removed(it) else it.name,
                 output.bytes_text(it.size_bytes),
                 f"{it.pages:,}",
                 _quota_text(it),
+                bucket_retention.history_text(it),
+                output.bytes_text(it.kept_bytes),
                 _readers_text(it, keys),
             )
             for it in buckets
         )
-        output.data(output.table(("BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", "READABLE BY"), rows))
+        headings = ("BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", ">HISTORY", ">KEPT", "READABLE BY")
+        output.data(output.table(headings, rows))
     else:
         output.say("there are no buckets; create one with `dws bucket create NAME`")
 
@@ -140,6 +209,9 @@ def show(session: Session, /, name: str) -> None:
         ("created", output.time_text(info.settings.created_at if info.settings else 0.0)),
         ("size", f"{output.bytes_text(info.size_bytes)} in {output.counted(info.pages, 'object')}"),
         ("quota", _quota_text(info)),
+        ("history", bucket_retention.history_text(info)),
+        ("kept", f"{output.bytes_text(info.kept_bytes)} in {output.counted(info.kept_versions, 'version')}"),
+        *bucket_retention.s3_settings(info),
         ("readable by", _readers_text(info, keys)),
         *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
         *(("access key", f"{key.name}: {key.grants_text}") for key in keys if _has_grant(key, info.name)),
@@ -157,6 +229,9 @@ def rm(session: Session, /, name: str) -> None:
     with session.client() as client:
         removed = client.remove_bucket(name)
         output.say(f"removed the bucket {output.printable(removed.name)}")
+        if removed.kept_versions:
+            kept = output.bytes_text(removed.kept_bytes)
+            output.say(f"its history still keeps {kept}, which `dws history --purge` deletes")
         if holders := _keys_granted(client, removed.name):
             output.warn(f"these access keys still have access there: {holders}; revoke them")
 
@@ -183,6 +258,12 @@ def _report_change(session: Session, client: "Client", name: str) -> None:
     output.say(
         f"the bucket {output.printable(name)} is {'public' if info.public else 'private'}, with {quota}"
     )
+    period = {"off": "no history", "forever": "its history forever"}.get(
+        text := bucket_retention.history_text(info)
+    )
+    output.say(f"it keeps {period or f'{text} of history'}")
+    for label, text in bucket_retention.s3_settings(info):
+        output.say(f"{label}: {output.printable(text)}")
     if not info.public and info.settings is not None and info.settings.public:
         output.warn("it stays private until you remove it from the balancer's `private` setting")
     if 0 < info.quota_bytes < info.size_bytes:
@@ -210,6 +291,10 @@ def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
     return [key.name for key in keys if key.admin or _touches((*key.read, *key.write), info.name)]
 
 
+def _is_removed(info: "BucketInfo") -> bool:
+    return bool(info.settings and info.settings.removed_at and info.kept_versions and not info.pages)
+
+
 def _quota_text(info: "BucketInfo") -> str:
     return output.bytes_text(info.quota_bytes) if info.quota_bytes else "-"
 
@@ -232,4 +317,5 @@ def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
         "domains": [domain.host for domain in info.domains],
         "readers": _reading_keys(info, keys),
         "created_at": info.settings.created_at if info.settings else None,
-    }
+        "removed": _is_removed(info),
+    } | bucket_retention.settings_json(info)

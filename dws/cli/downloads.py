@@ -7,20 +7,21 @@ import os
 import secrets
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from io import BufferedIOBase
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
 
 import click
 
-from dws.cli import exits, output, released, trees
+from dws.cli import exits, output, released, times, trees
 from dws.cli.batching import get_batch, grouped_by_size
 from dws.cli.pages import pages_within
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import NotFound
 from dws.limits import KIB
 from dws.messages import Record
+from dws.names import format_version
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -36,6 +37,7 @@ class PageFile(NamedTuple):
     size: int
     target: Path
     modified: float = 0.0  # modification time to set on the file; 0 if unknown
+    version: int = 0  # 0 for the current one
 
 
 @click.command(
@@ -47,17 +49,22 @@ Examples:
   dws get -r / -o site                  download all pages into site/
   dws get -r /docs -o manual            download the pages under /docs/ into manual/
   dws get -r / -o site --skip-unfit     skip the page /a if /a/b also exists
+  dws get /shop/prices.csv --at 2h      download the page as it was two hours ago
+  dws get /shop/prices.csv --version 3.17
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Download all pages under each NAME into a directory.")
 @click.option("-o", "--output", "to", metavar="PATH", help="Target file or directory, or - for stdout.")
 @click.option("--skip-unfit", is_flag=True, help="Skip pages that cannot be saved as files, with a warning.")
+@click.option("--at", metavar="TIME", callback=times.moment, help=f"Get an earlier time, {times.EXAMPLES}.")
+@click.option("--version", metavar="V", callback=times.version, help="Get this version of one page.")
 @client_options
 @pass_session
 def get(
-    session: Session, /, names: tuple[str, ...], recursive: bool, to: str | None, skip_unfit: bool
-) -> int:
+    session: Session, /, names: tuple[str, ...], recursive: bool, to: str | None, skip_unfit: bool,
+    at: float | None, version: int,
+) -> int:  # fmt: skip
     """Download pages to files or to standard output.
 
     Each page is read from the least loaded server that stores it. By default, the file is named after the
@@ -67,20 +74,28 @@ def get(
     If some pages cannot be saved as files, they are listed and nothing is written. This happens if a name is
     too long, or if both /a and /a/b exist, so that `a` would be both a file and a directory. Use --skip-unfit
     to download the other pages.
+
+    --at and --version read from the bucket's history; see `dws history`.
     """
     for name in names:
         trees.check_name_or_prefix(name, recursive)
     if recursive and to == "-":
         raise click.UsageError("-r cannot write to standard output; pass a directory to -o")
+    if version and (recursive or at is not None or len(set(names)) > 1):
+        raise click.UsageError("--version requires exactly one page, and cannot be combined with -r or --at")
+    if at is not None:
+        trees.reject_tenancy_history(names)
     _check_target(names, recursive, to)
-    with session.client() as client:
+    is_past = bool(version) or at is not None
+    with session.client() as client, exits.looking_in_history() if is_past else nullcontext():
         released.note_active_release(client, names)
+        versions = {} if recursive else {name: _version_of(client, name, at, version) for name in names}
         if to == "-":
-            return _to_stdout(client, names)
+            return _to_stdout(client, [(name, versions[name]) for name in names])
         if recursive:
-            plan = _tree(client, names, Path(to or "."), skip_unfit)
+            plan = _tree(client, names, Path(to or "."), skip_unfit, at)
         else:
-            plan = _files(names, to, skip_unfit)
+            plan = [page._replace(version=versions[page.name]) for page in _files(names, to, skip_unfit)]
         total = sum(page.size for page in plan) if recursive else None
         with output.ProgressBar("get", pages=len(plan), total_bytes=total) as bar:
             missing = _write_all(client, plan, bar)
@@ -91,6 +106,13 @@ def get(
         output.say(f"wrote {written}, {output.bytes_text(total or 0)}, below {to or '.'}")
         return exits.OK
     return output.report_missing(missing)
+
+
+def _version_of(client: "Client", name: str, at: float | None, version: int) -> int:
+    """Return the version that --at or --version selects, or 0 for the current one. Raises NotFound."""
+    if version and client.find_version(name, version) is None:
+        raise NotFound(f"there is no version {format_version(version)} of {name}")
+    return version if at is None else client.version_at(name, at).version
 
 
 def _check_target(names: Sequence[str], recursive: bool, to: str | None) -> None:
@@ -113,17 +135,21 @@ def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[PageF
     ]
 
 
-def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool) -> list[PageFile]:
+def _tree(
+    client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool, at: float | None
+) -> list[PageFile]:
     """Map every page under the prefixes to its path under `directory`."""
     pages: dict[tuple[str, str], Record] = {}
     for prefix in prefixes:
-        for record in pages_within(client, prefix):
+        for record in pages_within(client, prefix, at=at):
             pages[record.name, trees.relative(record.name, prefix)] = record
     if not pages:
         raise NotFound(f"no pages found under {', '.join(prefixes)}")
+    targets = trees.writable_targets(list(pages), directory, skip_unfit=skip_unfit)
+    records = ((pages[name, path], directory / path) for name, path in targets)
     return [
-        PageFile(name, pages[name, path].size, directory / path, pages[name, path].modified)
-        for name, path in trees.writable_targets(list(pages), directory, skip_unfit=skip_unfit)
+        PageFile(it.name, it.size, target, it.modified, 0 if at is None else it.version)
+        for it, target in records
     ]
 
 
@@ -131,7 +157,8 @@ def _write_all(client: "Client", plan: Sequence[PageFile], bar: output.ProgressB
     """Download the pages to their files, and return the names of the pages that do not exist."""
     missing: list[str] = []
     for group in grouped_by_size(plan):
-        if len(group) > 1 and (pages := get_batch(client, group, bar)):
+        # A batch can only read current versions.
+        if len(group) > 1 and not group[0].version and (pages := get_batch(client, group, bar)):
             for page in group:
                 with atomic_file(page.target, page.modified) as file:
                     file.write(pages[page.name])
@@ -139,7 +166,7 @@ def _write_all(client: "Client", plan: Sequence[PageFile], bar: output.ProgressB
             for page in group:
                 try:
                     with atomic_file(page.target, page.modified) as file:
-                        client.download(page.name, file, on_progress=bar)
+                        client.download(page.name, file, on_progress=bar, version=page.version)
                 except NotFound:
                     missing.append(page.name)
         bar.shift_pages += len(group)
@@ -174,11 +201,11 @@ def atomic_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
         raise
 
 
-def _to_stdout(client: "Client", names: Sequence[str]) -> int:
+def _to_stdout(client: "Client", pages: Sequence[tuple[str, int]]) -> int:
     stdout = sys.stdout.buffer
     sink = TerminalWarner(stdout) if stdout.isatty() else stdout
-    for name in names:
-        client.download(name, cast(BinaryIO, sink))
+    for name, version in pages:
+        client.download(name, cast(BinaryIO, sink), version=version)
     stdout.flush()
     return exits.OK
 

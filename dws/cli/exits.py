@@ -2,7 +2,8 @@
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import click
@@ -29,6 +30,11 @@ MEANINGS: Final = {
     INTERRUPTED: "interrupted",
 }
 
+
+class NotInHistory(errors.NotFound):
+    """A page has no such version, or did not exist at the given time."""
+
+
 _CODES: Final[dict[type[BaseException], int]] = {
     click.UsageError: USAGE,
     errors.BadName: USAGE,
@@ -49,6 +55,7 @@ _CODES: Final[dict[type[BaseException], int]] = {
 
 _HINTS: Final[dict[type[BaseException], str]] = {
     errors.NotFound: "run `dws ls` to list the pages",
+    NotInHistory: "run `dws history NAME` to list the versions",
     errors.NotConfigured: "",
     errors.Unreachable: "set the balancer's address with -b or DWS_BALANCER",
     errors.GatewayUnreachable: "once it responds, run `dws releases` to see which release is active",
@@ -56,6 +63,15 @@ _HINTS: Final[dict[type[BaseException], str]] = {
     errors.TooFewServers: "run `dws status` to see which servers are alive",
     errors.Unavailable: "run `dws status` to see which servers are alive",
 }
+
+
+@contextmanager
+def looking_in_history() -> Iterator[None]:
+    """Turn NotFound into NotInHistory, whose hint names `dws history`."""
+    try:
+        yield
+    except errors.NotFound as error:
+        raise NotInHistory(str(error)) from None
 
 
 def code_of(error: BaseException) -> int:

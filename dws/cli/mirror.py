@@ -13,6 +13,7 @@ from blake3 import blake3
 
 from dws.cli import output, pages, released
 from dws.cli.session import Session
+from dws.cli.undo_notes import UndoNote, prepare_note
 from dws.errors import DwsError
 from dws.messages import Record
 from dws.names import RESERVATIONS_PREFIX, TENANCY_PREFIXES
@@ -49,6 +50,13 @@ class Difference(NamedTuple):
             return True
         output.say("nothing was stored or removed")
         return False
+
+    def undo_note(self, session: Session) -> UndoNote:
+        """Return the note on how to undo the whole upload. It is empty if no page will be removed."""
+        if not self.surplus:
+            return UndoNote()
+        with session.client() as client:
+            return prepare_note(session, client, [self.prefix], (record.name for record in self.surplus))
 
     def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
         """Remove the stored pages in `names` that have no local file, and return how many were removed.

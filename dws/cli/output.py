@@ -35,6 +35,12 @@ def report_missing(names: Sequence[str]) -> int:
     return exits.NOT_FOUND if names else exits.OK
 
 
+def warn_of_no_history(folders: Sequence[str]) -> None:
+    """Warn that a command for an earlier time skips these top-level folders, if there are any."""
+    if folders:
+        warn(f"skipping {printable(folders_text(folders))}, whose history does not reach back to that time")
+
+
 def data(text: str) -> None:
     click.echo(text)
 
@@ -87,6 +93,20 @@ def counted(count: int, thing: str) -> str:
 
 def pages_text(count: int) -> str:
     return counted(count, "page")
+
+
+def folders_text(folders: Sequence[str], limit: int = 10) -> str:
+    """Name the first of some top-level folders, among which `/` stands for the top-level files."""
+    names = ["the top-level files" if folder == "/" else f"/{folder}/" for folder in folders[:limit]]
+    return ", ".join(names) + f" and {len(folders) - limit:,} more" * (len(folders) > limit)
+
+
+def period_text(seconds: float) -> str:
+    """Format a setting in whole seconds exactly, such as `7 days` or `90 minutes`."""
+    units = ((86_400, "day"), (3_600, "hour"), (60, "minute"))
+    unit_s, unit = next((each for each in units if not seconds % each[0]), (1, "second"))
+    count = int(seconds // unit_s)
+    return f"{count:,} {unit}{'s' * (count != 1)}"
 
 
 def time_text(seconds: float) -> str:
@@ -159,6 +179,12 @@ class ProgressBar:
         copies = f"; copies {update.copies_stored}/{update.copies}" if update.copies else ""
         pages, size = self.shift_pages + update.pages_done, self.shift_bytes + update.bytes_done
         self.show(pages, size, pages=self._pages or update.pages, total_bytes=update.bytes, note=copies)
+
+    def show_pages(self, update: "Progress") -> None:
+        """Update the bar with the progress of a call that transfers no bytes."""
+        if self._bar is not None:
+            left = f"{pages_text(update.pages - update.pages_done)} left"
+            self._bar.update(self._task, completed=update.pages_done, total=update.pages, note=left)
 
     def show(
         self, pages_done: int, bytes_done: int, *, pages: int, total_bytes: int | None = None, note: str = ""

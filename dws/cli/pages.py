@@ -2,13 +2,14 @@
 
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, output, trees
+from dws.cli import exits, output, times, trees
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.errors import NotFound
+from dws.errors import NotFound, Refused
 from dws.limits import LOCATE_MAX_NAMES
 from dws.names import format_version, is_in_releases
 from dws.places import is_configured
@@ -32,23 +33,36 @@ def record_json(record: "Record") -> dict[str, Any]:
     }
 
 
-def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> "Iterator[Record]":
+def pages_within(
+    client: "Client", prefix: str, with_releases: bool = False, at: float | None = None
+) -> "Iterator[Record]":
     """Yield the page named `prefix`, if any, and all pages under it, by default except deployed releases.
 
-    The cluster's configuration and audit log are included only if `prefix` names them.
+    The cluster's configuration and audit log are included only if `prefix` names them. With `at`, yield the
+    pages of that Unix time.
     """
     # Imported late, so that `--help` does not load msgspec.
     from dws.cli import released
 
     stem = prefix.rstrip("/")
     if stem and stem == prefix:
-        [page] = client.stat([stem])
-        if page is not None:
-            yield page.record
-    records = client.list(stem + "/")
+        yield from _page_named(client, stem, at)
+    if not stem and at is not None:
+        output.warn_of_no_history(client.folders_without_history(at))
+    records = client.list(stem + "/", at=at)
     if not stem:
         records = (record for record in records if not trees.is_tenancy_name(record.name))
     yield from records if with_releases or is_in_releases(stem) else released.without_releases(records)
+
+
+def _page_named(client: "Client", name: str, at: float | None) -> "Iterator[Record]":
+    if at is None:
+        yield from (page.record for page in client.stat([name]) if page is not None)
+        return
+    # The bucket /shop/ may have a history while the top-level file /shop has none. If neither has one,
+    # listing the folder raises the error.
+    with suppress(NotFound, Refused):
+        yield client.version_at(name, at)
 
 
 @click.command(
@@ -57,15 +71,17 @@ Examples:
   dws ls                     list all pages
   dws ls /docs               list /docs and the pages under /docs/
   dws ls -l /docs            include size, modification time and version
+  dws ls /docs --at 2h       list the pages of two hours ago
   dws ls --json | jq '.[].name'
 """
 )
 @click.argument("prefix", default="/")
 @click.option("-l", "--long", is_flag=True, help="Also show size, time, version, content type and expiry.")
+@click.option("--at", metavar="TIME", callback=times.moment, help=f"List an earlier time, {times.EXAMPLES}.")
 @json_option
 @client_options
 @pass_session
-def ls(session: Session, /, prefix: str, long: bool) -> None:
+def ls(session: Session, /, prefix: str, long: bool, at: float | None) -> None:
     """List pages, sorted by name.
 
     The pages that store buckets, access keys and domains are listed only with the prefix /_dws/config.
@@ -73,9 +89,11 @@ def ls(session: Session, /, prefix: str, long: bool) -> None:
     from dws.cli import released
 
     trees.check_name_or_prefix(prefix, is_prefix=True)
+    if at is not None:
+        trees.reject_tenancy_history([prefix])
     with session.client() as client:
         released.note_active_release(client, [prefix.rstrip("/")])
-        records = pages_within(client, prefix)
+        records = pages_within(client, prefix, at=at)
         if session.json:
             return output.emit_json_list(map(record_json, records))
         for record in records:
@@ -198,8 +216,11 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
     Up to 1,000 pages are removed atomically. If a page does not exist, it is reported, the others are still
     removed, and the exit code is 3. Releases created by `dws deploy` are kept unless you pass --releases.
     Buckets, access keys, domains and the audit log are always kept.
+
+    In a bucket with history, it prints the command that undoes the removal.
     """
     from dws.cli import released
+    from dws.cli.undo_notes import prepare_note
 
     for name in names:
         trees.check_name_or_prefix(name, recursive)
@@ -221,14 +242,17 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
                 return exits.FAILED
         else:
             found = [name for name, page in _stats(client, dict.fromkeys(names)) if page is not None]
-        removed = client.remove(found, **session.timeout_options()).removed if found else 0
+        note = prepare_note(session, client, names, found)
+        with note.shown_on_failure():
+            removed = client.remove(found, **session.timeout_options()).removed if found else 0
         if found:
             released.warn_if_hidden(client, found)
         else:
             released.note_active_release(client, names)
     missing = [] if recursive else [name for name in dict.fromkeys(names) if name not in set(found)]
     if session.json:
-        output.emit_json({"removed": removed, "missing": missing})
+        output.emit_json({"removed": removed, "missing": missing} | note.json)
     else:
         output.data(f"removed {output.pages_text(removed)}")
+    note.show()
     return output.report_missing(missing)

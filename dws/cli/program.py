@@ -23,6 +23,8 @@ COMMANDS: Final = {
     "ls": ("pages", "List pages, sorted by name."),
     "stat": ("pages", "Show the metadata of pages and the servers that store them."),
     "rm": ("pages", "Remove pages."),
+    "history": ("history", "List the versions and removals of a page or folder, or purge them."),
+    "undo": ("undo", "Bring a page or folder back to an earlier time."),
     "deploy": ("releases", "Deploy a directory as a new release of a site."),
     "releases": ("releases", "List the releases of a site."),
     "release": ("releases", "Activate a preview or another release of a site."),

@@ -37,6 +37,12 @@ def reject_tenancy_names(names: Iterable[str]) -> None:
         )
 
 
+def reject_tenancy_history(names: Iterable[str]) -> None:
+    """Raise BadName if a command asks for the history of the cluster's configuration, which has none."""
+    if name := next(filter(is_tenancy_name, names), None):
+        raise BadName(f"page name {name[:80]!r}: the cluster's configuration has no history; see `dws audit`")
+
+
 def relative(name: str, prefix: str) -> str:
     """Return the local path of a page under `prefix`, relative to the target directory.
 

@@ -9,6 +9,7 @@ import click
 
 from dws.cli import exits, exposure, mirror, output, password_changes, released, site_checks, times, trees
 from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.undo_notes import UndoNote
 from dws.errors import DwsError
 from dws.messages import ABSENT
 from dws.names import check_name, format_version, parse_version
@@ -133,7 +134,11 @@ def put(
         return exits.OK
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
-    _report(session, _apply(session, plan, change, condition, options), keep_s)
+    note = UndoNote() if change is None else change.undo_note(session)
+    with note.shown_on_failure():
+        info = _apply(session, plan, change, condition, options)
+    _report(session, info | note.json, keep_s)
+    note.show()
     return exits.OK
 
 

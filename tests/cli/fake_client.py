@@ -25,6 +25,7 @@ from dws.messages import (
 )
 from dws.names import make_version
 from dws.sdk.client import Progress
+from dws.tenancy.history import NO_HISTORY, HistoryPolicy
 
 
 @dataclass
@@ -77,6 +78,9 @@ class FakeClient:
     def domains(self) -> tuple[()]:
         return ()
 
+    def history_policy(self, name: str) -> HistoryPolicy:
+        return NO_HISTORY
+
     def add(self, name: str, data: bytes = b"x") -> None:
         version = make_version(3, len(self.pages) + 1)
         record = Record(name, version, bytes(16), len(data), blake3(data).digest(), b"", "text/plain", 0.0, 1)
@@ -113,12 +117,12 @@ class FakeClient:
     def get_many(self, names: Sequence[str], on_progress: Any = None) -> dict[str, bytes]:
         return {name: self._page(name)[1] for name in names}
 
-    def download(self, name: str, target: Any, on_progress: Any = None) -> Record:
+    def download(self, name: str, target: Any, on_progress: Any = None, version: int = 0) -> Record:
         record, data = self._page(name)
         target.write(data)
         return record
 
-    def list(self, prefix: str = "/") -> Iterator[Record]:
+    def list(self, prefix: str = "/", at: None = None) -> Iterator[Record]:
         return (record for name, (record, _) in sorted(self.pages.items()) if name.startswith(prefix))
 
     def stat(self, names: Sequence[str]) -> Any:

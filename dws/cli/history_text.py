@@ -1,0 +1,48 @@
+"""The text that the history commands share: short lists, locks, and commands for the user to run later."""
+
+import shlex
+from collections.abc import Iterable
+from typing import Final
+
+from dws.cli.moments import moment_text
+from dws.cli.session import Session
+from dws.messages import ObjectLock
+
+#: The number of names that a preview lists. The others are only counted.
+NAMES_SHOWN: Final = 10
+#: The flags that select the cluster, which a printed command must repeat.
+_CLUSTER_FLAGS: Final = {"balancer": "-b", "key": "--key", "keys": "--keys"}
+
+
+def first_lines(lines: Iterable[str], count: int, limit: int = NAMES_SHOWN) -> list[str]:
+    """Return the first of `count` lines, indented, and a line that counts the others."""
+    shown = [f"  {line}" for _, line in zip(range(limit), lines, strict=False)]
+    return shown + [f"  and {count - limit:,} more"] * (count > limit)
+
+
+def command_text(session: Session, *words: str) -> str:
+    """Return a `dws` command for the cluster of this session, quoted for a shell."""
+    flags = [(flag, str(session.flags[key])) for key, flag in _CLUSTER_FLAGS.items() if key in session.flags]
+    return shlex.join(["dws", *words, *(word for pair in flags for word in pair)])
+
+
+def undo_command(session: Session, target: str, to: float) -> str:
+    return command_text(session, "undo", target, "--to", moment_text(to))
+
+
+def lock_text(lock: ObjectLock | None) -> str:
+    """Describe a version's lock, or return "" if it has none."""
+    if lock is None:
+        return ""
+    retention = [f"{lock.mode} until {moment_text(lock.retain_until)}"] if lock.mode else []
+    return ", ".join(retention + ["legal hold"] * lock.legal_hold)
+
+
+def lock_json(lock: ObjectLock | None) -> dict[str, object] | None:
+    if lock is None:
+        return None
+    return {
+        "mode": lock.mode or None,
+        "retain_until": lock.retain_until or None,
+        "legal_hold": lock.legal_hold,
+    }

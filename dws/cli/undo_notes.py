@@ -1,0 +1,109 @@
+"""The note with which `dws rm` and `dws put --delete` say how their removals can be undone."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from math import inf
+from posixpath import commonpath
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from dws.cli import output
+from dws.cli.history_text import undo_command
+from dws.cli.session import Session
+from dws.errors import DwsError, NotAllowed
+from dws.names import is_below
+from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
+from dws.tenancy.records import ENABLED
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+#: The most `dws undo` commands in a note. More names than that are undone through their common folder.
+_COMMANDS_MAX: Final = 3
+
+
+class UndoNote(NamedTuple):
+    """How a removal can be undone.
+
+    Attributes:
+        commands: The commands that undo it. There are none if no removed page has a history.
+        keep_s: For how long they work, which may be infinity.
+        lines: The text for the user.
+    """
+
+    commands: Sequence[str] = ()
+    keep_s: float = 0.0
+    lines: Sequence[str] = ()
+
+    def show(self) -> None:
+        for line in self.lines:
+            output.say(output.printable(line))
+
+    @contextmanager
+    def shown_on_failure(self) -> Iterator[None]:
+        """Show the note if the block fails or is interrupted, because it may have removed some pages."""
+        try:
+            yield
+        except NotAllowed:
+            raise
+        except BaseException:
+            self.show()
+            raise
+
+    @property
+    def json(self) -> dict[str, object]:
+        """The keys to add to the command's JSON result."""
+        within_s = None if self.keep_s == inf else self.keep_s
+        return {"undo": {"commands": list(self.commands), "within_s": within_s}} if self.commands else {}
+
+
+def prepare_note(
+    session: Session, client: "Client", targets: Sequence[str], names: Iterable[str]
+) -> UndoNote:
+    """Return the note for removing `names`, which the user selected as `targets`. Call it before the removal.
+
+    The note is empty if the history is unknown, as with a balancer of dws 0.1.0.
+    """
+    names = list(filter(can_have_history, names))
+    samples = {folder_of(name): name for name in names}
+    try:
+        policies = {folder: client.history_policy(name) for folder, name in samples.items()}
+        kept = {folder: policy for folder, policy in policies.items() if _keep_s(policy)}
+        if not kept:
+            return UndoNote()
+        # The history has the balancer's times, and this host's clock may differ.
+        now = client.version_listing(samples[next(iter(kept))], limit=1).now
+    except DwsError:
+        return UndoNote()
+    names = [name for name in names if folder_of(name) in kept]
+    commands = [undo_command(session, target, now) for target in _undo_targets(targets, names)]
+    keep_s = min(map(_keep_s, kept.values()))
+    if keep_s < inf:
+        when = f"within {output.period_text(keep_s)}"
+    else:
+        when = (
+            "while its S3 versions exist" if any(it.keep_s < inf for it in kept.values()) else "at any time"
+        )
+    lines = [f"to undo this {when}: {' && '.join(commands)}"]
+    if lost := sorted(policies.keys() - kept.keys()):
+        lines.append(f"there is no history, and so no undo, for {output.folders_text(lost)}")
+    if any(policy.object_lock is not None for policy in kept.values()):
+        lines.append("the bucket has Object Lock: locked versions stay stored until their locks end")
+    return UndoNote(commands, keep_s, lines)
+
+
+def _keep_s(policy: HistoryPolicy) -> float:
+    """Return for how long a removed version is certain to be kept, unless a client deletes it."""
+    if policy.versioning != ENABLED:
+        return policy.keep_s
+    return policy.keep_s + min((it.noncurrent_s for it in policy.lifecycle if it.noncurrent_s), default=inf)
+
+
+def _undo_targets(targets: Sequence[str], names: Sequence[str]) -> list[str]:
+    if len(targets) <= _COMMANDS_MAX:
+        return [
+            target for target in dict.fromkeys(targets)
+            if any(is_below(name, target.removesuffix("/") + "/") for name in names)
+        ]  # fmt: skip
+    if len(names) <= _COMMANDS_MAX:
+        return list(names)
+    return [commonpath(names).removesuffix("/") + "/"]
