@@ -6,10 +6,12 @@ tried up to `_ROUNDS_MAX` times to get such a snapshot.
 
 A site published with `dws deploy` does not need a snapshot: the page that lists its releases ("state") is
 saved with all files and file lists ("blobs") of those releases, even those that the listing missed.
+
+In a bucket with Object Lock, the command lists versions instead of pages, and saves the listed versions.
 """
 
 from collections.abc import Generator, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,16 +19,18 @@ import click
 from msgspec import structs
 
 from dws.cli import exits, output, released
+from dws.cli.backup_locks import history_json, history_text, locked_buckets, versions_to_save
 from dws.cli.batching import get_batch, grouped_by_size
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.deploy.missing_blobs import SiteBlobs, check_backup
 from dws.errors import DwsError, IntegrityError, NotFound, Refused
 from dws.limits import BATCH_MAX_PAGES
-from dws.messages import Record
-from dws.names import CONFIG_PREFIX, TENANCY_PREFIXES, format_version
+from dws.messages import ObjectLock, Record
+from dws.names import CONFIG_PREFIX, TENANCY_PREFIXES, format_version, parse_version
 from dws.releases import LOCKS, blob_name, read_state
-from dws.stores.backup_archive import BackupEntry, BackupFooter, WritableArchive, writable
+from dws.stores.backup_archive import BackupEntry, BackupFooter, BackupLock, WritableArchive, writable
 from dws.stores.backup_baseline import baseline_for, describe_loss
+from dws.tenancy.history import folder_of
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -58,7 +62,9 @@ Examples:
 def backup(session: Session, /, directory: Path, keep: int | None, force_prune: bool, verify: bool) -> int:
     """Back up every page of a running cluster.
 
-    The backup includes buckets, access keys (with encrypted secrets), domains and the audit log.
+    The backup includes buckets, access keys (with encrypted secrets), domains and the audit log. It has
+    each page's Object Lock, and the older versions that are still locked. It does not include the rest of the
+    buckets' history, and says how many versions it leaves out.
 
     Backups are incremental: content that DIR already has is not downloaded again. `dws restore` restores
     pages with their modification times and content types. An interrupted backup does not affect earlier
@@ -86,7 +92,7 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
                 "backup": name, "pages": end.pages, "bytes": end.bytes, "one_moment": end.one_moment,
                 "new_bytes": archive.new_bytes, "damaged": len(damaged), "deleted": deleted,
                 "incomplete_sites": [f"{each.site}/" for each in incomplete],
-                "prune_refused": is_prune_refused,
+                "prune_refused": is_prune_refused, **history_json(end),
             }
         )  # fmt: skip
     else:
@@ -96,6 +102,7 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
         )
         if deleted:
             output.data(f"deleted {output.counted(deleted, 'older backup')}")
+        output.data(history_text(end))
     if not end.one_moment:
         output.warn("pages kept changing during the backup, so it may contain only part of a multi-page put")
     if lost:
@@ -143,23 +150,35 @@ def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, Bac
         rounds += 1
         before = client.status()
         with output.ProgressBar("backup", pages=before.pages, total_bytes=before.bytes_visible) as bar:
-            manifest, end = archive.write_manifest(before.cluster.hex(), _entries(client, archive, bar))
+            entries = _entries(client, archive, locked_buckets(client) if before.dws_version else set(), bar)
+            manifest, end = archive.write_manifest(before.cluster.hex(), entries)
         after = client.status()
+        end.omitted_versions = max(0, after.kept_versions - end.locked_versions)
+        end.omitted_bytes = max(0, after.kept_bytes - end.locked_bytes)
         end.one_moment = (before.epoch, before.decision) == (after.epoch, after.decision)
         if end.one_moment or rounds == _ROUNDS_MAX:
             return archive.finish(manifest, end), end
         manifest.unlink()
 
 
-def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[BackupEntry]:
-    """Save every page's content to the backup directory, and yield the page's index entry."""
+def _entries(
+    client: "Client", archive: WritableArchive, locked: set[str], bar: output.ProgressBar
+) -> Iterator[BackupEntry]:
+    """Save every page's content to the backup directory, and yield the page's index entry.
+
+    `locked` has the names of the buckets with Object Lock.
+    """
     records = (
         it for it in client.list("/") if not (it.name.endswith(LOCKS) or it.name.startswith(CONFIG_PREFIX))
     )
+    if locked:
+        records = (it for it in records if folder_of(it.name) not in locked)
+    versions = chain.from_iterable(_save_locked_bucket(client, archive, it, bar) for it in sorted(locked))
     blobs = SiteBlobs()
-    for entry in _save_pages(client, archive, records, bar):
-        if blobs.add(entry):
-            yield from _rest_of_site(client, archive, blobs, entry, bar)
+    for entry in chain(_save_pages(client, archive, records, bar), versions):
+        if entry.is_current and blobs.add(entry):
+            for each in _rest_of_site(client, archive, blobs, entry, bar):
+                yield _with_lock(client, each) if folder_of(each.name) in locked else each
         else:
             yield entry
     # The configuration comes last, so that a bucket that is created meanwhile has its settings in the backup.
@@ -217,11 +236,7 @@ def _save_pages(
     """Save these pages to the backup directory, and yield an index entry for each page that still exists."""
     records = iter(listed)
     while batch := list(islice(records, BATCH_MAX_PAGES)):
-        lacking = {record.digest: record for record in batch if not archive.has(record.digest.hex())}
-        for group in grouped_by_size(lacking.values()):
-            if len(group) > 1:
-                for data in get_batch(client, group).values():
-                    archive.add(data)
+        _download_small(client, archive, batch)
         for record in batch:
             # Content that is still missing belongs to a large page, or to one changed since the listing.
             now = record if archive.has(record.digest.hex()) else _download(client, archive, record, bar)
@@ -230,6 +245,61 @@ def _save_pages(
                 bar.shift_bytes += now.size
                 yield _entry(now)
         bar.show(bar.shift_pages, bar.shift_bytes, pages=bar.shift_pages)
+
+
+def _save_locked_bucket(
+    client: "Client", archive: WritableArchive, bucket: str, bar: output.ProgressBar
+) -> Iterator[BackupEntry]:
+    """Save the current and the locked versions of a bucket with Object Lock, and yield their entries."""
+    versions = (
+        (page.record, page.revision.lock, is_current)
+        for page, is_current in versions_to_save(client, bucket)
+        if page.record and not page.name.endswith(LOCKS)
+    )
+    while batch := list(islice(versions, BATCH_MAX_PAGES)):
+        _download_small(client, archive, (record for record, _, is_current in batch if is_current))
+        for record, lock, is_current in batch:
+            if archive.has(record.digest.hex()) or _download_version(client, archive, record, bar):
+                bar.shift_pages += is_current
+                bar.shift_bytes += record.size * is_current
+                yield structs.replace(_entry(record), lock=_backup_lock(lock), is_current=is_current)
+            elif is_current:
+                yield from (_with_lock(client, it) for it in _save_pages(client, archive, [record], bar))
+        bar.show(bar.shift_pages, bar.shift_bytes, pages=bar.shift_pages)
+
+
+def _with_lock(client: "Client", entry: BackupEntry) -> BackupEntry:
+    """Return the entry with the lock that its version has now."""
+    page = client.find_version(entry.name, parse_version(entry.version))
+    return structs.replace(entry, lock=_backup_lock(page.revision.lock)) if page else entry
+
+
+def _backup_lock(lock: ObjectLock | None) -> BackupLock | None:
+    if lock is None or not (lock.mode or lock.legal_hold):
+        return None
+    return BackupLock(lock.mode, lock.retain_until, lock.legal_hold)
+
+
+def _download_small(client: "Client", archive: WritableArchive, records: Iterable[Record]) -> None:
+    """Download, in groups, the small ones among these current pages whose content the archive lacks."""
+    lacking = {record.digest: record for record in records if not archive.has(record.digest.hex())}
+    for group in grouped_by_size(lacking.values()):
+        if len(group) > 1:
+            for data in get_batch(client, group).values():
+                archive.add(data)
+
+
+def _download_version(
+    client: "Client", archive: WritableArchive, record: Record, bar: output.ProgressBar
+) -> bool:
+    """Download exactly this version into the archive. Return False if it has been purged."""
+    path = archive.new_path()
+    try:
+        page = client.download(record.name, path, on_progress=bar, version=record.version)
+    except NotFound:
+        return False
+    archive.take(path, page.digest.hex(), page.size)
+    return True
 
 
 def _download(

@@ -6,30 +6,37 @@ is never switched from its current release to an incomplete one.
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property, partial
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache, partial
 from itertools import chain, groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 from msgspec import structs
 
 from dws.cli import exits, output, released, trees
+from dws.cli.backup_locks import history_json, history_text
 from dws.cli.batching import grouped_by_size
 from dws.cli.restore_config import ConfigRestore
+from dws.cli.restore_locks import LockRestore, Target
 from dws.cli.restore_plan import (
     DAMAGED,
     DIFFERS,
     EXPIRE,
     EXPIRED,
     KEPT,
+    LOCK,
     REFUSED,
+    REMOVE,
     SAME,
     STORE,
+    UNLOCKABLE,
+    WEAKER,
     WITHHELD,
     PlannedRestore,
 )
+from dws.cli.restore_versions import SavedPage, initial_lock, is_same, saved_pages
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.deploy.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
@@ -38,8 +45,9 @@ from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
 from dws.messages import ABSENT, Record, Span
 from dws.names import TENANCY_PREFIXES, epoch_of, is_below, site_of
 from dws.releases import pack_state, read_state
+from dws.roles import WRITE
 from dws.sdk.write_order import storing_stages
-from dws.stores.backup_archive import Archive, BackupEntry
+from dws.stores.backup_archive import Archive, BackupEntry, BackupFooter
 from dws.stores.backup_baseline import describe_loss
 
 if TYPE_CHECKING:
@@ -47,6 +55,10 @@ if TYPE_CHECKING:
 
 #: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
 _TRIES_MAX: Final = 5
+#: The key under which the older versions that were stored are counted.
+_OLDER: Final = "stored_versions"
+
+_Item = TypeVar("_Item", BackupEntry, SavedPage)
 
 
 @click.command(
@@ -61,7 +73,7 @@ Examples:
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
 @click.argument("prefixes", metavar="[PREFIX...]", nargs=-1)
 @click.option("--at", metavar="TIME", help="Use the newest backup made at or before this date or time (UTC).")
-@click.option("--overwrite", is_flag=True, help="Replace pages whose bytes, expiry, copies or type differ.")
+@click.option("--overwrite", is_flag=True, help="Replace pages that differ, and set missing locks.")
 @click.option("--permanent", is_flag=True, help="Restore pages without an expiry, including expired pages.")
 @click.option("--allow-public", is_flag=True, help="Restore private pages even if they become public.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
@@ -85,12 +97,16 @@ def restore(
     releases. Pages with unchanged content also get back their expiry, number of copies and content type,
     which can be lost when the balancer is started with --rebuild.
 
+    A backup does not include history, except for older versions that were locked. Each version is restored
+    with its own lock, and only into a bucket with Object Lock. With --overwrite, versions that the cluster
+    already has get their locks back too. No lock is weakened.
+
     Missing buckets, access keys, domains and audit entries are restored too, which requires the admin key.
     Existing ones are never replaced, even with --overwrite. A PREFIX restores only its bucket's settings with
     its pages. Pages of a private bucket are skipped if they would be public in the cluster.
 
-    The exit code is also 5 if such pages or records are left out, or if a deployed site lacks files, in the
-    backup or after the restore.
+    The exit code is also 5 if such pages, locks or records are left out, or if a deployed site lacks files,
+    in the backup or after the restore.
     """
     archive = Archive(directory)
     if lists:
@@ -102,32 +118,38 @@ def restore(
         _warn_of_loss(archive, backup)
     is_wanted = partial(_is_within, prefixes)
     incomplete = _warn_of_sites(check_backup(archive, backup, is_wanted), f"backup {backup}")
-    stages = storing_stages(lambda: archive.entries(backup), lambda entry: entry.name)
+    stages = storing_stages(lambda: archive.versions(backup), lambda entry: entry.name)
     entries = (it for it in chain(*stages) if is_wanted(it.name) and not it.name.startswith(TENANCY_PREFIXES))
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
     with session.client() as client, output.ProgressBar("restore") as bar:
         config = ConfigRestore(session, client, archive, backup, is_wanted, dry_run)
         withholds = (lambda name: False) if allow_public else config.withholds
-        restorer = _Restorer(session, client, archive, overwrite, dry_run, withholds)
-        pages = restorer.run(entries, archive.end(backup).pages, bar)
+        target = Target(
+            client, overwrite, dry_run, not (session.key and session.key.role == WRITE), config.object_lock,
+            withholds, cache(partial(_rebuild_epoch, client)),
+        )  # fmt: skip
+        restorer, end = _Restorer(session, target, archive), archive.end(backup)
+        pages = restorer.run(saved_pages(entries, time.time()), end.pages, bar)
         done = chain(config.before_pages(), pages, config.after_pages())
         if dry_run:
             counts = _show(session, done)
         else:
-            counts = Counter(page.action for page in done)
+            counts = Counter(map(_counted_as, done))
             incomplete |= _warn_of_sites(_check_sites(client, restorer.sites), "the cluster")
     if not counts and prefixes:
         output.say(f"dws: error: backup {backup} has no pages under {', '.join(prefixes)}")
         return exits.NOT_FOUND
     if not dry_run:
-        _report(session, backup, counts, sorted(incomplete), config.unusable_keys)
+        _report(session, backup, end, counts, sorted(incomplete), config.unusable_keys)
+    if not session.json:
+        output.say(history_text(end))
     if restorer.other_settings:
         output.say(
             f"the expiry, number of copies or type of {output.pages_text(restorer.other_settings)} differs"
             " from the backup; --overwrite restores it"
         )
-    is_partial = any(counts[action] for action in (DIFFERS, DAMAGED, REFUSED, WITHHELD))
+    is_partial = any(counts[action] for action in (DIFFERS, DAMAGED, REFUSED, WITHHELD, WEAKER, UNLOCKABLE))
     return exits.CONFLICT if is_partial or incomplete else exits.OK
 
 
@@ -166,19 +188,22 @@ def _warn_of_sites(sites: Iterable[IncompleteSite], where: str) -> set[str]:
     return prefixes
 
 
-class _Restorer:
-    """Restores the pages of a backup batch by batch, except those for which `withholds` returns True."""
+def _rebuild_epoch(client: "Client") -> int:
+    """Return the epoch (count of balancer starts) to which the last rebuild of the balancer's database
+    jumped, or 0. A page whose version contains a lower epoch was written before that rebuild."""
+    return client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
-    def __init__(
-        self, session: Session, client: "Client", archive: Archive, overwrite: bool, dry_run: bool,
-        withholds: Callable[[str], bool],
-    ) -> None:  # fmt: skip
-        self._withholds = withholds
+
+class _Restorer:
+    """Restores the pages of a backup batch by batch."""
+
+    def __init__(self, session: Session, target: Target, archive: Archive) -> None:
+        self._target = target
         self._timeout_options = session.timeout_options()
-        self._client = client
+        self._client = target.client
         self._archive = archive
-        self._overwrite = overwrite
-        self._dry_run = dry_run
+        self._overwrite = target.overwrite
+        self._locks = LockRestore(target, archive, self._upload)
         self.sites: list[str] = []
         """The prefixes of the deployed sites seen in the backup so far."""
         self.other_settings = 0
@@ -186,43 +211,61 @@ class _Restorer:
         """
 
     def run(
-        self, entries: Iterator[BackupEntry], pages: int, bar: output.ProgressBar
+        self, saved: Iterator[SavedPage], pages: int, bar: output.ProgressBar
     ) -> Iterator[PlannedRestore]:
         """Restore these pages of the backup, and yield each outcome. `pages` is the progress bar's total."""
         # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
         # a separate, later put.
-        for (copies, is_state), alike in groupby(entries, lambda it: (it.copies, released.is_state(it.name))):
+        for (_, is_state), alike in groupby(saved, lambda it: (it.newest.copies, released.is_state(it.name))):
             for group in _batches(alike):
-                plan = self._plan(group) if self._dry_run else self._store(group, copies)
-                self.sites += (site_of(entry.name) for entry in group if is_state)
+                plan = self._restore(group)
+                self.sites += (site_of(page.name) for page in group if is_state and page.current)
                 self.other_settings += sum(page.has_other_settings and page.action == SAME for page in plan)
                 yield from plan
-                bar.shift_pages += len(group)
-                bar.shift_bytes += sum(entry.size for entry in group)
+                bar.shift_pages += sum(page.current is not None for page in group)
+                bar.shift_bytes += sum(entry.size for page in group for entry in page.entries)
                 bar.show(bar.shift_pages, bar.shift_bytes, pages=pages)
 
-    def _plan(self, group: Sequence[BackupEntry]) -> list[PlannedRestore]:
+    def _restore(self, group: Sequence[SavedPage]) -> list[PlannedRestore]:
+        tries = 0
+        while True:
+            try:
+                prepared = self._locks.prepare(group)
+                plan = self._plan(prepared.currents, prepared.vacant)
+                if not self._target.dry_run:
+                    self._upload(plan)
+                self._locks.finish(group)
+                return prepared.merged(plan)
+            except (Conflict, SourceChanged):
+                tries += 1
+                if tries == _TRIES_MAX:
+                    raise
+
+    def _plan(self, group: Sequence[BackupEntry], vacant: dict[str, int]) -> list[PlannedRestore]:
+        """Plan the restore of current pages. Those in `vacant` count as missing, but have that version."""
         plan = []
         found = self._client.stat([entry.name for entry in group])
-        for entry, page in zip(group, found, strict=True):
-            is_same = page is not None and _is_same(page.record, entry)
-            if page is not None and is_same and page.live_copies:
+        for entry, stat in zip(group, found, strict=True):
+            page = None if entry.name in vacant else stat
+            is_unchanged = page is not None and is_same(page.record, entry)
+            if page is not None and is_unchanged and page.live_copies:
                 plan.append(self._plan_settings(entry, page.record))
             elif 0 < entry.expires <= time.time():
                 plan.append(PlannedRestore(entry, EXPIRED))
             elif page is not None and page.live_copies and released.is_state(entry.name):
                 plan.append(self._plan_state(entry, page.record.version))
-            elif page is not None and not (is_same or self._overwrite):
+            elif page is not None and not (is_unchanged or self._overwrite):
                 plan.append(PlannedRestore(entry, DIFFERS))
             elif not self._archive.has(entry.digest):
                 plan.append(PlannedRestore(entry, DAMAGED))
             else:
-                plan.append(PlannedRestore(entry, STORE, ABSENT if page is None else page.record.version))
+                version = page.record.version if page else vacant.get(entry.name, ABSENT)
+                plan.append(PlannedRestore(entry, STORE, version))
         for planned in plan:
             if (
                 planned.action == STORE
                 and not planned.has_other_settings
-                and self._withholds(planned.entry.name)
+                and self._target.withholds(planned.entry.name)
             ):
                 planned.action = WITHHELD
         return plan
@@ -235,16 +278,10 @@ class _Restorer:
             return PlannedRestore(entry, SAME)
         # An expiry in the past deletes the page. That is right only if a rebuild made the page permanent.
         is_expired = 0 < entry.expires <= time.time()
-        if is_expired and (record.expires or epoch_of(record.version) >= self._rebuild_epoch):
+        if is_expired and (record.expires or epoch_of(record.version) >= self._target.rebuild_epoch()):
             return PlannedRestore(entry, SAME)
         action = SAME if not self._overwrite else EXPIRE if is_expired else STORE
         return PlannedRestore(entry, action, record.version, has_other_settings=True)
-
-    @cached_property
-    def _rebuild_epoch(self) -> int:
-        """The epoch (count of balancer starts) to which the last rebuild of the balancer's database jumped,
-        or 0. A page whose version contains a lower epoch was written before that rebuild."""
-        return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
     def _plan_state(self, entry: BackupEntry, version: int) -> PlannedRestore:
         """Plan the restore of a site's release list that has changed since the backup. With --overwrite, the
@@ -262,33 +299,37 @@ class _Restorer:
             output.say(f"the active release of {site} is {saved.shown} in the backup, and {state.shown} now")
         return PlannedRestore(entry, action, version, restored)
 
-    def _store(self, group: Sequence[BackupEntry], copies: int) -> list[PlannedRestore]:
-        tries = 0
-        while True:
-            plan = self._plan(group)
-            sources = dict(self._sources(plan))
-            pages = [page for page in plan if page.action in (STORE, EXPIRE)]
-            try:
-                if pages:
-                    self._client.put(
-                        sources,
-                        copies=copies or None,
-                        conditions={page.entry.name: page.version for page in pages},
-                        content_types={page.entry.name: page.entry.content_type for page in pages},
-                        modified={page.entry.name: page.entry.modified for page in pages},
-                        expires={page.entry.name: page.entry.expires for page in pages},
-                        extras={page.entry.name: page.entry.extra for page in pages},
-                        **self._timeout_options,
-                    )
-                break
-            except (Conflict, SourceChanged):
-                tries += 1
-                if tries == _TRIES_MAX:
-                    raise
-        for page in pages:
+    def _upload(self, plan: Sequence[PlannedRestore]) -> dict[str, int]:
+        """Store the planned versions, at most one per page, and return their new numbers by name."""
+        by_name = {page.entry.name: page for page in plan}
+        entries = sorted((page.entry for page in plan), key=lambda entry: entry.copies)
+        versions: dict[str, int] = {}
+        for copies, alike in groupby(entries, lambda entry: entry.copies):
+            for group in _batches(alike):
+                versions |= self._put([by_name[entry.name] for entry in group], copies)
+        return versions
+
+    def _put(self, plan: Sequence[PlannedRestore], copies: int) -> dict[str, int]:
+        sources = dict(self._sources(plan))
+        pages = {page.entry.name: page for page in plan if page.entry.name in sources}
+        if not pages:
+            return {}
+        lockable = (name for name in pages if self._target.object_lock(name) is not None)
+        stored = self._client.put(
+            sources,
+            copies=copies or None,
+            conditions={name: page.version for name, page in pages.items()},
+            content_types={name: page.entry.content_type for name, page in pages.items()},
+            modified={name: page.entry.modified for name, page in pages.items()},
+            expires={name: _expiry(page.entry) for name, page in pages.items()},
+            extras={name: page.entry.extra for name, page in pages.items()},
+            locks={name: initial_lock(pages[name].entry) for name in lockable},
+            **self._timeout_options,
+        )
+        for name, page in pages.items():
             if page.state:
-                output.say(f"release {page.state.shown} of {released.site_text(page.entry.name)} is active")
-        return plan
+                output.say(f"release {page.state.shown} of {released.site_text(name)} is active")
+        return dict.fromkeys(pages, stored.version)
 
     def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, Any]]:
         """Yield the name and content of each page to upload. If the backup's copy of a page is corrupt, print
@@ -318,16 +359,17 @@ class _Restorer:
         return path if entry.size > CHUNK_BYTES else path.read_bytes()
 
 
-def _is_same(record: Record, entry: BackupEntry) -> bool:
-    return record.digest.hex() == entry.digest and record.extra == entry.extra
+def _expiry(entry: BackupEntry) -> int:
+    """Return the expiry for a version's upload. An older version must not expire while it is on top."""
+    return entry.expires if entry.is_current or entry.expires > time.time() else 0
 
 
-def _batches(entries: Iterator[BackupEntry]) -> Iterator[list[BackupEntry]]:
-    """Split the entries into batches that each fit into one put."""
-    for group in grouped_by_size(entries):
+def _batches(items: Iterable[_Item]) -> Iterator[list[_Item]]:
+    """Split the items into batches that each fit into one put."""
+    for group in grouped_by_size(items):
         start = total_bytes = 0
-        for index, entry in enumerate(group):
-            size_bytes = len(entry.name.encode()) + len(pack_extra(entry.extra))
+        for index, item in enumerate(group):
+            size_bytes = len(item.name.encode()) + len(pack_extra(item.extra))
             if total_bytes + size_bytes > BATCH_METADATA_MAX_BYTES:
                 yield group[start:index]
                 start, total_bytes = index, 0
@@ -340,12 +382,31 @@ def _list(session: Session, archive: Archive) -> int:
     if session.json:
         output.emit_json_list(
             {"backup": name, "pages": end.pages, "bytes": end.bytes, "one_moment": end.one_moment}
+            | history_json(end)
             for name, end in backups.items()
         )
     elif backups:
-        rows = [(name, f"{end.pages:,}", output.bytes_text(end.bytes)) for name, end in backups.items()]
-        output.data(output.table(["backup", ">pages", ">bytes"], rows))
+        rows = [
+            (
+                name, f"{end.pages:,}", output.bytes_text(end.bytes),
+                _versions_text(end.locked_versions, end.locked_bytes),
+                _versions_text(end.omitted_versions, end.omitted_bytes),
+            )
+            for name, end in backups.items()
+        ]  # fmt: skip
+        output.data(output.table(["backup", ">pages", ">bytes", ">locked versions", ">left out"], rows))
+        output.say("backups do not include history, except for older versions that are locked")
     return exits.OK
+
+
+def _versions_text(count: int | None, size_bytes: int | None) -> str:
+    if count is None:
+        return "unknown"
+    return f"{count:,} ({output.bytes_text(size_bytes or 0)})" if count else "0"
+
+
+def _counted_as(page: PlannedRestore) -> str:
+    return _OLDER if page.action == STORE and not page.entry.is_current else page.action
 
 
 def _show(session: Session, plan: Iterator[PlannedRestore]) -> Counter[str]:
@@ -354,31 +415,41 @@ def _show(session: Session, plan: Iterator[PlannedRestore]) -> Counter[str]:
 
     def counted() -> Iterator[PlannedRestore]:
         for page in plan:
-            counts[page.action] += 1
+            counts[_counted_as(page)] += 1
             yield page
 
     if session.json:
         output.emit_json_list(
-            {"action": page.action, "name": page.entry.name, "size": page.entry.size} for page in counted()
+            {"action": page.action, "name": page.entry.name, "size": page.entry.size}
+            | ({} if page.entry.is_current else {"older_version": page.entry.version})
+            for page in counted()
         )
     else:
         for page in counted():
-            output.data(f"{page.action:<8} {output.printable(page.entry.name)}")
-        output.say(f"would store {output.pages_text(counts[STORE])}{_rest(counts)}")
+            older = "" if page.entry.is_current else f"  (older version {page.entry.version})"
+            output.data(f"{page.action:<8} {output.printable(page.entry.name)}{older}")
+        output.say(f"would store {_stored_text(counts)}{_rest(counts)}")
     return counts
 
 
 def _report(
-    session: Session, backup: str, counts: Counter[str], incomplete: list[str], unusable_keys: list[str]
-) -> None:
+    session: Session, backup: str, end: BackupFooter, counts: Counter[str], incomplete: list[str],
+    unusable_keys: list[str],
+) -> None:  # fmt: skip
     if session.json:
         rest = {it: counts[it] for it in (SAME, DIFFERS, DAMAGED, EXPIRED, EXPIRE, KEPT, REFUSED, WITHHELD)}
+        rest |= {it: counts[it] for it in (_OLDER, LOCK, WEAKER, UNLOCKABLE, REMOVE)}
         names = {"incomplete_sites": incomplete, "unusable_keys": unusable_keys}
-        output.emit_json({"backup": backup, "stored": counts[STORE], **rest, **names})
+        output.emit_json({"backup": backup, "stored": counts[STORE], **rest, **names, **history_json(end)})
     else:
-        output.data(f"restored {output.pages_text(counts[STORE])} from {backup}{_rest(counts)}")
+        output.data(f"restored {_stored_text(counts)} from {backup}{_rest(counts)}")
         if counts[DIFFERS]:
             output.say("use --dry-run to list the pages that differ, or --overwrite to replace them")
+
+
+def _stored_text(counts: Counter[str]) -> str:
+    older = f" and {output.counted(counts[_OLDER], 'locked older version')}" if counts[_OLDER] else ""
+    return output.pages_text(counts[STORE]) + older
 
 
 def _rest(counts: Counter[str]) -> str:
@@ -391,5 +462,9 @@ def _rest(counts: Counter[str]) -> str:
         KEPT: "skipped because the cluster has its own configuration",
         REFUSED: "of the configuration refused",
         WITHHELD: "skipped because they would become public",
+        LOCK: "locked as in the backup",
+        WEAKER: "left with a weaker lock than in the backup",
+        UNLOCKABLE: "skipped because their bucket has no Object Lock",
+        REMOVE: "removed again because a rebuild had brought them back",
     }
     return "".join(f"; {counts[action]:,} {text}" for action, text in texts.items() if counts[action])

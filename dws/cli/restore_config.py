@@ -3,6 +3,8 @@
 Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets come
 before all pages, so that no private page is ever public. Their quotas come after the pages, because a bucket
 may hold more than its quota. So do access keys and domains, which give access to the pages.
+
+A restored bucket deletes nothing that its folder already has, and its history begins with the restore.
 """
 
 import time
@@ -14,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.cli import output
-from dws.cli.restore_plan import DAMAGED, EXPIRED, KEPT, REFUSED, SAME, STORE, PlannedRestore
+from dws.cli.restore_plan import DAMAGED, EXPIRED, KEPT, REFUSED, SAME, STORE, PlannedRestore, WarnOnce
 from dws.cli.session import Session
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
@@ -35,13 +37,16 @@ from dws.sdk.transport.thread_runner import complete
 from dws.sdk.write_order import is_headers_file
 from dws.stores.backup_archive import Archive, BackupEntry
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig, is_public, top_folder
+from dws.tenancy.history import can_have_history, folder_of, history_of
 from dws.tenancy.records import (
     ROOT,
     AccessKey,
     Bucket,
     Domain,
     HostCertificate,
+    LockSettings,
     bucket_page,
     extra_of,
     page_of,
@@ -76,33 +81,40 @@ class ConfigRestore:
         self._wanted_buckets: list[str] = []
         self._buckets: dict[str, Bucket] = {}
         """The cluster's buckets after `before_pages`."""
-        self._warnings: set[str] = set()
+        self._warn_once = WarnOnce()
         self.unusable_keys: list[str] = []
         """The names of the restored access keys whose secrets this cluster cannot decrypt."""
 
     def before_pages(self) -> Iterator[PlannedRestore]:
         """Store the missing settings of the wanted buckets, and of those that have wanted pages."""
+        self._buckets = ClusterConfig(self._client.list(CONFIG_PREFIX)).buckets
         if not self._saved:
             return
-        names = filter(self._is_wanted, (entry.name for entry in self._archive.entries(self._backup)))
+        names = filter(self._is_wanted, (entry.name for entry in self._archive.versions(self._backup)))
         folders = set(filter(None, map(self._folder_of, names))) - {ROOT}
         self._wanted_buckets = [
             name
             for name in self._saved
             if name in folders or self._is_wanted(bucket_page(name)) or self._is_wanted(f"/{name}/")
         ]
-        self._buckets = ClusterConfig(self._client.list(CONFIG_PREFIX)).buckets
         actions = {name: self._bucket_action(self._saved[name]) for name in self._wanted_buckets}
-        new = {name: _lifted(self._saved[name]) for name, action in actions.items() if action == STORE}
+        missing = {name: self._saved[name] for name, action in actions.items() if action == STORE}
+        planned = self._buckets | missing
+        new = {name: _lifted(self._adapted(bucket, planned)) for name, bucket in missing.items()}
         # A folder that was private through the backup's `/` needs a setting of its own if `/` is public here.
-        planned = self._buckets | new
         for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
             if is_public(planned, name) and not is_public(self._saved, name):
                 new[name] = replace(new.get(name) or Bucket(name, created_at=time.time()), public=False)
         refused = self._store_config({page_of(bucket): extra_of(bucket) for bucket in new.values()})
         self._buckets |= {name: bucket for name, bucket in new.items() if page_of(bucket) not in refused}
+        self._warn_of_expiry()
         for name, action in actions.items():
             yield self._outcome(bucket_page(name), action, refused)
+
+    def object_lock(self, name: str) -> LockSettings | None:
+        """Return the Object Lock settings that apply to a page after `before_pages`, or None."""
+        bucket = self._buckets.get(folder_of(name))
+        return bucket.object_lock if bucket and bucket.object_lock and can_have_history(name) else None
 
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per bucket, if a page that was private would be public here."""
@@ -142,10 +154,42 @@ class ConfigRestore:
 
     def _bucket_action(self, saved: Bucket) -> str:
         if saved.name in self._buckets:
-            return SAME if self._buckets[saved.name] in (saved, _lifted(saved)) else KEPT
+            own = replace(self._buckets[saved.name], history_since=saved.history_since)
+            return SAME if own in (saved, _lifted(saved)) else KEPT
         # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
         would_publish = saved.public and not is_public(self._buckets, saved.name)
         return KEPT if would_publish and self._client.listing(f"/{saved.name}/", limit=1).records else STORE
+
+    def _adapted(self, saved: Bucket, planned: Mapping[str, Bucket]) -> Bucket:
+        """Return the settings to store for a missing bucket. `planned` has all buckets after the restore."""
+        name, bucket, now = saved.name, saved, time.time()
+        keep_s = history_of(planned, name).keep_s
+        inherited_s = history_of(self._buckets, name).keep_s
+        if inherited_s > keep_s:
+            self._warn_once(f"the bucket {name!r} keeps the history of /, which is longer than in the backup")
+        # The bucket may also have inherited its history from a `/` that is not restored.
+        longest_s = max(inherited_s, history_of(self._saved, name).keep_s)
+        if longest_s > keep_s:
+            bucket = changed(saved, HistoryChange(longest_s), self._buckets, now)
+        elif saved.history_since:
+            # An undo to a time before the restore would remove all restored pages, so it must be refused.
+            since = history_of(self._buckets, name).complete_since(now)
+            bucket = replace(saved, history_since=now if since is None else since)
+        if saved.lifecycle and self._client.listing(f"/{name}/", limit=1).records:
+            self._warn_once(
+                f"the lifecycle rules of the bucket {name!r} are not restored, because they could remove the"
+                " pages that its folder already has; set them with `dws bucket set`"
+            )
+            return replace(bucket, lifecycle=())
+        return bucket
+
+    def _warn_of_expiry(self) -> None:
+        """Warn of the lifecycle rules that remove restored pages at once, because their date has passed."""
+        for name in self._wanted_buckets:
+            for rule in history_of(self._buckets, name).lifecycle:
+                if 0 < rule.expire_at <= time.time():
+                    prefix = f"/{name}/{rule.prefix}"
+                    self._warn_once(f"a lifecycle rule whose date has passed removes all pages of {prefix}")
 
     def _apply_quotas(self, current: Mapping[str, Record]) -> None:
         """Replace the lifted quotas with those of the backup, also if an interrupted restore left them."""
@@ -276,11 +320,6 @@ class ConfigRestore:
     @cached_property
     def _is_balancer_old(self) -> bool:
         return not self._client.status().dws_version
-
-    def _warn_once(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
-            output.warn(output.printable(text))
 
 
 def _lifted(bucket: Bucket) -> Bucket:

@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from dws.cli import output
 from dws.messages import ABSENT
 from dws.releases import SiteState
 from dws.stores.backup_archive import BackupEntry
@@ -15,6 +16,26 @@ KEPT = "kept"
 REFUSED = "refused"
 #: The page was private in the backup, and would be public in the cluster.
 WITHHELD = "withheld"
+#: The cluster has this version, which gets its lock from the backup.
+LOCK = "lock"
+#: The cluster has this version with a weaker lock than the backup, and keeps that lock.
+WEAKER = "weaker"
+#: The version is locked in the backup, and its bucket has no Object Lock in the cluster.
+UNLOCKABLE = "unlockable"
+#: The page had been removed at the time of the backup, and a rebuild brought its locked version back.
+REMOVE = "remove"
+
+
+class WarnOnce:
+    """Prints each different warning once."""
+
+    def __init__(self) -> None:
+        self._printed: set[str] = set()
+
+    def __call__(self, text: str) -> None:
+        if text not in self._printed:
+            self._printed.add(text)
+            output.warn(output.printable(text))
 
 
 class PlannedRestore(Struct):

@@ -1,6 +1,6 @@
 """A backup directory: content-addressed page data, and one manifest per backup.
 
-    DIR/manifests/20261219T205047Z.jsonl    one page per line, between a header and a footer
+    DIR/manifests/20261219T205047Z.jsonl    one version per line, between a header and a footer
     DIR/objects/3f/3fa9…                    page content, named by its BLAKE3 digest
     DIR/baseline                            the name of the last accepted backup (backup_baseline.py)
 
@@ -9,6 +9,7 @@
 - Identical content is stored once across all backups.
 - Only one process may write at a time. Others fail immediately.
 - Manifests are plain text, so they work with `less`, `grep`, `diff` and `jq`.
+- A page's locked older versions precede its current version, oldest first.
 """
 
 import fcntl
@@ -28,8 +29,11 @@ from msgspec import Struct
 
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.limits import MIB
+from dws.messages import ObjectLock
 
 FORMAT: Final = 1
+#: The format of a backup that has locks. Older releases refuse it, because they would restore without them.
+LOCKS_FORMAT: Final = 2
 #: A backup is named after its time, so names sort chronologically.
 _NAME: Final = "%Y%m%dT%H%M%SZ"
 #: New objects are synced in groups. Eight parallel syncs take a tenth of the time of sequential ones.
@@ -48,9 +52,21 @@ class BackupHeader(Struct):
     cluster: str
 
 
+class BackupLock(Struct, omit_defaults=True):
+    """The Object Lock of a version. Unlike an ObjectLock, it is written with its field names."""
+
+    mode: str = ""
+    retain_until: float = 0.0
+    legal_hold: bool = False
+
+    @property
+    def object_lock(self) -> ObjectLock:
+        return ObjectLock(self.mode, self.retain_until, self.legal_hold)
+
+
 class BackupEntry(Struct, omit_defaults=True):
-    """One page in a backup manifest. `version` is formatted as in `dws stat`. `copies` is the requested
-    replica count (0: the cluster default). `expires` is a Unix time (0: never)."""
+    """One version of a page in a backup manifest. `version` is formatted as in `dws stat`. `copies` is the
+    requested replica count (0: the cluster default). `expires` is a Unix time (0: never)."""
 
     name: str
     version: str
@@ -61,15 +77,28 @@ class BackupEntry(Struct, omit_defaults=True):
     copies: int
     expires: int = 0
     extra: dict[str, str] = {}
+    lock: BackupLock | None = None
+    is_current: bool = True
 
 
 class BackupFooter(Struct):
-    """The last line of a backup manifest: the backup's page count and total size."""
+    """The last line of a backup manifest: the number and size of its current pages, and what else it has.
+
+    Attributes:
+        one_moment: True if the backup is a consistent snapshot of the cluster.
+        history: Whether the backup includes the buckets' history. No backup does.
+        locked_versions: The number of older versions that it has all the same, because they were locked.
+        omitted_versions: The number of the cluster's other older versions, or None if it was not recorded.
+    """
 
     pages: int
     bytes: int
-    # True if the backup is a consistent snapshot of the cluster.
     one_moment: bool
+    history: bool = False
+    locked_versions: int = 0
+    locked_bytes: int = 0
+    omitted_versions: int | None = None
+    omitted_bytes: int | None = None
 
 
 class Archive:
@@ -101,7 +130,11 @@ class Archive:
         return by_then[-1]
 
     def entries(self, backup: str) -> Iterator[BackupEntry]:
-        """Yield the pages of a backup. Raises DwsError if its manifest is damaged or incomplete."""
+        """Yield the current pages of a backup. Raises DwsError if its manifest is damaged or incomplete."""
+        return (entry for entry in self.versions(backup) if entry.is_current)
+
+    def versions(self, backup: str) -> Iterator[BackupEntry]:
+        """Yield the same as `entries`, and also the locked older versions."""
         decode = msgspec.json.Decoder(BackupEntry).decode
         with self._manifest(backup).open("rb") as file:
             _check_head(file)
@@ -112,8 +145,8 @@ class Archive:
                     yield _decoded(decode, last, f"{file.name}, line {number}")
                 last = line
             end = _decoded(msgspec.json.Decoder(BackupFooter).decode, last, f"{file.name}, last line")
-            if end.pages != number - 1:
-                raise DwsError(f"{file.name} lists {number - 1:,} pages, but its footer says {end.pages:,}")
+            if (expected := end.pages + end.locked_versions) != number - 1:
+                raise DwsError(f"{file.name} lists {number - 1:,} pages, but its footer says {expected:,}")
 
     def end(self, backup: str) -> BackupFooter:
         """Return the footer of a backup's manifest."""
@@ -212,10 +245,19 @@ class WritableArchive(Archive):
         end = BackupFooter(0, 0, False)
         with path.open("xb") as file:
             file.write(encode(BackupHeader(FORMAT, cluster)) + b"\n")
+            has_locks = False
             for entry in entries:
                 file.write(encode(entry) + b"\n")
-                end.pages += 1
-                end.bytes += entry.size
+                has_locks |= entry.lock is not None
+                if entry.is_current:
+                    end.pages += 1
+                    end.bytes += entry.size
+                else:
+                    end.locked_versions += 1
+                    end.locked_bytes += entry.size
+            if has_locks:
+                file.seek(0)
+                file.write(encode(BackupHeader(LOCKS_FORMAT, cluster)))  # it has the same length
         return path, end
 
     def finish(self, manifest: Path, end: BackupFooter) -> str:
@@ -247,7 +289,7 @@ class WritableArchive(Archive):
         if not old:
             return 0
         needed = {
-            bytes.fromhex(entry.digest) for backup in backups[-count:] for entry in self.entries(backup)
+            bytes.fromhex(entry.digest) for backup in backups[-count:] for entry in self.versions(backup)
         }
         for backup in old:
             self._manifest(backup).unlink()
@@ -307,7 +349,7 @@ def _fsync(path: Path) -> None:
 
 def _check_head(file: BinaryIO) -> None:
     head = _decoded(msgspec.json.Decoder(BackupHeader).decode, file.readline(), f"{file.name}, line 1")
-    if head.dws_backup > FORMAT:
+    if head.dws_backup > LOCKS_FORMAT:
         raise DwsError(f"{file.name} has backup format {head.dws_backup}, which requires a newer dws release")
 
 

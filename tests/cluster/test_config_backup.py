@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
+from msgspec.structs import replace
 
 from dws.cli import backup as backup_command
 from dws.cli.program import program
@@ -14,6 +15,7 @@ from dws.errors import Full, TimedOut
 from dws.names import AUDIT_PREFIX, CONFIG_PREFIX, KEY_USE_PREFIX, S3_BUCKETS
 from dws.roles import ADMIN, READ, WRITE
 from dws.sdk.client import Client
+from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.records import AccessKey, extra_of, page_of
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.test_keys import new_keys
@@ -33,7 +35,7 @@ def client(running: ClusterUnderTest) -> Iterator[Client]:
     """Return an admin's client of a cluster with a public folder, and a private bucket above its quota."""
     with running.client() as client:
         wipe(client)
-        client.create_bucket("shop")
+        client.create_bucket("shop", history_s=0)
         client.put(PAGES)
         client.set_bucket("shop", quota_bytes=1000)
         yield client
@@ -52,6 +54,17 @@ def wipe(client: Client, *prefixes: str) -> None:
 
 def names(client: Client, prefix: str = "/") -> list[str]:
     return [record.name for record in client.list(prefix)]
+
+
+def buckets_of(client: Client) -> list[BucketInfo]:
+    """Return the buckets without the start of their history, which a restore moves."""
+    return [
+        replace(
+            it, settings=it.settings and replace(it.settings, history_since=0.0),
+            history=replace(it.history, since=0.0),
+        )
+        for it in client.buckets()
+    ]  # fmt: skip
 
 
 def dws(running: ClusterUnderTest, *arguments: str | Path, role: str = ADMIN) -> Result:
@@ -77,7 +90,7 @@ def test_everything_is_restored_even_above_the_quota(
     credentials = client.create_access_key("ci", write=["/shop"])
     client.put({KEY_USE_PREFIX + credentials.key.id: b"1"})
     client.add_domain("shop.example", to="/shop")
-    before = client.buckets(), client.access_keys(), client.domains()
+    before = buckets_of(client), client.access_keys(), client.domains()
     audit = {record.name: (record.expires, record.extra) for record in client.list(AUDIT_PREFIX)}
     back_up(running, tmp_path)
     for path in filter(Path.is_file, tmp_path.rglob("*")):
@@ -87,7 +100,7 @@ def test_everything_is_restored_even_above_the_quota(
     assert {page["action"] for page in dws_json(running, "restore", tmp_path, "--dry-run")[1]} == {"store"}
     assert not names(client)
     assert dws_json(running, "restore", tmp_path, "--permanent")[0] == 0
-    assert (client.buckets(), client.access_keys(), client.domains()) == before
+    assert (buckets_of(client), client.access_keys(), client.domains()) == before
     versions = everything(client)
     first_audit = min(version for name, version in versions.items() if name.startswith(AUDIT_PREFIX))
     assert first_audit < min(versions[name] for name in PAGES), "the bucket was stored before the pages"

@@ -14,7 +14,7 @@ from dws.sdk.client import Client
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.conftest import WITHIN_S, ClusterUnderTest
-from tests.cluster.test_config_backup import dws_json
+from tests.cluster.test_config_backup import buckets_of, dws_json
 from tests.cluster.test_key_rotation import rotate, serve
 from tests.cluster.test_keys import new_keys
 from tests.cluster.test_several_balancers import needs_etcd
@@ -38,7 +38,7 @@ class Customers:
         client.add_domain("shop.example", to="/shop")
         client.add_domain("old.example", to="/vault")
         client.remove_domain("old.example")
-        self._buckets = client.buckets()
+        self._buckets = buckets_of(client)
         self._audit = {record.name: record.expires for record in client.list(AUDIT_PREFIX)}
 
     def check(self, client: Client, gateway: str, *, has_same_keys: bool = True) -> None:
@@ -67,7 +67,7 @@ class Customers:
             assert until(lambda it=request: status(*it), f"an answer to {request[:2]}") == expected, request[
                 :2
             ]
-        assert client.buckets() == self._buckets
+        assert buckets_of(client) == self._buckets
         audit = {record.name: record.expires for record in client.list(AUDIT_PREFIX)}
         assert all(self._audit.values()) and self._audit.items() <= audit.items()
 

@@ -1,0 +1,312 @@
+"""Object Lock and history in `dws backup` and `dws restore`.
+
+Locked versions cannot be wiped, so each test uses its own bucket in a source and a target cluster.
+"""
+
+import json
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dws.cli.backup_locks import listed_versions
+from dws.errors import Refused, TimedOut
+from dws.limits import MIB
+from dws.messages import COMPLIANCE, GOVERNANCE, ObjectLock
+from dws.roles import WRITE
+from dws.sdk.client import Client
+from dws.stores.backup_archive import Archive
+from dws.tenancy.records import LifecycleRule, LockSettings, bucket_page
+from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.cluster.test_config_backup import dws, dws_json
+from tests.cluster.test_keys import new_keys
+
+DAY_S = 86_400
+SOON = float(int(time.time()) + DAY_S)
+FIRM, SOFT = ObjectLock(COMPLIANCE, SOON), ObjectLock(GOVERNANCE, SOON + 5)
+HELD = ObjectLock(legal_hold=True)
+YEAR = LockSettings(COMPLIANCE, 365 * DAY_S)
+LARGE = bytes(MIB + 1)
+
+#: By page name without the bucket, each version's content and lock, oldest first. None is a delete marker.
+Versions = dict[str, list[tuple[bytes, ObjectLock | None] | None]]
+
+WRITTEN: Versions = {
+    "edited": [(b"1", FIRM), (b"unlocked", None), (LARGE, HELD), (b"3", SOFT)],
+    "plain": [(b"plain", None)],
+    "removed": [(b"a", SOFT), (b"b", FIRM), None],
+    "twins": [(b"same", FIRM), (b"same", SOFT), (b"same", None)],
+}
+SAVED = WRITTEN | {"edited": [(b"1", FIRM), (LARGE, HELD), (b"3", SOFT)]}
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    with running_cluster(tmp_path_factory.mktemp("source"), webservers=1, copies=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    directory = tmp_path_factory.mktemp("target")
+    with running_cluster(directory, webservers=1, keys=new_keys(directory / "keys"), copies=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def old(source: ClusterUnderTest) -> Iterator[Client]:
+    with source.client() as client:
+        yield client
+
+
+@pytest.fixture
+def new(target: ClusterUnderTest) -> Iterator[Client]:
+    with target.client() as client:
+        yield client
+
+
+def fill(client: Client, bucket: str, pages: Versions = WRITTEN) -> None:
+    """Create a bucket with these versions, and then give it a longer default retention than theirs."""
+    client.create_bucket(bucket, object_lock=LockSettings())
+    for key, versions in pages.items():
+        name = f"/{bucket}/{key}"
+        for version in versions:
+            if version is None:
+                client.remove([name])
+            else:
+                locks = {name: version[1] or ObjectLock()}
+                client.put({name: version[0]}, locks=locks, modified={name: 5.0})
+    client.set_bucket(bucket, object_lock=YEAR)
+
+
+def versions_in(client: Client, bucket: str) -> Versions:
+    found: Versions = {}
+    for page in listed_versions(client, f"/{bucket}/"):
+        lock = None if page.revision.lock == ObjectLock() else page.revision.lock
+        version = page.record and (client.get(page.name, version=page.version), lock)
+        found.setdefault(page.name.split("/", 2)[2], []).insert(0, version)
+    return found
+
+
+def restore(cluster: ClusterUnderTest, *arguments: str | Path, code: int = 0, **role: str) -> dict[str, int]:
+    """Run `dws restore`, and return the counts of its actions that are not 0."""
+    exit_code, report = dws_json(cluster, "restore", *arguments, **role)
+    assert exit_code == code, report
+    return {
+        key: value
+        for key, value in report.items()
+        if value and isinstance(value, int) and not key.startswith(("locked_", "omitted_"))
+    }
+
+
+@pytest.mark.slow
+def test_a_backup_says_what_it_leaves_out(cluster: Callable[..., ClusterUnderTest], tmp_path: Path) -> None:
+    running, saved = cluster(webservers=1, copies=1), tmp_path / "saved"
+    with running.client() as client:
+        client.create_bucket("drafts")
+        client.put({"/drafts/a": b"first"})
+        client.put({"/drafts/a": b"second"})
+        said = dws(running, "backup", saved).stdout
+        assert "does not include history; it leaves out 1 older version (5 B)" in said
+        fill(client, "vault", {"a": [(b"old", FIRM), None]})
+        client.remove(["/drafts/a"])
+    expected = {
+        "history": False, "locked_versions": 1, "locked_bytes": 3, "omitted_versions": 2, "omitted_bytes": 11,
+    }  # fmt: skip
+    reports = [dws_json(running, "backup", saved)[1], dws_json(running, "restore", saved)[1]]
+    manifests = [path.read_text().splitlines() for path in sorted((saved / "manifests").iterdir())]
+    reports += dws_json(running, "restore", saved, "--list")[1][-1], json.loads(manifests[-1][-1])
+    assert all(expected.items() <= report.items() for report in reports)
+    assert [json.loads(lines[0])["dws_backup"] for lines in manifests] == [1, 2]
+    assert " ".join(dws(running, "restore", saved, "--list").stdout.split()).endswith("1 (3 B) 2 (11 B)")
+    assert "except for 1 locked older version (3 B)" in dws(running, "restore", saved).stderr
+
+    assert dws_json(running, "backup", saved, "--keep", "1", "--force-prune")[1]["deleted"] == 2
+    archive = Archive(saved)
+    assert [archive.read(it.digest) for it in archive.versions(archive.chosen()) if it.lock] == [b"old"]
+
+
+def test_a_new_cluster_gets_each_version_with_its_own_lock(
+    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+) -> None:
+    fill(old, "exact")
+    rules = (LifecycleRule(noncurrent_s=DAY_S),)
+    old.set_bucket("exact", quota_bytes=10, lifecycle=rules)
+    dws(source, "backup", tmp_path)
+    before = time.time()
+
+    plan = dws_json(target, "restore", tmp_path, "/exact", "--dry-run")[1]
+    assert [(it["action"], "older_version" in it) for it in plan].count(("store", True)) == 6
+    assert not versions_in(new, "exact")
+    assert restore(target, tmp_path, "/exact") == {"stored": 4, "stored_versions": 6}
+    assert versions_in(new, "exact") == SAVED
+    bucket = new.bucket("exact")
+    assert (bucket.quota_bytes, bucket.history.object_lock, bucket.history.lifecycle) == (10, YEAR, rules)
+    with pytest.raises(Refused, match="reaches back to"):
+        new.undo("/exact", before)
+    assert restore(target, tmp_path, "/exact") == restore(target, tmp_path, "/exact", "--overwrite")
+    assert restore(target, tmp_path, "/exact") == {"same": 10}
+    assert versions_in(new, "exact") == SAVED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_live", [False, True])
+def test_a_restore_can_be_interrupted_after_any_write(
+    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch, is_live: bool,
+) -> None:  # fmt: skip
+    def interrupting(call: Callable[..., object], writes: Iterator[int], last: int) -> Callable[..., object]:
+        def write(*arguments: Any, **options: Any) -> object:
+            result = call(*arguments, **options)
+            if next(writes) == last:
+                raise TimedOut("interrupted")
+            return result
+
+        return write
+
+    live = (b"written since the backup", None)
+    for last in count():
+        bucket, writes = f"cut-{int(is_live)}-{last}", count()
+        fill(old, bucket)
+        dws(source, "backup", tmp_path)
+        if is_live:
+            fill(new, bucket, {"removed": [live]})
+        arguments = (tmp_path, f"/{bucket}", *["--overwrite"] * is_live)
+        with monkeypatch.context() as patch:
+            for method in ("put", "revise"):
+                patch.setattr(Client, method, interrupting(getattr(Client, method), writes, last))
+            code = dws(target, "restore", *arguments).exit_code
+        restore(target, *arguments)
+        kept: Versions = {"removed": [(b"a", SOFT), (b"b", FIRM), live]} if is_live else {}
+        assert versions_in(new, bucket) == SAVED | kept, last
+        if code == 0:
+            break
+    assert last > 4
+
+
+def test_a_bucket_without_object_lock_gets_no_locked_version(
+    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+) -> None:
+    fill(old, "open")
+    dws(source, "backup", tmp_path)
+    new.create_bucket("open")
+    assert "bucket set open --object-lock" in dws(target, "restore", tmp_path, "/open", "--dry-run").stderr
+    assert restore(target, tmp_path, "/open/edited", code=5) == {"kept": 1, "unlockable": 3}
+    assert restore(target, tmp_path, "/open/plain") == {"kept": 1, "stored": 1}
+
+    new.set_bucket("open", object_lock=YEAR)
+    restore(target, tmp_path, "/open", role=WRITE)
+    assert versions_in(new, "open") == SAVED
+
+
+def test_overwrite_strengthens_locks_and_weakens_none(
+    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+) -> None:
+    short, long = ObjectLock(GOVERNANCE, SOON - 9), ObjectLock(GOVERNANCE, SOON + 9)
+    # The lock in the cluster, in the backup, and after the restore.
+    cases = {
+        "none": (None, FIRM, FIRM), "extended": (short, SOFT, SOFT), "firmer": (short, FIRM, FIRM),
+        "held": (SOFT, HELD, ObjectLock(GOVERNANCE, SOFT.retain_until, True)), "longer": (long, SOFT, long),
+        "still-held": (HELD, None, HELD), "not-softer": (FIRM, SOFT, FIRM), "not-shorter": (long, FIRM, long),
+    }  # fmt: skip
+    had, saved, expected = ({key: [(b"x", it[index])] for key, it in cases.items()} for index in range(3))
+    fill(new, "mixed", had)
+    fill(old, "mixed", saved)
+    dws(source, "backup", tmp_path)
+
+    assert restore(target, tmp_path, "/mixed", code=5) == {"kept": 1, "same": 2, "weaker": 6}
+    assert dws(target, "restore", tmp_path, "/mixed", "--overwrite", "--dry-run").stdout.count("lock ") == 4
+    assert versions_in(new, "mixed") == had
+    assert restore(target, tmp_path, "/mixed", "--overwrite", code=5, role=WRITE)["lock"] == 3
+    report = restore(target, tmp_path, "/mixed", "--overwrite", code=5)
+    assert report == {"kept": 1, "same": 5, "lock": 1, "weaker": 2}
+    assert versions_in(new, "mixed") == expected
+
+
+def test_delete_markers_neither_empty_a_backup_nor_return_with_it(
+    source: ClusterUnderTest, old: Client, tmp_path: Path
+) -> None:
+    fill(old, "robbed", {"a": [(b"a", FIRM)], "b": [(b"b", FIRM)]})
+    before, good, bad = list(old.list("/robbed/")), tmp_path / "good", tmp_path / "bad"
+    dws(source, "backup", good)
+    old.remove(["/robbed/a"])
+    old.put({"/robbed/b": b"ransom"})
+    dws(source, "backup", bad)
+    archive = Archive(bad)
+    saved = [it for it in archive.versions(archive.chosen()) if it.name.startswith("/robbed/")]
+    assert [archive.read(it.digest) for it in saved] == [b"a", b"b", b"ransom"]
+
+    assert restore(source, good, "/robbed", code=5) == {"same": 1, "stored": 1, "differs": 1}
+    assert restore(source, good, "/robbed", "--overwrite") == {"same": 2, "stored": 1}
+    restore(source, bad, "/robbed/a", "--overwrite")
+    assert list(old.list("/robbed/")) == before, "the same versions are current again"
+
+
+def test_a_damaged_or_expired_version_leaves_the_page_removed(
+    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+) -> None:
+    fill(old, "worn", {"damaged": [(b"whole", FIRM), (b"broken", FIRM)]})
+    old.put({"/worn/expired": b"late"}, locks={"/worn/expired": FIRM}, expires={"/worn/expired": SOON})
+    dws(source, "backup", tmp_path)
+    archive = Archive(tmp_path)
+    [broken] = (it for it in archive.entries(archive.chosen()) if it.name == "/worn/damaged")
+    archive.path(broken.digest).write_bytes(b"BROKEN")
+    [manifest] = (tmp_path / "manifests").iterdir()
+    manifest.write_text(manifest.read_text().replace(f'"expires":{SOON:.0f},', '"expires":9,'))
+
+    assert restore(target, tmp_path, "/worn", code=5) == {"stored": 1, "stored_versions": 2, "damaged": 1}
+    restored = versions_in(new, "worn")
+    assert restored == {"damaged": [(b"whole", FIRM), None], "expired": [(b"late", FIRM), None]}
+
+
+def test_older_settings_delete_nothing(
+    source: ClusterUnderTest, target: ClusterUnderTest, old: Client, new: Client, tmp_path: Path
+) -> None:
+    for bucket in ("changed", "inherits"):
+        old.create_bucket(bucket, history_s=0)
+        old.set_bucket(bucket, lifecycle=[LifecycleRule(expire_s=DAY_S)])
+    dws(source, "backup", tmp_path)
+    fill(new, "changed", {})
+    changed = new.bucket("changed")
+    new.set_bucket("/", history_s=30 * DAY_S)
+    try:
+        new.put({"/inherits/own": b"1"}, modified={"/inherits/own": 5.0})
+        said = dws(target, "restore", tmp_path, "/changed", "/inherits", "--overwrite").stderr
+    finally:
+        new.remove([page := bucket_page("/")], conditions={page: next(new.list(page)).version})
+    assert "keeps the history of /" in said and "lifecycle rules of the bucket 'inherits' are not" in said
+    assert new.bucket("changed") == changed
+    policy = new.history_policy("/inherits/")
+    assert (policy.keep_s, policy.lifecycle) == (30 * DAY_S, ())
+
+
+@pytest.mark.slow
+def test_overwrite_brings_back_the_locks_that_a_rebuild_lost(
+    cluster: Callable[..., ClusterUnderTest], tmp_path: Path
+) -> None:
+    running, saved = cluster(rebuild_quiet_s=4.0), tmp_path / "saved"
+    with running.client(timeout_s=60) as client:
+        fill(client, "bare")
+        client.set_bucket("bare", object_lock=LockSettings())
+        fill(client, "default", {"a": [(b"1", FIRM), (b"2", FIRM)]})
+        dws(running, "backup", saved)
+        running.stop("balancer")
+        shutil.rmtree(running.data("balancer"))
+        running.nodes["balancer"].arguments.append("--rebuild")
+        running.start("balancer")
+        running.wait_alive()
+        assert versions_in(client, "bare")["removed"] == [(b"a", None), (b"b", None)]
+        assert {it[1].mode for it in versions_in(client, "default")["a"] if it and it[1]} == {GOVERNANCE}
+        before = [it.version for it in listed_versions(client, "/")]
+
+        assert restore(running, saved, code=5)["weaker"] == 9
+        report = restore(running, saved, "--overwrite")
+        assert (report["lock"], report["remove"], "stored" in report) == (9, 1, False)
+        assert versions_in(client, "bare") == WRITTEN
+        assert versions_in(client, "default") == {"a": [(b"1", FIRM), (b"2", FIRM)]}
+        assert [it.version for it in listed_versions(client, "/") if it.record] == before
+        assert restore(running, saved, "--overwrite").keys() == {"same"}
