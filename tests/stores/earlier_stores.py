@@ -9,16 +9,22 @@ A change of format adds a file, with the same pages, and keeps the others.
 | page-3-catalog-3 | 0cbe1e1 | the catalog was copied while open: with its journal, as a kill leaves it |
 | page-3-catalog-2 | 0cbe1e1 | the catalog is of one of three balancers |
 | backup-1 | 0cbe1e1 | only `backup`, the directory that `dws backup` made |
+| page-3-catalog-4 | b0af22a | a stopped cluster without web-3, which also has HISTORY |
+| backup-2 | 0.2.0 | a backup of that cluster |
 """
 
 import tarfile
 from pathlib import Path
+
+from dws.messages import COMPLIANCE, GOVERNANCE, ObjectLock
 
 _EARLIER = Path(__file__).parent / "earlier"
 #: Of clusters with a single balancer.
 ARCHIVES = [_EARLIER / "page-2-catalog-1.tar.xz", _EARLIER / "page-3-catalog-3.tar.xz"]
 OF_SEVERAL = _EARLIER / "page-3-catalog-2.tar.xz"
 BACKUP = _EARLIER / "backup-1.tar.xz"
+WITH_HISTORY = _EARLIER / "page-3-catalog-4.tar.xz"
+BACKUP_WITH_LOCKS = _EARLIER / "backup-2.tar.xz"
 
 PAGES = {
     "/index.html": b"<h1>An earlier release</h1>\n",
@@ -28,6 +34,21 @@ PAGES = {
     "/in-a-file.txt": b"All work and no play makes Jack a dull boy.\n" * 8_000,
     "/in-chunks.txt": b"0123456789abcdef" * 90_000,
 } | {f"/batch/{number:02}": b"%d\n" % number * number for number in range(20)}
+#: Each page's versions with their locks, in the order in which they were put. None is a delete marker.
+#: The bucket `kept` keeps its history forever, and `vault` has Object Lock. The locks end in the year 2100.
+HISTORY: dict[str, list[tuple[bytes, ObjectLock | None] | None]] = {
+    "/kept/removed": [(b"removed", None)],
+    "/kept/replaced": [(b"a large first version\n" * 60_000, None), (b"second", None)],
+    "/kept/restored": [(b"good", None), (b"mistake", None)],
+    "/vault/edited": [
+        (b"signed", ObjectLock(COMPLIANCE, 4_102_444_800.0)),
+        (b"draft", None),
+        (b"amended", ObjectLock(GOVERNANCE, 4_102_444_801.5, True)),
+    ],
+    "/vault/removed": [(b"evidence", ObjectLock(legal_hold=True)), None],
+}
+#: The content of the pages of HISTORY that exist. The first version of `/kept/restored` was restored.
+CURRENT = {"/kept/replaced": b"second", "/kept/restored": b"good", "/vault/edited": b"amended"}
 REMOVED = "/removed"
 WEBSERVERS = ("web-1", "web-2")
 DRAINED = "web-3"

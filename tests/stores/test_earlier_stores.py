@@ -9,22 +9,27 @@ import pytest
 
 import dws
 from dws.errors import Refused
-from dws.names import epoch_of
+from dws.messages import Record
+from dws.names import RESERVED_PREFIX, epoch_of
 from dws.stores import catalog_tables, page_tables
 from dws.stores.backup_archive import Archive
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.consistency_check import look, walk
-from dws.stores.interface import GOOD, Part
+from dws.stores.interface import GOOD, Part, StoredRevision
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
 from tests.stores.earlier_stores import (
     ARCHIVES,
     BACKUP,
+    BACKUP_WITH_LOCKS,
+    CURRENT,
     DRAINED,
+    HISTORY,
     LEFT_ON_DRAINED,
     OF_SEVERAL,
     PAGES,
     WEBSERVERS,
+    WITH_HISTORY,
     unpack,
 )
 from tests.stores.pages import QUOTA
@@ -68,6 +73,41 @@ def test_every_page_is_in_the_backup(tmp_path: Path) -> None:
     archive = Archive(tmp_path / "backup")
     entries = archive.entries(archive.chosen())
     assert {entry.name: archive.check(entry.digest).read_bytes() for entry in entries} == PAGES
+    assert archive.end(archive.chosen()).omitted_versions is None
+
+
+@pytest.mark.parametrize("server", WEBSERVERS)
+def test_every_version_and_lock_is_in_the_catalog_with_history(server: str, tmp_path: Path) -> None:
+    unpack(WITH_HISTORY, tmp_path)
+    with closing(LmdbCatalogStore(tmp_path / "balancer")) as catalog:
+        entries = list(catalog.load())
+    current = {it.name: it for it in entries if isinstance(it, Record)}
+    revisions = sorted(
+        (it for it in entries if isinstance(it, StoredRevision)), key=lambda it: it.revision.version
+    )
+    history: dict[str, list[object]] = {}
+    with closing(LmdbPageStore(tmp_path / server, quota_bytes=QUOTA)) as store:
+        pages = {name: store.get(name, it.version) for name, it in current.items()}
+        for it in revisions:
+            record = current[it.name] if it.revision.is_current else it.record
+            assert (record is None) == it.revision.is_marker
+            version = record and (store.get(it.name, record.version), it.revision.lock)
+            history.setdefault(it.name, []).append(version)
+    assert {name: it for name, it in pages.items() if not name.startswith(RESERVED_PREFIX)} == PAGES | CURRENT
+    assert history == HISTORY
+    assert [it.name for it in revisions if it.revision.earlier] == ["/kept/restored"]
+    assert [it.name for it in revisions if it.revision.was_removed] == ["/kept/removed", "/vault/removed"]
+
+
+def test_every_locked_version_is_in_the_backup_with_locks(tmp_path: Path) -> None:
+    unpack(BACKUP_WITH_LOCKS, tmp_path)
+    archive = Archive(tmp_path / "backup")
+    backup = archive.chosen()
+    entries = (it for it in archive.entries(backup) if not it.name.startswith(RESERVED_PREFIX))
+    assert {entry.name: archive.read(entry.digest) for entry in entries} == PAGES | CURRENT
+    locked = [(archive.read(it.digest), it.lock.object_lock) for it in archive.versions(backup) if it.lock]
+    assert locked == [it for versions in HISTORY.values() for it in versions if it and it[1]]
+    assert (archive.end(backup).locked_versions, archive.end(backup).omitted_versions) == (2, 4)
 
 
 # Later formats
