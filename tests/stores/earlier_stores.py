@@ -9,7 +9,7 @@ A change of format adds a file, with the same pages, and keeps the others.
 | page-3-catalog-3 | 0cbe1e1 | the catalog was copied while open: with its journal, as a kill leaves it |
 | page-3-catalog-2 | 0cbe1e1 | the catalog is of one of three balancers |
 | backup-1 | 0cbe1e1 | only `backup`, the directory that `dws backup` made |
-| page-3-catalog-4 | b0af22a | a stopped cluster without web-3, which also has HISTORY |
+| page-3-catalog-4 | 0.2.0 | a stopped cluster without web-3, which also has HISTORY |
 | backup-2 | 0.2.0 | a backup of that cluster |
 """
 
