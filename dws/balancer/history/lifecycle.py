@@ -72,8 +72,7 @@ class Lifecycle:
         names = names_from(self._catalog, f"/{bucket}/{rule.prefix}", walk.after, _NAMES_PER_STEP)
         steps: list[Step] = []
         for name in names:
-            # A site that lost some files of its releases would be broken. Deploys remove old releases.
-            if self._writer.is_free(name) and not is_in_releases(name):
+            if self._writer.is_free(name):
                 steps += islice(self._due_steps(name, rule, earliest), limit - len(steps))
             if len(steps) == limit:
                 return steps  # this page may have more, so the walk continues with it
@@ -103,6 +102,9 @@ class Lifecycle:
             yield Step(Action.DELETE, name, latest.version)
 
     def _has_expired(self, name: str, current: Revision, rule: LifecycleRule, at: float) -> bool:
+        # A site that lost some files of its releases would be broken. Deploys remove old releases.
+        if is_in_releases(name):
+            return False
         stored_at = current.since or self._catalog.pages[name].modified
         return 0 < rule.expire_at <= at or 0 < rule.expire_s <= at - stored_at
 
