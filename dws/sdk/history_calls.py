@@ -234,7 +234,8 @@ class HistoryCalls(SiteCalls):
             raise BadRequest(f"that is the current version of {target}; remove or replace the page first")
         result = PurgeResult([], [], [])
         for page in (each for each in kept if not each.revision.is_current):
-            lock = page.revision.lock
+            # The lock of a version that S3 no longer lists has ended, or an admin has bypassed it.
+            lock = page.revision.lock if page.revision.is_listed else None
             (result.locked if lock and lock.protects(now, bypass_governance) else result.purged).append(page)
         if dry_run or not result.purged:
             return result
