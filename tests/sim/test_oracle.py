@@ -64,7 +64,7 @@ class Tampered:
         """Of a removal that client-9 calls for now."""
         call = self.call(REMOVE)
         self.world.workload.calls[b"9" * 16] = call
-        version = self.world.balancer.balancer.batches._next_version()
+        version = self.world.balancer.balancer.batches._versions.next()
         return replace(Decision(0, b"9" * 16, version, [], [self.name], 0.0), **fields)
 
 
