@@ -17,7 +17,7 @@ import click
 
 from dws.cli import exits, output, times
 from dws.errors import ConfigError
-from dws.sim.options import FAULTS, PLACES, drawn
+from dws.sim.options import ALL_FAULTS, FAULTS, PLACES, drawn, mixes_in_history
 
 if TYPE_CHECKING:
     from dws.sim.fuzz import RunResult
@@ -34,7 +34,7 @@ _COLLECT_EVERY: Final = 20_000
 _CHUNK_MAX: Final = 200
 _SHOWN_MAX: Final = 10
 
-_FAULT_LINES = "\n".join(f"  {name:<12}  {text}" for name, text in FAULTS.items())
+_FAULT_LINES = "\n".join(f"  {name:<12}  {text}" for name, text in ALL_FAULTS.items())
 _EXITS = """\b
 Exit codes:
     0  all seeds ran without a failure
@@ -49,8 +49,8 @@ def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, 
         return None
     names = () if text == "none" else tuple(FAULTS) if text == "all" else tuple(text.split(","))
     for name in names:
-        if name not in FAULTS:
-            message = f"unknown fault {name!r}; choose from {', '.join(FAULTS)}, none or all"
+        if name not in ALL_FAULTS:
+            message = f"unknown fault {name!r}; choose from {', '.join(ALL_FAULTS)}, none or all"
             raise click.BadParameter(message, param=parameter)
     return names
 
@@ -87,6 +87,8 @@ _FLAGS: Final = (
     click.option("--places-change", type=bool, metavar="yes|no", help="Let servers restart in a new region."),
     click.option("--hot", type=bool, metavar="yes|no", help="Add replicas of a page after a few reads."),
     click.option("--spans", type=bool, metavar="yes|no", help="Let puts reuse byte ranges of stored pages."),
+    click.option("--history", type=bool, metavar="yes|no", help="Keep, restore, lock and purge versions."),
+    click.option("--rebuild", type=bool, metavar="yes|no", help="With history: rebuild the catalog once."),
 )
 
 
@@ -97,6 +99,9 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _options_for(seed: int, overrides: dict[str, Any]) -> "Options":
+    if overrides.get("history") is None:
+        history = mixes_in_history(seed, overrides.get("faults") or (), bool(overrides.get("rebuild")))
+        overrides = overrides | {"history": history}
     try:
         return drawn(seed, **overrides)
     except ConfigError as error:
@@ -244,8 +249,6 @@ def _progress(played: int, seeds: int) -> None:
 def _cpu_s() -> float:
     times = os.times()
     return times.user + times.system + times.children_user + times.children_system
-
-
 
 
 def replay_seed(seed: int, trace: bool, overrides: dict[str, Any]) -> int:

@@ -32,6 +32,7 @@ from dws.sim.nodes import (
     NodeEnvironment,
     SimService,
 )
+from dws.sim.wall_clock import WallClock
 from dws.stores.interface import Decision
 from patterns.address import Address
 from patterns.jobs import HEADER_BYTES
@@ -61,6 +62,7 @@ class SimBalancerNode(Node):
         self.clients_endpoint, self.servers_endpoint, self._beats_endpoint = (
             Address(name, port).endpoint for port in ports
         )
+        self.wall_clock = WallClock()
         self.rebuilds = False
         """If True, the next start rebuilds the catalog from the web servers, as --rebuild does."""
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
@@ -92,6 +94,7 @@ class SimBalancerNode(Node):
     def begin(self) -> None:
         world = self.world
         store = world.catalog
+        self.wall_clock.restart()
         rng = Random(world.rng_nodes.getrandbits(63))
         if self.rebuilds:
             cluster = NO_REALM
@@ -148,7 +151,7 @@ class SimBalancerNode(Node):
         if self.now >= self.machine.wake_at():
             for step in self.front.poll(self.now):
                 self._perform_by[type(step)](step)
-            self.handle(Tick())
+            self.handle(Tick(self.wall_clock.read(self.now) if self.world.has_wall_clock else 0.0))
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by

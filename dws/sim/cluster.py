@@ -18,6 +18,7 @@ from dws.balancer.rebuild import Rebuild
 from dws.names import format_version
 from dws.sim.app_node import SimAppNode
 from dws.sim.balancer_node import SimBalancerNode
+from dws.sim.buckets import buckets_for
 from dws.sim.client_node import ClientNode
 from dws.sim.disks import BIG_BYTES, CatalogDisk, PageDisk
 from dws.sim.holder_node import LeaseHolderNode
@@ -31,6 +32,7 @@ from dws.sim.server_node import ServerNode
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.shared_store import SharedStoreInMemory
 from dws.sim.topology import Topology
+from dws.sim.wall_clock import true_time
 from dws.stores.interface import Decision, Position
 from patterns.sim.clock import Clock, Trace
 from patterns.sim.network import DEFAULT_HWM, Network
@@ -49,6 +51,26 @@ _LINK_SPEEDUP_MAX: Final = 10.0
 _LOG_LINES: Final = 200
 #: The delay before a process that exited on its own is restarted.
 ENDED_S: Final = 0.5
+
+
+def changed_pages(decision: Decision) -> dict[str, int]:
+    """Return the new current version of each page that a catalog change puts, restores or removes (0)."""
+    changed = {record.name: record.version for record in decision.puts} | dict.fromkeys(decision.removes, 0)
+    return changed | {name: change.current for name, change in decision.page_changes() if change.is_restored}
+
+
+def current_after(truth: dict[str, int], decision: Decision) -> dict[str, int]:
+    """Return the current version of each page after a catalog change, given those before it."""
+    return _apply(dict(truth), decision)
+
+
+def _apply(truth: dict[str, int], decision: Decision) -> dict[str, int]:
+    for name, version in changed_pages(decision).items():
+        if version:
+            truth[name] = version
+        else:
+            truth.pop(name, None)
+    return truth
 
 
 class Cluster:
@@ -77,6 +99,11 @@ class Cluster:
         self.catalog: CatalogDisk = CatalogDisk(self.rng_disks, lambda: self.clock.now)
         """The durable list of pages and versions. With several balancers, it follows their log in etcd."""
         self.truths: list[dict[str, int]] = [{}]
+        self.kept_states: list[frozenset[tuple[str, int]]] = [frozenset()]
+        """With history, the (page, version) pairs that are kept but not current in each state of `truths`."""
+        self.buckets = buckets_for(seed, true_time(BEGIN_S)) if options.history else {}
+        self.has_wall_clock = options.history
+        self._before_rebuild: set[tuple[str, int]] = set()
         self.contents: dict[tuple[str, int], bytes] = {}
         self.remembers = True
         """If True, every past state of the page catalog is kept for checks. Large runs keep only the last."""
@@ -162,6 +189,25 @@ class Cluster:
         """The pages that the simulated cluster has durably committed, as page name → version."""
         return self.truths[-1]
 
+    @property
+    def kept(self) -> frozenset[tuple[str, int]]:
+        """The (page, version) pairs that the durable catalog keeps although they are not current."""
+        return self.kept_states[-1]
+
+    @property
+    def stored(self) -> dict[str, tuple[str, int]]:
+        """The (page, version) pairs of all current and kept versions, by a label for messages."""
+        kept = {f"{key[0]} (kept version {format_version(key[1])})": key for key in sorted(self.kept)}
+        return {name: (name, version) for name, version in self.truth.items()} | kept
+
+    def is_stored(self, name: str, version: int) -> bool:
+        """Return True if the version is current or kept."""
+        return self.truth.get(name) == version or (name, version) in self.kept
+
+    def is_spared(self, name: str, version: int) -> bool:
+        """Return True for an obsolete version that may stay on disks, because it predates a rebuild."""
+        return (name, version) in self._before_rebuild and not self.is_stored(name, version)
+
     def start(self) -> None:
         for node in self.nodes:
             node.start()
@@ -237,6 +283,11 @@ class Cluster:
     def note_decision(self, decision: Decision, what: str) -> None:
         names = [f"{record.name} {format_version(record.version)}" for record in decision.puts]
         names += [f"{name} removed" for name in decision.removes]
+        for name, change in decision.page_changes():
+            names += [f"{name} {format_version(change.current)} restored"] if change.is_restored else []
+            names += [f"{name} {format_version(version)} purged" for version in change.purged]
+            dropped = [each.version for each in change.revisions if not each.is_listed]
+            names += [f"{name} {format_version(version)} dropped" for version in dropped]
         names += [f"server {decision.server.name}"] if decision.server else []
         self.note(self.balancer.name, "", f"decision {decision.number} {what}: {', '.join(names)}")
 
@@ -246,11 +297,16 @@ class Cluster:
             self.note_decision(decision, "is durable")
             self.observer.decided([decision])
             truth = dict(self.truths[-1]) if self.remembers else self.truths.pop()
-            for record in decision.puts:
-                truth[record.name] = record.version
-            for name in decision.removes:
-                truth.pop(name, None)
-            self.truths.append(truth)
+            self.truths.append(_apply(truth, decision))
+            if self.options.history:
+                self.kept_states.append(self._kept_after(decision))
+
+    def _kept_after(self, decision: Decision) -> frozenset[tuple[str, int]]:
+        kept = self.kept
+        for name, change in decision.page_changes():
+            kept |= {(name, change.kept)} if change.kept else set()
+            kept -= {(name, version) for version in (change.current, *change.purged)}
+        return kept
 
     def _written(self, key: str, value: bytes) -> None:
         """Record the page changes in a write to the simulated etcd, if it adds to the balancers' shared log.
@@ -359,4 +415,9 @@ class Cluster:
         self.catalog = CatalogDisk.rebuilt_from(effect, self.rng_disks, lambda: self.clock.now)
         self.truths.append({record.name: record.version for record in effect.records})
         self.balancer.rebuilds = False
+        if self.options.history:
+            kept = [(each.name, each.record.version) for each in effect.history if each.record is not None]
+            self.kept_states.append(frozenset(kept))
+            self._before_rebuild = set(self.stored.values())
+        self.observer.rebuilt()
         self.balancer.start()

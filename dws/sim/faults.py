@@ -13,11 +13,12 @@ from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
 from dws.sim.disks import CatalogDisk
 from dws.sim.nodes import Node
-from dws.sim.observer import PUT, REMOVE
+from dws.sim.observer import PUT, REMOVE, REVISE
 from dws.sim.options import (
     ABANDON,
     BREAK,
     CATALOG_FULL,
+    CLOCK,
     CRASH,
     CUT,
     CUT_ONE_WAY,
@@ -35,11 +36,13 @@ from dws.sim.peer_node import PeerNode
 from dws.sim.server_node import ServerNode
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.shared_store import HOST
+from dws.sim.wall_clock import YEAR_S
 from dws.sim.workload import Workload
 
 _DOWNTIME_S: Final = (0.01, 0.3, 1.5, 4.0)
 _PAUSE_S: Final = (0.1, 1.0, 3.0, 8.0)
 _CUT_S: Final = (0.2, 1.0, 4.0, 10.0)
+_WRONG_CLOCK_S: Final = (0.3, 2.0, 6.0, 60.0)
 _DISK_FAULT_S: Final = (0.5, 2.0, 5.0)
 #: The mean time between extra faults that target caching gateways, in addition to the faults for all nodes.
 _GATEWAY_FAULT_S: Final = 3.0
@@ -78,6 +81,7 @@ class Faults:
             OLD_CATALOG: self._old_catalog,
             ETCD: self._etcd,
             PAIR: self._pair,
+            CLOCK: self._clock,
         }
 
     def begin(self) -> None:
@@ -157,9 +161,9 @@ class Faults:
         return True
 
     def _abandon(self) -> bool:
-        """Kill a client that has a put or removal in progress. Return False if there is no such client."""
-        open_calls = self._workload.open
-        changing = [client for call, client in open_calls.items() if call.kind in (PUT, REMOVE) and client.up]
+        """Kill a client that has a write in progress. Return False if there is no such client."""
+        open_calls, writes = self._workload.open, (PUT, REMOVE, REVISE)
+        changing = [client for call, client in open_calls.items() if call.kind in writes and client.up]
         if not changing:
             return False
         client = self._rng.choice(changing)
@@ -287,6 +291,27 @@ class Faults:
     def _etcd_is_well(self) -> None:
         if self._world.shared is not None:
             self._world.shared.is_away = self._world.shared.items.is_full = False
+
+    def _clock(self) -> bool:
+        """Set a balancer's clock to a wrong time, which lasts even beyond the end of the other faults."""
+        world, rng = self._world, self._rng
+        node = rng.choice([world.balancer, *world.balancers])
+        if node.wall_clock.error_s:
+            return False
+        error_s, for_s = rng.choice([YEAR_S, YEAR_S, -YEAR_S]), rng.choice(_WRONG_CLOCK_S)
+        direction = "ahead" if error_s > 0 else "behind"
+        self._note(f"the clock of {node.name} is a year {direction} for {for_s:g} s")
+        node.wall_clock.error_s = error_s
+        self._later(for_s, self._correct_clock, node)
+        # The balancer with the wrong clock then starts anew, or may take over as the leader.
+        if rng.random() < 0.3 and world.balancer.up and not self.is_catalog_old:
+            self._note(f"{world.balancer.name} is killed")
+            world.kill(world.balancer, rng.choice(_DOWNTIME_S))
+        return True
+
+    def _correct_clock(self, node: SimBalancerNode) -> None:
+        self._note(f"the clock of {node.name} is corrected")
+        node.wall_clock.error_s = 0.0
 
     def _slow(self) -> bool:
         server = self._rng.choice(self._world.servers)

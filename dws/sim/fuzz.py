@@ -3,7 +3,7 @@
 Phase 1 checks safety: clients work while faults are injected. Phase 2 checks liveness: faults and new work
 stop, and crashed nodes restart. Within `calm_s` the cluster must converge: every visible page has the
 required number of replicas, the balancer's replica map matches the disks, no disk holds garbage, and no
-request is pending. Finally, a client reads every page.
+request is pending. Finally, a client reads every page and every kept version.
 """
 
 import traceback
@@ -13,13 +13,16 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.balancer import Balancer
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.entries import name_in
 from dws.balancer.rebuild import Rebuild
 from dws.sim.app_node import is_up_to_date
-from dws.sim.observer import BrokenInvariant, SimObserver
+from dws.sim.observer import DONE, BrokenInvariant, SimObserver
 from dws.sim.options import Options
 from dws.sim.oracle import Oracle
 from dws.sim.peer_node import PeerNode
 from dws.sim.placement_checks import check_placement, find_misplaced
+from dws.sim.version_workload import VersionWorkload
 from dws.sim.world import World
 
 OK, BROKEN, NO_CONVERGENCE, CRASH = "ok", "broken invariant", "no convergence", "crash of a machine"
@@ -97,9 +100,31 @@ def verdict(world: World, kind: str, text: str, rule: str = "") -> RunResult:
 
 def play(world: World) -> None:
     """Run a workload with faults, then let the cluster recover. Raise an exception if a check fails."""
-    options = world.options
     world.start()
     world.run(_WARM_UP_S)
+    if isinstance(world.workload, VersionWorkload):
+        _create_buckets(world, world.workload)
+    _work(world)
+    if world.options.rebuild:
+        world.rebuild()
+        if not world.run(world.options.calm_s, until=lambda: not world.balancer.rebuilds):
+            raise NoConvergence(f"the catalog was not rebuilt within {world.options.calm_s:g} s")
+        settle(world)
+        _work(world)
+
+
+def _create_buckets(world: World, workload: VersionWorkload) -> None:
+    while world.elapsed_s < world.options.calm_s + _WARM_UP_S:
+        call = workload.create_buckets()
+        world.run(_READ_S, until=lambda: not workload.open)
+        if call.outcome == DONE:
+            return
+        world.run(_POLL_S)
+    raise NoConvergence(f"cannot create the buckets: {call.error or 'timed out'}")
+
+
+def _work(world: World) -> None:
+    options = world.options
     world.note("run", "", "work and faults begin")
     world.network.late_s = options.late_s
     world.workload.begin()
@@ -128,6 +153,8 @@ def settle(world: World) -> None:
     check_final_state(world)
     check_placement(world)
     _read_all(world)
+    if isinstance(world.workload, VersionWorkload):
+        _read_kept(world, world.workload)
     world.observer.check_end()
 
 
@@ -139,6 +166,8 @@ def unrest(world: World) -> str:
         return f"{len(world.workload.open)} client calls are still running; the oldest is {what}"
     # A request can still take effect after the call that sent it has ended.
     for node in world.balancers:
+        if node.wall_clock.error_s:
+            return f"the clock of {node.name} is still wrong"
         if node.host.unread:
             return f"{node.name} has not read all messages that arrived while it was paused"
         if isinstance(node, PeerNode) and not node.is_settled:
@@ -153,6 +182,8 @@ def unrest(world: World) -> str:
         return "the catalog is being rebuilt"
     if any(len(service.replier) for service in world.balancer.services):
         return "the balancer has requests that it has not replied to"
+    if world.options.history and balancer.decisions.handed > balancer.decisions.durable:
+        return "the balancer is still writing to its catalog"
     if balancer.batches.open_batches:
         return f"{len(balancer.batches.open_batches)} batches are open"
     for server in world.servers:
@@ -167,13 +198,14 @@ def unrest(world: World) -> str:
         inventory = balancer.catalog.inventories[known.number]
         if inventory.sums != server.disk.summary()[1]:
             return f"the balancer's list of the pages on {server.name} differs from that server's disk"
-        if inventory.strays or server.disk.staged or len(server.writer):
+        has_garbage = not all(world.is_spared(*key) for key in inventory.strays)
+        if has_garbage or server.disk.staged or len(server.writer):
             return f"{server.name} still has obsolete pages, unfinished uploads or pending writes"
     copies = count_good_copies(world)
     few = [name for name, count in copies.items() if count < world.options.copies]
     if few:
         return f"{len(few)} pages have too few copies; for example, {few[0]} has {copies[few[0]]}"
-    if why := _pending_replication(world):
+    if why := _pending_replication(world) or world.observer.pending():
         return why
     if balancer.dispatcher.pending_jobs() and not world.faults.lost_disks:
         return f"{balancer.dispatcher.pending_jobs()} copy or delete jobs are still pending"
@@ -210,13 +242,10 @@ def resume_drained(world: World) -> None:
 
 
 def count_good_copies(world: World) -> dict[str, int]:
-    """Return the number of uncorrupted replicas of each visible page on the current servers' disks."""
+    """Return the number of uncorrupted replicas of each visible page and kept version."""
     return {
-        name: sum(
-            (name, version) in server.disk.held and (name, version) not in server.disk.rotten
-            for server in world.servers
-        )
-        for name, version in world.truth.items()
+        label: sum(key in server.disk.held and key not in server.disk.rotten for server in world.servers)
+        for label, key in world.stored.items()
     }
 
 
@@ -225,22 +254,34 @@ def check_final_state(world: World) -> None:
     for server in world.servers:
         for key, held in server.disk.held.items():
             name, version = key
-            if world.truth.get(name) != version:
+            if not (world.is_stored(name, version) or world.is_spared(name, version)):
                 raise BrokenInvariant(
-                    "garbage", f"{server.name} still stores {name} {version}, which is not a current version"
+                    "garbage", f"{server.name} still stores {name} {version}, which is not current or kept"
                 )
             if key not in server.disk.rotten and held.data != world.contents[key]:
                 raise BrokenInvariant("bytes", f"{server.name} stores wrong content for {name} {version}")
-    pages = {name: entry.version for name, entry in world.balancer.balancer.catalog.pages.items()}
+    stored = set(world.stored.values())
     on_disk = {name: record.version for name, record in world.catalog.pages.items()}
-    if not pages == on_disk == world.truth:
+    if on_disk != world.truth or _versions_in(world.balancer.balancer.catalog) != stored:
         raise BrokenInvariant("catalog", "the catalog in memory or on disk differs from the commits")
     for node in world.balancers:
         if isinstance(node, PeerNode) and not isinstance(node.machine, Rebuild):
             own = {name: record.version for name, record in node.disk.pages.items()}
-            known = {name: entry.version for name, entry in node.machine.catalog.pages.items()}
-            if not own == known == world.truth:
+            if own != world.truth or _versions_in(node.machine.catalog) != stored:
                 raise BrokenInvariant("catalog", f"the catalog of {node.name} differs from the log in etcd")
+
+
+def _versions_in(catalog: Catalog) -> set[tuple[str, int]]:
+    return {(name_in(key), entry.version) for key, entry in catalog.pages.items()}
+
+
+def _read_kept(world: World, workload: VersionWorkload) -> None:
+    """Check that a client can read every kept version. The oracle checks the content."""
+    for name, version in sorted(world.kept):
+        call = workload.read_version(name, version)
+        world.run(_READ_S + 2 * world.slowest_read_s(), until=lambda: not workload.open)
+        if call.outcome != DONE:
+            raise NoConvergence(f"cannot read the kept {name} {version}: {call.error or 'timed out'}")
 
 
 def _read_all(world: World) -> None:

@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from typing import Literal
 
-from dws.sim.observer import ASK, CONFLICT, CRASHED, DONE, GET, MISSING, PUT, STREAM, ClientCall
+from msgspec.structs import replace
+
+from dws.sim.observer import CONFLICT, CRASHED, DONE, GET, MISSING, PUT, REMOVE, STREAM, ClientCall
 from dws.sim.operations import HistoryOp
 from dws.stores.interface import Decision
 
@@ -26,7 +28,7 @@ def to_operation(
         moments: Every state of the catalog (page name → version) that the call could have seen.
         contents: The bytes of each page version.
     """
-    if call.kind == ASK:
+    if call.kind not in (GET, STREAM, PUT, REMOVE):
         return None
     if call.kind in (GET, STREAM):
         reads = _versions_read(call, moments, contents)
@@ -45,6 +47,19 @@ def to_operation(
         return HistoryOp(kind, call.client, call.began, call.ended, "ok", reads, writes)
     died_s = call.ended if call.outcome == CRASHED else None
     return HistoryOp(kind, call.client, call.began, None, "unknown", reads, writes, died_s=died_s)
+
+
+def without_pages(operation: HistoryOp, names: set[str]) -> HistoryOp:
+    """Return an operation without what it says about some pages.
+
+    The checker needs each version to come from one put, which does not hold once a version is restored.
+    """
+
+    def others(pages: dict[str, int]) -> dict[str, int]:
+        return {name: version for name, version in pages.items() if name not in names}
+
+    unlike = operation.unlike if names.isdisjoint(operation.unlike) else {}
+    return replace(operation, reads=others(operation.reads), writes=others(operation.writes), unlike=unlike)
 
 
 def _versions_read(

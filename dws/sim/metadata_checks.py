@@ -8,7 +8,9 @@ from collections import Counter
 from typing import Final
 
 from dws.balancer.balancer import Balancer
+from dws.balancer.metadata.entries import is_kept, name_in
 from dws.messages import Located
+from dws.sim.cluster import changed_pages
 from dws.sim.rules import require
 from dws.sim.world import World
 from dws.stores.interface import Decision
@@ -49,8 +51,7 @@ class MetadataChecks:
 
     def decided(self, decision: Decision) -> None:
         """Remember which pages a durable commit put or removed, for checking the balancer's catalog later."""
-        changes = {record.name: record.version for record in decision.puts}
-        self._changes[len(self._world.truths)] = changes | dict.fromkeys(decision.removes, 0)
+        self._changes[len(self._world.truths)] = changed_pages(decision)
 
     def check_server_views(self) -> None:
         """Check that the balancer's list of each web server's pages matches the server's disk, and that the
@@ -82,9 +83,13 @@ class MetadataChecks:
             return
         self._catch_up()
         for page in located.pages:
-            if page is not None:
+            if page is not None and not self._is_kept(page[0]):
                 text = f"a lookup returned version {page[0]}, which is not the current version of any page"
                 require(self._visible_versions[page[0]], "located", text)
+
+    def _is_kept(self, version: int) -> bool:
+        world = self._world
+        return world.options.history and any(version == kept for _, kept in world.kept_states[world.known])
 
     def check_committed_pages(self) -> None:
         """Check that the balancer's in-memory catalog includes every commit that it knows to be durable."""
@@ -140,14 +145,16 @@ class MetadataChecks:
             return
         self._catch_up()
         for name in machine.catalog.pages.keys() | self._visible.keys():
-            self._check_entry(machine, name)
+            if not is_kept(name):
+                self._check_entry(machine, name)
         self._check_holders(machine)
 
     def _check_holders(self, machine: Balancer) -> None:
         """Check that every server listed as holding a replica really has that replica on disk."""
         disks = {disk.identity.server: disk for disk in self._world.disks}
         members = machine.members.by_number
-        for name, entry in machine.catalog.pages.items():
+        for catalog_key, entry in machine.catalog.pages.items():
+            name = name_in(catalog_key)
             is_distinct = len(set(entry.holders)) == len(entry.holders)
             require(is_distinct, "twice", f"the replica list of {name} repeats a server: {entry.holders}")
             for number in entry.holders:

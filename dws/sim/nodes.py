@@ -40,6 +40,7 @@ class NodeEnvironment(Protocol):
     topology: Topology
     config: Config
     hwm: int
+    has_wall_clock: bool
     rng_nodes: Random
     rng_disks: Random
     observer: SimObserver

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from dws.messages import Copy, Drop
+from dws.messages import Copy, Drop, ObjectLock, Step
 from dws.stores.interface import Decision, OpResult, PageStoreOp
 
 
@@ -25,6 +25,7 @@ class BrokenInvariant(Exception):
 
 #: The kinds of client calls.
 PUT, REMOVE, GET, STREAM, ASK = "put", "remove", "get", "stream", "ask"
+REVISE, READ_VERSION, LIST_VERSIONS = "revise", "read-version", "list-versions"
 #: The outcomes of client calls. "unknown": the call may or may not take effect. "missing": a read got
 #: NotFound. "failed": any error that guarantees that the call had no effect.
 DONE, CONFLICT, MISSING = "done", "conflict", "missing"
@@ -60,6 +61,15 @@ class ClientCall(Struct, eq=False):
     """The number of replicas that a put requested."""
     max_stale_s: float = 0.0
     """How many seconds out of date the client allows a read to be."""
+    lock: ObjectLock | None = None
+    """The lock that a put requested."""
+    steps: list[Step] = []
+    """The changes of versions that the call requested."""
+    bypass_governance: bool = False
+    wanted: int = 0
+    """The version that a read asked for, or 0 for the current one."""
+    listed: list[int] = []
+    """The versions that a listing of one page's versions returned."""
 
 
 def _takes_body_and_asker(request: Callable[..., None]) -> bool:
@@ -118,6 +128,9 @@ class SimObserver:
     def decided(self, decisions: list[Decision]) -> None:
         """Override to inspect newly durable catalog changes. `Cluster.truth` does not include them yet."""
 
+    def rebuilt(self) -> None:
+        """Override to inspect a catalog rebuilt from the web servers. `Cluster.truth` includes it."""
+
     def server_committed(self, server: Any, ops: list[PageStoreOp], results: list[OpResult]) -> None:
         """Override to inspect a web server's disk operations, once durable or refused (see `results`)."""
 
@@ -146,6 +159,10 @@ class SimObserver:
 
     def check_all(self) -> None:
         """Check all invariants. Called every thousand events and at the end of the run."""
+
+    def pending(self) -> str:
+        """Override to describe work that the cluster must finish before it counts as converged."""
+        return ""
 
     def check_end(self) -> None:
         """Run the final checks, after the cluster has converged."""

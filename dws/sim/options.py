@@ -16,7 +16,7 @@ CRASH, PAUSE, ABANDON = "crash", "pause", "abandon"
 BREAK, CUT, CUT_ONE_WAY = "break", "cut", "cut-one-way"
 FULL, CATALOG_FULL, SLOW, FSYNC = "full", "catalog-full", "slow", "fsync"
 ROT, LOSE_DISK, OLD_CATALOG = "rot", "lose-disk", "old-catalog"
-ETCD, PAIR = "etcd", "pair"
+ETCD, PAIR, CLOCK = "etcd", "pair", "clock"
 
 #: Fault name → description for the help text.
 FAULTS: Final = {
@@ -37,6 +37,9 @@ FAULTS: Final = {
     PAIR: "two web servers cannot reach each other, but all other nodes can reach both",
     ETCD: "with several balancers: one cannot reach etcd, or etcd loses its quorum or is full",
 }
+#: The same for the faults that need the option `history`.
+HISTORY_FAULTS: Final = {CLOCK: "with --history: a balancer's clock is a year ahead or behind for up to 60 s"}
+ALL_FAULTS: Final = FAULTS | HISTORY_FAULTS
 #: A cluster is only guaranteed to survive one of these faults at a time, so a seed selects at most one.
 _DAMAGE: Final = (ROT, LOSE_DISK, OLD_CATALOG)
 
@@ -51,6 +54,9 @@ _HOT_SHARE: Final = 0.25
 _APPS_SHARE: Final = 0.1
 _HOLDERS_SHARE: Final = 0.2
 _CALLERS_SHARE: Final = 0.15
+_HISTORY_SHARE: Final = 0.2
+_CLOCK_SHARE: Final = 0.6
+_REBUILD_SHARE: Final = 0.2
 
 NONE, HOSTS, REGIONS, ROOMS = "none", "hosts", "regions", "rooms"
 #: Topologies: one server per host, two servers per host, servers in regions, servers in rooms within regions.
@@ -119,11 +125,18 @@ class Options(Struct, frozen=True, kw_only=True):
     """The number of extra concurrent callers that share the first client, which batches their requests."""
     spans: bool = False
     """If True, some puts build their pages from byte ranges of existing pages."""
+    history: bool = False
+    """If True, pages are in buckets with history, and clients restore, delete, lock and read versions."""
+    rebuild: bool = False
+    """If True, the catalog is rebuilt once the cluster has converged, and work and faults begin again."""
 
     def __post_init__(self) -> None:
-        unknown = [fault for fault in self.faults if fault not in FAULTS]
+        unknown = [fault for fault in self.faults if fault not in ALL_FAULTS]
         for is_valid, text in (
-            (not unknown, f"faults: unknown fault {', '.join(unknown)}; choose from {', '.join(FAULTS)}"),
+            (not unknown, f"faults: unknown fault {', '.join(unknown)}; choose from {', '.join(ALL_FAULTS)}"),
+            (self.history or CLOCK not in self.faults, "faults: clock requires --history yes"),
+            (self.history or not self.rebuild, "rebuild: requires --history yes"),
+            (self.balancers == 1 or not self.rebuild, f"rebuild: requires 1 balancer, got {self.balancers}"),
             (1 <= self.servers <= SERVERS_MAX, f"servers: must be 1 to {SERVERS_MAX}, got {self.servers}"),
             (
                 1 <= self.balancers <= BALANCERS_MAX,
@@ -218,11 +231,17 @@ def drawn(seed: int, **overrides: Any) -> Options:
         values["copies"] = max(1, min(values["copies"], overrides["servers"]))
     if "copies" in overrides:
         values["servers"] = max(values["servers"], min(overrides["copies"], SERVERS_MAX))
+    if overrides.get("rebuild"):
+        overrides.setdefault("balancers", 1)
     balancers = overrides.get("balancers", Random(f"balancers {seed}").choice([1, 1, 1, 1, 3]))
     if balancers > 1:
         values["faults"] += (ETCD, ETCD)
     if Random(f"pair {seed}").random() < _PAIR_SHARE:
         values["faults"] += (PAIR,)
+    if overrides.get("history"):
+        history = Random(f"history faults {seed}")
+        values["faults"] += (CLOCK, CLOCK) if history.random() < _CLOCK_SHARE else ()
+        values["rebuild"] = balancers == 1 and history.random() < _REBUILD_SHARE
     lines = Random(f"lines {seed}")
     if lines.random() < _SLOW_LINKS_SHARE:
         values |= {"far_s": lines.choice(_FAR_S), "line_bytes_s": lines.choice(_LINK_BYTES_S)}
@@ -245,6 +264,11 @@ def drawn(seed: int, **overrides: Any) -> Options:
     if values["copies"] == 1 and "faults" not in overrides:
         values["faults"] = tuple(fault for fault in values["faults"] if fault not in (ROT, LOSE_DISK))
     return Options(**values)
+
+
+def mixes_in_history(seed: int, faults: tuple[str, ...] = (), rebuild: bool = False) -> bool:
+    """Return True if `dws sim fuzz` runs this seed with history, given the other options that need it."""
+    return rebuild or CLOCK in faults or Random(f"history {seed}").random() < _HISTORY_SHARE
 
 
 def _plain(value: Any) -> str:

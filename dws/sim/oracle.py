@@ -30,7 +30,7 @@ from dws.messages import (
 from dws.names import epoch_of
 from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.history import check as check_history
-from dws.sim.history_recorder import to_operation
+from dws.sim.history_recorder import to_operation, without_pages
 from dws.sim.metadata_checks import MetadataChecks
 from dws.sim.observer import (
     ASK,
@@ -39,8 +39,11 @@ from dws.sim.observer import (
     DONE,
     FAILED,
     GET,
+    LIST_VERSIONS,
     MISSING,
-    PUT,
+    READ_VERSION,
+    REMOVE,
+    REVISE,
     STREAM,
     UNKNOWN,
     BrokenInvariant,
@@ -50,6 +53,7 @@ from dws.sim.observer import (
 from dws.sim.operations import HistoryOp
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
+from dws.sim.version_checks import VersionChecks
 from dws.sim.world import World
 from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, StoreBatch
 from patterns.jobs import HEADER, HEADER_BYTES
@@ -99,6 +103,7 @@ class Oracle(SimObserver):
     def attach(self, world: World) -> None:
         self._world = world
         self._metadata = MetadataChecks(world)
+        self._versions = VersionChecks(world) if world.options.history else None
         self._duplicates = DuplicateReadChecker(world) if world.options.line_bytes_s < inf else None
 
     @property
@@ -109,6 +114,8 @@ class Oracle(SimObserver):
 
     def started(self, node: Any) -> None:
         world = self._world
+        if self._versions is not None and isinstance(node, SimBalancerNode):
+            self._versions.check_started(node)
         if node is world.balancer:
             if not self._is_catalog_old and isinstance(node.machine, Balancer):
                 catalog = world.catalog
@@ -125,6 +132,8 @@ class Oracle(SimObserver):
     def handed(self, decision: Decision) -> None:
         """Check that a put's pages are on enough disks before the balancer commits it to the catalog."""
         self._submitted += 1
+        if self._versions is not None:
+            self._versions.handed(decision)
         parts = self._world.workload.parts(decision)
         if not parts:
             self._check_abandoned(decision, None)
@@ -141,12 +150,14 @@ class Oracle(SimObserver):
     def _check_abandoned(self, decision: Decision, call: ClientCall | None) -> None:
         """Check that a dead client's write does not take effect after a later write to the same page."""
         changed = [*(record.name for record in decision.puts), *decision.removes]
+        if call is not None and call.kind == REVISE:
+            changed += [name for name, _ in decision.page_changes()]
         if call in self._died:
             for name in changed:
                 text = f"a {call.kind} by dead client {call.client} took effect after a later write to {name}"
                 require(self._last_on.get(name, 0) <= self._died[call], "abandoned", text)
         # An unchanged page also counts as written, because its client is assured that the content is stored.
-        for name in call.names if call is not None else changed:
+        for name in changed if call is None or call.kind == REVISE else call.names:
             self._last_on[name] = self._submitted
 
     def _has(self, disk: Any, record: Record) -> bool:
@@ -159,15 +170,24 @@ class Oracle(SimObserver):
         for decision in decisions:
             if self._is_catalog_old:
                 text = f"a balancer with an outdated catalog committed a write (change {decision.number})"
-                require(not decision.puts and not decision.removes, "wrong-catalog", text)
+                require(not _changes_pages(decision), "wrong-catalog", text)
                 continue
             for part, call in self._world.workload.parts(decision):
                 self._check_decision(part, call)
             self._metadata.decided(decision)
+            if self._versions is not None:
+                self._versions.decided(decision)
+
+    def rebuilt(self) -> None:
+        if self._versions is not None:
+            self._versions.rebuilt()
+
+    def pending(self) -> str:
+        return "" if self._versions is None else self._versions.pending()
 
     def _check_decision(self, decision: Decision, call: ClientCall) -> None:
         world, truth = self._world, self._world.truth
-        changes = decision.puts or decision.removes
+        changes = _changes_pages(decision)
         text = f"the write of {call.names} by {call.client} was committed twice"
         require(call not in self._decision_of, "decided-once", text)
         text = f"the write of {call.names} was committed, but {call.client} got an error: {call.error}"
@@ -190,7 +210,7 @@ class Oracle(SimObserver):
             same = world.contents.get((name, truth.get(name, 0))) == call.pages[name]
             text = f"a put skipped {name} as unchanged, but the stored content differed at commit"
             require(same, "skipped", text)
-        if call.kind != PUT:
+        if call.kind == REMOVE:
             text = f"{decision.removes} was removed, but the client requested removal of {call.names}"
             require(sorted(decision.removes) == sorted(call.names), "acknowledged", text)
         self._decision_of[call] = decision
@@ -248,7 +268,7 @@ class Oracle(SimObserver):
             return
         for each in job.records:
             self._check_drop(server, each.name, each.version)
-            if self._world.truth.get(each.name) != each.version:
+            if not self._world.is_stored(each.name, each.version):
                 self._dropped.add((each.name, each.version))
 
     def _check_drop(self, server: ServerNode, name: str, version: int) -> None:
@@ -259,14 +279,14 @@ class Oracle(SimObserver):
             # A deposed leader may not know yet that its open batches will never commit.
             may_be_decided = epoch_of(version) == world.catalog.epoch
             require(not (may_be_decided and machine.batches.is_open(version)), "drop-open", text)
-        if world.truth.get(name) == version:
+        if world.is_stored(name, version):
             copies = sum(
                 (name, version) in each.disk.held and (name, version) not in each.disk.rotten
                 for each in world.servers
                 if each is not server
             )
             where = f"deleted from {server.server_name}"
-            text = f"current version {version} of {name} is {where}, leaving only {copies} other replicas"
+            text = f"needed version {version} of {name} is {where}, leaving only {copies} other replicas"
             require(copies >= self._required_copies(), "last-copy", text)
 
     def _required_copies(self) -> int:
@@ -338,6 +358,8 @@ class Oracle(SimObserver):
             self._died[call] = self._submitted
         if call.kind in (GET, STREAM):
             self._check_read(call)
+        elif self._versions is not None and call.kind in (READ_VERSION, LIST_VERSIONS):
+            self._versions.check_read(call)
         elif call.kind != ASK:
             self._check_write_outcome(call)
 
@@ -349,7 +371,7 @@ class Oracle(SimObserver):
             if call.max_stale_s:
                 self._newest |= {(call.client, name): self._index_of[call] for name in call.names}
         elif call.outcome not in (UNKNOWN, CRASHED):
-            changes = decision is not None and (decision.puts or decision.removes)
+            changes = decision is not None and _changes_pages(decision)
             text = f"the write of {call.names} was committed, but {call.client} got an error: {call.error}"
             require(not changes, "told-failed", text)
         if call.outcome == CONFLICT:
@@ -452,11 +474,13 @@ class Oracle(SimObserver):
         if self._is_catalog_old:
             return
         required = self._required_copies()
-        for key in world.truth.items():
+        for label, key in world.stored.items():
             copies = sum(key in each.disk.held and key not in each.disk.rotten for each in world.servers)
-            text = f"visible page {key} has {copies} uncorrupted replicas, expected at least {required}"
+            text = f"{label} has {copies} uncorrupted replicas, expected at least {required}"
             require(copies >= required, "lost", text)
         self._metadata.check_catalog()
+        if self._versions is not None:
+            self._versions.check_all()
 
     def check_end(self) -> None:
         self._check_all_pages()
@@ -476,7 +500,9 @@ class Oracle(SimObserver):
             operation = to_operation(call, decision, before, states, self._world.contents)
             if operation is not None:
                 operations.append(operation)
-        return operations
+        if self._versions is None:
+            return operations
+        return [without_pages(operation, self._versions.revised) for operation in operations]
 
 
 class DuplicateReadChecker:
@@ -517,6 +543,10 @@ class DuplicateReadChecker:
         way = self._world.network.bound[endpoint].way_to(peer)
         if way is not None and not way.is_full:
             self._replies[request_id] = way, way.delivered + way.unread + 1
+
+
+def _changes_pages(decision: Decision) -> bool:
+    return bool(decision.puts or decision.removes or decision.history)
 
 
 def _decoded(body: bytes) -> object:

@@ -127,6 +127,7 @@ class PeerNode(SimBalancerNode):
         for number in list(self._links):
             self._unlink(number)
         self.epoch = disk.head.epoch
+        self.wall_clock.restart()
         self.machine = Balancer(disk.head, warm, disk.outcome, disk.knows_start, world.config, rng, self.now)
         self.front.take(self.machine)
         self.front.forget_balancer = lambda name: self.election.forget(name, self.now)

@@ -12,12 +12,12 @@ from dws.sim.world import World
 
 
 def holders_of(world: World) -> dict[str, list[ServerNode]]:
-    """Return, for each visible page, the servers that have it on disk."""
+    """Return, for each visible page and kept version, the servers that have it on disk."""
     having = defaultdict(list)
     for server in world.servers:
         for key in server.disk.held:
             having[key].append(server)
-    return {name: having[name, version] for name, version in world.truth.items()}
+    return {label: having[key] for label, key in world.stored.items()}
 
 
 def check_placement(world: World) -> None:

@@ -32,7 +32,7 @@ RULES: Final = {
     "apart": "after convergence, a page's replicas are in as many regions, rooms and hosts as possible",
     "surplus": "after convergence, no page has more replicas than configured",
     "presence": "a server that the catalog lists as a replica has that page version on its disk",
-    "last-copy": "a replica of a current page version is deleted only if enough intact replicas remain",
+    "last-copy": "a replica of a current or kept version is deleted only if enough intact replicas remain",
     "drop-open": "no uploaded page is deleted while its put may still commit",
     "incarnation": "after a web server restarts, the balancer never mistakes its old process for the new one",
     "picture": "the balancer applies a disk's changes in order, and its list of pages matches that disk",
@@ -40,6 +40,10 @@ RULES: Final = {
     "wrong-catalog": "a balancer with an outdated catalog deletes and commits nothing; no server joins it",
     "deadline": "every client call eventually finishes, with a result or an error",
     "pair": "once a partition between two servers is known, no put waits for those two to communicate",
+    "kept": "a replaced or removed version stays until its period ends, unless a client purges it",
+    "locked": "a locked version is never deleted, and its retention is never weakened",
+    "readable": "reads and listings of versions return exactly the versions that are current or kept",
+    "same-history": "each balancer's history in memory equals the durable one",
 }
 
 

@@ -6,6 +6,7 @@ from dws.sim.faults import Faults
 from dws.sim.nodes import Node
 from dws.sim.observer import SimObserver
 from dws.sim.options import Options
+from dws.sim.version_workload import VersionWorkload
 from dws.sim.workload import Workload
 from dws.stores.interface import Decision
 
@@ -13,7 +14,7 @@ from dws.stores.interface import Decision
 class World(Cluster):
     def __init__(self, seed: int, options: Options, observer: SimObserver | None = None) -> None:
         super().__init__(seed, options, observer)
-        self.workload = Workload(self)
+        self.workload = VersionWorkload(self) if options.history else Workload(self)
         self.faults = Faults(self, self.workload)
         self.observer.attach(self)
 

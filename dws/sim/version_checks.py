@@ -1,0 +1,126 @@
+"""The oracle's checks of kept versions: their retention, reads of them, and each balancer's copy of history.
+
+Their replicas are checked together with those of current versions.
+"""
+
+from typing import Final
+
+from dws.balancer.balancer import Balancer
+from dws.balancer.rebuild import Rebuild
+from dws.names import format_version
+from dws.sim.balancer_node import SimBalancerNode
+from dws.sim.buckets import bucket_of
+from dws.sim.cluster import current_after
+from dws.sim.disks import CatalogDisk
+from dws.sim.observer import DONE, LIST_VERSIONS, MISSING, REVISE, ClientCall
+from dws.sim.options import CLOCK
+from dws.sim.peer_node import PeerNode
+from dws.sim.retention_model import RetentionModel, Timing
+from dws.sim.rules import require
+from dws.sim.wall_clock import YEAR_S, true_time
+from dws.sim.world import World
+from dws.stores.interface import Decision
+
+#: The end of a run waits for the periods that end within this time. All others last for days.
+_SOON_S: Final = 3_600.0
+
+
+class VersionChecks:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._model = RetentionModel(world.buckets)
+        self._timings: dict[tuple[int, int], Timing] = {}
+        """(change number, version) → when the balancer made that catalog change."""
+        self.revised: set[str] = set()
+        """The pages whose current version was changed by something other than a put or removal."""
+
+    def handed(self, decision: Decision) -> None:
+        world = self._world
+        at = true_time(world.now)
+        is_blind = world.balancer.wall_clock.was_always_behind(world.now)
+        self._timings[decision.number, decision.version] = Timing(at, true_time(0.0) if is_blind else at)
+
+    def decided(self, decision: Decision) -> None:
+        world = self._world
+        timing = self._timings.pop((decision.number, decision.version), None)
+        if not (decision.puts or decision.removes or decision.history):
+            return
+        assert timing is not None
+        call, before = world.workload.calls.get(decision.batch), world.truth
+        after = current_after(before, decision)
+        self._model.decided(decision, call, before, after, timing)
+        if decision.batch == bytes(16) or (call is not None and call.kind == REVISE):
+            self.revised |= {name for name, _ in before.items() ^ after.items()}
+
+    def rebuilt(self) -> None:
+        world = self._world
+        self.revised |= {name for name, _ in world.truths[-2].items() ^ world.truth.items()}
+        self._model.rebuilt(world.truth, true_time(world.now))
+        self.check_all()
+
+    def check_read(self, call: ClientCall) -> None:
+        """Check the outcome of a call that reads one version of a page, or lists its versions."""
+        world, name = self._world, call.names[0]
+        states = [
+            {version for other, version in (*truth.items(), *kept) if other == name}
+            for truth, kept in zip(world.truths[call.since :], world.kept_states[call.since :], strict=True)
+        ]
+        if call.kind == LIST_VERSIONS:
+            is_right = call.outcome != DONE or sorted(call.listed) in map(sorted, states)
+            require(is_right, "readable", f"{call.client} got a wrong list of the versions of {name}")
+            return
+        what = f"version {format_version(call.wanted)} of {name}"
+        if call.outcome == MISSING:
+            was_absent = any(call.wanted not in state for state in states)
+            require(was_absent, "readable", f"{call.client} got NotFound for {what}, which is stored")
+        elif call.outcome == DONE:
+            was_stored = any(call.wanted in state for state in states)
+            require(was_stored, "readable", f"{call.client} read {what}, which was not stored")
+            is_same = call.got[name] == world.contents[name, call.wanted]
+            require(is_same, "bytes", f"{call.client} read wrong content for {what}")
+
+    def check_all(self) -> None:
+        """Check that the durable catalog has the model's versions, and each idle balancer its history."""
+        world = self._world
+        if world.faults.is_catalog_old or world.balancer.rebuilds:
+            return
+        stored = {(name, record.version) for name, record in world.catalog.pages.items()}
+        stored |= {key for key, each in world.catalog.history.items() if each.record is not None}
+        differing = {key for key in stored if bucket_of(world.buckets, key[0])} ^ self._model.versions.keys()
+        require(not differing, "kept", f"the durable catalog lacks or wrongly has {sorted(differing)}")
+        for node in world.balancers:
+            if node.leads or (isinstance(node, PeerNode) and node.is_settled):
+                self._compare(node, world.catalog)
+
+    def check_started(self, node: SimBalancerNode) -> None:
+        """Check the history of a balancer that has just started or become the leader."""
+        self._compare(node, node.disk if isinstance(node, PeerNode) else self._world.catalog)
+
+    def _compare(self, node: SimBalancerNode, disk: CatalogDisk) -> None:
+        machine = node.machine
+        # A leader shows a durable change only after the caching gateways have confirmed it.
+        if isinstance(machine, Rebuild) or (
+            isinstance(machine, Balancer) and machine.decisions.durable != disk.decision
+        ):
+            return
+        history = machine.catalog.history
+        known = {(name, each.version): each for name, each in history.current.items()}
+        known |= {(name, each.version): each for name, past in history.past.items() for each in past.values()}
+        durable = {key: each.revision for key, each in disk.history.items()}
+        differing = sorted(key for key in known | durable if known.get(key) != durable.get(key))
+        require(not differing, "same-history", f"{node.name} differs from the durable history in {differing}")
+
+    def pending(self) -> str:
+        """Describe a version that the balancer has yet to drop or purge, or return "" if there is none."""
+        world = self._world
+        now = true_time(world.now)
+        for key, version in self._model.versions.items():
+            if version.next_change_at > now + _SOON_S:
+                continue
+            revision = world.catalog.history[key].revision
+            lock_end = revision.lock.retain_until if revision.lock else 0.0
+            # A period that begins while the clock is ahead is counted from the time that the clock shows.
+            is_prolonged = (revision.dropped_at or max(revision.until, lock_end)) > now + YEAR_S / 2
+            if not (is_prolonged and CLOCK in world.faults.counts):
+                return f"{version} is still kept; its period ends in {version.next_change_at - now:,.1f} s"
+        return ""
