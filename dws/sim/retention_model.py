@@ -24,7 +24,7 @@ _ROUNDING_S: Final = 0.001
 class Timing(Struct, frozen=True):
     """The true Unix time `at` of a catalog change, and the time from which its periods must be honoured.
 
-    The two differ only for a balancer that cannot know the time, because its clock has always been behind.
+    The two differ only for a balancer that cannot know the time (`WallClock.hides_downtime`).
     """
 
     at: float

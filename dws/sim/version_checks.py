@@ -37,7 +37,7 @@ class VersionChecks:
     def handed(self, decision: Decision) -> None:
         world = self._world
         at = true_time(world.now)
-        is_blind = world.balancer.wall_clock.was_always_behind(world.now)
+        is_blind = world.balancer.wall_clock.hides_downtime(world.now)
         self._timings[decision.number, decision.version] = Timing(at, true_time(0.0) if is_blind else at)
 
     def decided(self, decision: Decision) -> None:

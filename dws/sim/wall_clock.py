@@ -19,20 +19,24 @@ class WallClock:
     def __init__(self) -> None:
         self.error_s = 0.0
         """How far the clock is ahead of the true time. It is negative if the clock is behind."""
-        self._behind_until: float | None = None
+        self.restart()
 
     def restart(self) -> None:
         """Note that a balancer starts or becomes the leader, and so has taken no reading yet."""
-        self._behind_until = None
+        self._right_from = inf
+        self._behind_until = -inf
 
     def read(self, now: float) -> float:
         """Return the Unix time that the clock shows."""
-        if self._behind_until is None:
-            self._behind_until = inf if self.error_s < 0 else -inf
-        elif self.error_s >= 0:
-            self._behind_until = min(self._behind_until, now + _NOTICED_S)
+        noticed_at = now + _NOTICED_S
+        if not self.error_s:
+            self._right_from = min(self._right_from, noticed_at)
+        self._behind_until = inf if self.error_s < 0 else min(self._behind_until, noticed_at)
         return true_time(now) + self.error_s
 
-    def was_always_behind(self, now: float) -> bool:
-        """Return True if all readings since the balancer's start were behind the true time."""
-        return self._behind_until is not None and now < self._behind_until
+    def hides_downtime(self, now: float) -> bool:
+        """Return True if the clock is behind and has not been right since the balancer's start.
+
+        The balancer then cannot know how much time has passed since the last change of its catalog.
+        """
+        return now < min(self._right_from, self._behind_until)

@@ -60,6 +60,9 @@ HOT = {"hot": True, "faults": (), "think_s": 0.1}
 LEASED = {"holders": 2, "think_s": 0.1, "late_s": 0.0, "fsync_s": 0.02, "hwm": 1000, "large": 0.0}
 #: Many callers of one client, whose messages are late.
 SHARING = {"callers": 12, "think_s": 0.1, "late_s": 0.3, "hwm": 1000, "large": 0.0, "seconds": 8.0}
+#: Buckets with history, and no fault but those that a bug names.
+HISTORY = {"history": True, "rebuild": False, "faults": (), "think_s": 0.1, "late_s": 0.0, "large": 0.0}
+WRONG_CLOCK = {**HISTORY, "faults": ("clock",), "fault_s": 1.0}
 
 PLANTED = [
     Planted(
@@ -772,6 +775,89 @@ PLANTED = [
         new="        if len(self.callers) > 1 or not self._may_be_decided:",
         found_by={"told-failed"},
         said={**SHARING, "fsync_s": 0.5},
+    ),
+    Planted(
+        name="a-kept-version-is-not-repaired",
+        breaks="a kept version gets new replicas like a current one",
+        module="dws/balancer/replication/under_replicated.py",
+        old="            item.names = list(self._catalog.groups.names(item.key))",
+        new="            item.names = [it for it in self._catalog.groups.names(item.key) if not is_kept(it)]",
+        more=("from dws.config", "from dws.balancer.metadata.entries import is_kept\nfrom dws.config"),
+        found_by={RESTLESS},
+        said={**HISTORY, "faults": ("lose-disk",), "fault_s": 2.0, "calm_s": 30.0},
+    ),
+    Planted(
+        name="a-kept-version-cannot-be-found",
+        breaks="a lookup finds a kept version by its number",
+        module="dws/balancer/requests/lookup.py",
+        old="keys = self._keys(request) if request.versions else request.names",
+        new="keys = request.names",
+        found_by={"readable"},
+        said=HISTORY,
+    ),
+    Planted(
+        name="a-deletion-ignores-the-lock",
+        breaks="a locked version cannot be deleted",
+        module="dws/balancer/history/editor.py",
+        old="            self._check_unlocked(revision)\n            self._drop(",
+        new="            self._drop(",
+        found_by={"locked"},
+        said=HISTORY,
+    ),
+    Planted(
+        name="a-retention-can-be-shortened",
+        breaks="a retention period that is in force can only be extended",
+        module="dws/balancer/history/editor.py",
+        old="wanted.mode == lock.mode and wanted.retain_until >= lock.retain_until",
+        new="wanted.mode == lock.mode",
+        found_by={"locked"},
+        said=HISTORY,
+    ),
+    Planted(
+        name="a-version-is-purged-early",
+        breaks="a version is kept for its bucket's whole history period",
+        module="dws/balancer/history/purging.py",
+        old="earliest - keep_s if keep_s else inf",
+        new="earliest - keep_s + 0.5 if keep_s else inf",
+        found_by={"kept"},
+        said=HISTORY,
+    ),
+    Planted(
+        name="a-version-is-never-purged",
+        breaks="a version disappears when its history period has ended",
+        module="dws/balancer/history/purging.py",
+        old="earliest - keep_s if keep_s else inf",
+        new="-inf",
+        found_by={RESTLESS},
+        said={**HISTORY, "calm_s": 30.0},
+    ),
+    Planted(
+        name="a-jumped-clock-is-trusted",
+        breaks="periods and locks end by the earlier reading of a clock that has jumped",
+        module="dws/balancer/core/clock.py",
+        old="        return min(shown, trusted), max(shown, trusted)",
+        new="        return shown, max(shown, trusted)",
+        found_by={"kept", "locked"},
+        said=WRONG_CLOCK,
+    ),
+    Planted(
+        name="a-new-leader-trusts-its-clock",
+        breaks="a balancer compares its first reading of the clock with the times in its catalog",
+        module="dws/balancer/balancer.py",
+        old="Clock(self.catalog.last_known_time(), now)",
+        new="Clock(0.0, now)",
+        found_by={"kept", "locked"},
+        said={**WRONG_CLOCK, "balancers": 3},
+    ),
+    Planted(
+        name="a-standby-misses-changes-of-locks",
+        breaks="a standby applies every change of history",
+        module="dws/balancer/ha/standby.py",
+        old="        self.catalog.apply(decision, holders, now)",
+        new="        if any(it.kept or it.purged or it.is_restored for it in decision.history)"
+        " or decision.puts or decision.removes:\n            self.catalog.apply(decision, holders, now)",
+        found_by={"same-history"},
+        said={**HISTORY, "balancers": 3},
     ),
 ]  # fmt: skip
 

@@ -1,0 +1,90 @@
+"""Simulations with buckets that keep versions: retention, locks, wrong clocks and a rebuild."""
+
+from typing import Any
+
+import pytest
+
+from dws.errors import ConfigError
+from dws.messages import Action
+from dws.sim.fuzz import OK, run
+from dws.sim.observer import DONE, FAILED, READ_VERSION, ClientCall
+from dws.sim.options import CLOCK, Options, drawn, mixes_in_history
+from dws.sim.oracle import Oracle
+from dws.sim.wall_clock import YEAR_S
+from dws.sim.world import World
+
+
+class RecordingOracle(Oracle):
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls: list[ClientCall] = []
+
+    def returned(self, call: ClientCall) -> None:
+        super().returned(call)
+        self.calls.append(call)
+
+
+def passes(seed: int, options: Options, **more: Any) -> None:
+    result = run(seed, options, **more)
+    assert result.kind == OK, "\n".join([f"seed {seed}: {result.text}", *result.log[-20:]])
+
+
+def test_clients_take_every_step_and_meet_locks() -> None:
+    oracle = RecordingOracle()
+    passes(1, Options(history=True, seconds=6.0, think_s=0.05, large=0.0), observer=oracle)
+    done = [call for call in oracle.calls if call.outcome == DONE]
+    assert {step.action for call in done for step in call.steps} == set(Action) - {Action.CHECK}
+    assert any(call.kind == READ_VERSION for call in done)
+    assert any(len(call.listed) > 1 for call in done)
+    errors = " ".join(call.error for call in oracle.calls if call.outcome == FAILED)
+    assert "legal hold" in errors and "can only be extended" in errors
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("balancers", [1, 3])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_clock_that_is_a_year_ahead_for_a_minute_loses_no_version(balancers: int, restarts: bool) -> None:
+    def prepare(world: World) -> None:
+        def set_clocks(error_s: float) -> None:
+            world.faults.counts[CLOCK] = 1
+            for node in world.balancers:
+                node.wall_clock.error_s = error_s
+
+        world.at(6.0, set_clocks, YEAR_S)
+        world.at(66.0, set_clocks, 0.0)
+        if restarts:
+            world.at(7.0, lambda: world.kill(world.balancer, 4.0))
+
+    options = Options(history=True, balancers=balancers, seconds=15.0, think_s=0.2, large=0.0)
+    passes(1, options, prepare=prepare)
+
+
+def test_a_rebuild_keeps_every_version() -> None:
+    worlds: list[World] = []
+    passes(1, Options(history=True, rebuild=True, seconds=2.0, think_s=0.1), prepare=worlds.append)
+    assert worlds[0].catalog.rebuilt and worlds[0].kept
+
+
+@pytest.mark.slow
+def test_seeds_with_history_and_faults() -> None:
+    for seed in range(10):
+        passes(seed, drawn(seed, history=True))
+
+
+def test_only_the_command_mixes_in_history() -> None:
+    assert not any(drawn(seed).history for seed in range(100))
+    assert 10 < sum(map(mixes_in_history, range(100))) < 30
+    assert all(mixes_in_history(seed, (CLOCK,)) for seed in range(100))
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        ({"faults": (CLOCK,)}, "faults: clock requires --history yes"),
+        ({"rebuild": True}, "rebuild: requires --history yes"),
+        ({"rebuild": True, "history": True, "balancers": 3}, "rebuild: requires 1 balancer"),
+    ],
+)
+def test_conflicting_options_are_refused(overrides: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        drawn(1, **overrides)
