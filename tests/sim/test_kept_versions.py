@@ -59,6 +59,10 @@ def test_a_clock_that_is_a_year_ahead_for_a_minute_loses_no_version(balancers: i
     passes(1, options, prepare=prepare)
 
 
+def test_a_clock_that_was_behind_makes_no_lifecycle_rule_act_early() -> None:
+    passes(290, drawn(290, history=True))
+
+
 def test_a_rebuild_keeps_every_version() -> None:
     worlds: list[World] = []
     passes(1, Options(history=True, rebuild=True, seconds=2.0, think_s=0.1), prepare=worlds.append)

@@ -38,7 +38,7 @@ class Moment(Struct, frozen=True):
         version: The version of the pages and delete markers that it adds.
         wall: The Unix time that the clock shows.
         earliest: The time against which locks are checked. It is earlier than `latest` after a clock jump.
-        latest: The time from which retention and history periods are counted.
+        latest: The time that revisions record. Retention, history periods and lifecycle ages count from it.
         doubted_s: For how much longer the clock is not trusted.
     """
 
@@ -171,7 +171,7 @@ class PageEditor:
     def _new_revision(self, *, lock: ObjectLock | None = None, is_marker: bool = False) -> Revision:
         moment = self._moment
         return Revision(
-            moment.version, moment.order, moment.wall, moment.wall if is_marker else 0.0,
+            moment.version, moment.order, moment.latest, moment.latest if is_marker else 0.0,
             is_null=self._policy.versioning != ENABLED, is_marker=is_marker, lock=lock,
             is_clock_doubted=moment.doubted_s > 0,
         )  # fmt: skip
@@ -194,7 +194,7 @@ class PageEditor:
     def _end(self, current: Revision, *, was_removed: bool) -> Revision:
         moment = self._moment
         ended = replace(
-            current, until=moment.wall, was_removed=was_removed, is_clock_doubted=moment.doubted_s > 0
+            current, until=moment.latest, was_removed=was_removed, is_clock_doubted=moment.doubted_s > 0
         )
         self._current, self._edited[ended.version] = None, ended
         return ended
@@ -214,7 +214,7 @@ class PageEditor:
             # The oldest periods stay, so that a flood of changes cannot erase the time before it.
             periods = periods[: PERIODS_MAX // 2] + periods[-PERIODS_MAX // 2 :]
         self._current = self._edited[revision.version] = Revision(
-            revision.version, moment.order, moment.wall, is_null=revision.is_null, lock=revision.lock,
+            revision.version, moment.order, moment.latest, is_null=revision.is_null, lock=revision.lock,
             earlier=periods, is_clock_doubted=moment.doubted_s > 0,
         )  # fmt: skip
 
