@@ -127,7 +127,8 @@ class RetentionModel:
             elif step.action is Action.RETAIN:
                 self._retain(version, step.lock, timing.at, call.bypass_governance)
             elif step.action is Action.PURGE:
-                self._check_unlocked(version, timing.at, call.bypass_governance)
+                if version.dropped_at == inf:
+                    self._drop(version, timing, call.bypass_governance)
                 del self.versions[step.name, step.version]
             elif step.action is Action.DELETE and version.dropped_at == inf:
                 self._drop(version, timing, call.bypass_governance)

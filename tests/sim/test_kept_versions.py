@@ -63,6 +63,10 @@ def test_a_clock_that_was_behind_makes_no_lifecycle_rule_act_early() -> None:
     passes(290, drawn(290, history=True))
 
 
+def test_a_bypassed_lock_does_not_stop_all_purging() -> None:
+    passes(244, drawn(244, history=True))
+
+
 def test_a_rebuild_keeps_every_version() -> None:
     worlds: list[World] = []
     passes(1, Options(history=True, rebuild=True, seconds=2.0, think_s=0.1), prepare=worlds.append)

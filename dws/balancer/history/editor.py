@@ -131,7 +131,9 @@ class PageEditor:
         if revision.is_current or revision.is_marker:
             what = "a delete marker" if revision.is_marker else "current; remove or replace the page first"
             raise BadRequest(f"cannot purge {self._text(revision)}: it is {what}")
-        self._check_unlocked(revision)
+        # A dropped version's lock has ended or was bypassed. It applies again if the version is restored.
+        if revision.is_listed:
+            self._check_unlocked(revision)
         self._edited[revision.version] = None
         if revision.is_listed and all(each.is_marker for each in self._listed()):
             self._edited |= dict.fromkeys([marker.version for marker in self._listed()])
