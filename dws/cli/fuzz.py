@@ -68,7 +68,7 @@ _FLAGS: Final = (
     _time_option("--seconds", help="Virtual seconds of client work and faults."),
     _time_option("--calm", "calm_s", help="Time allowed to converge after the faults end."),
     _time_option("--think", "think_s", help="Mean pause between a client's calls."),
-    click.option("--faults", metavar="NAME,…", callback=_faults, help="Faults to inject, or none, or all."),
+    click.option("--faults", metavar="NAME,…", callback=_faults, help="Faults; or none; or all (but clock)."),
     _time_option("--fault-every", "fault_s", help="Mean time between faults."),
     _time_option("--delay", "delay_s", help="Maximum network delay of a message."),
     _time_option("--late", "late_s", help="Maximum added delay of 10% of messages."),

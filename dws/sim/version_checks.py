@@ -122,5 +122,5 @@ class VersionChecks:
             # A period that begins while the clock is ahead is counted from the time that the clock shows.
             is_prolonged = (revision.dropped_at or max(revision.until, lock_end)) > now + YEAR_S / 2
             if not (is_prolonged and CLOCK in world.faults.counts):
-                return f"{version} is still kept; its period ends in {version.next_change_at - now:,.1f} s"
+                return f"{version} is still kept, {now - version.next_change_at:+,.1f} s from its deadline"
         return ""

@@ -847,7 +847,7 @@ PLANTED = [
         old="Clock(self.catalog.last_known_time(), now)",
         new="Clock(0.0, now)",
         found_by={"kept", "locked"},
-        said={**WRONG_CLOCK, "balancers": 3},
+        said={**WRONG_CLOCK, "fault_s": 0.4},
     ),
     Planted(
         name="a-standby-misses-changes-of-locks",

@@ -33,7 +33,8 @@ CALM = Options(seconds=3.0, think_s=0.1, faults=())
 def played(seed: int, options: Options | None = None, **more: Any) -> Any:
     found = run(seed, options or drawn(seed), **more)
     log = "\n".join(found.log[-20:])
-    assert found.kind == OK, f"seed {seed}: {found.kind}: {found.text}\n{log}\ndws sim replay {seed} --trace"
+    replay = f"dws sim replay {seed} --history no --trace"
+    assert found.kind == OK, f"seed {seed}: {found.kind}: {found.text}\n{log}\n{replay}"
     return found
 
 
