@@ -23,7 +23,7 @@ from dws.sdk.arguments import check_is_name, check_listing, check_version, check
 from dws.sdk.audited import put_audited
 from dws.sdk.results import OnProgress, Progress
 from dws.sdk.site_calls import SiteCalls
-from dws.sdk.undo_plan import UndoChange, batches_of, change_for, fences_for
+from dws.sdk.undo_plan import UndoChange, change_for, fences_for, stages_of
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket
@@ -180,12 +180,16 @@ class HistoryCalls(SiteCalls):
         detail = f"to {_time_text(to)}, {len(changes):,} pages"
         warnings = await self._log(AuditEntry(time.time(), by, "undo", target, detail))
         progress = Progress(0, len(changes), 0, None, 0, 0, "")
+
+        def count(steps: list[Step]) -> None:
+            progress.pages_done += sum(step.action is not Action.CHECK for step in steps)
+            progress.text = steps[-1].name
+            if on_progress is not None:
+                on_progress(progress)
+
         try:
-            for count, steps in batches_of(changes, fences):
-                await self.revise(steps)
-                progress.pages_done, progress.text = progress.pages_done + count, steps[-1].name
-                if on_progress is not None:
-                    on_progress(progress)
+            for batches in stages_of(changes, fences):
+                await self._revise_all(batches, count)
         except Conflict as error:
             done = f"{progress.pages_done:,} of {len(changes):,} pages were brought back"
             raise Conflict(

@@ -7,17 +7,19 @@ files that are missing.
 
 from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
+from itertools import groupby, islice
 from typing import Final
 
 from msgspec import Struct
 
+from dws.limits import BATCH_MAX_PAGES
 from dws.messages import Action, PageVersion, Step
 from dws.names import is_in_releases, site_of
 from dws.releases import FENCE, state_name
 from dws.sdk.write_order import is_headers_file
 
-#: The most changes in one batch. With the longest names and histories, this many fit in a catalog update.
-_BATCH_CHANGES: Final = 500
+#: The most characters of page names in one batch. It then fits in a catalog update, whatever its histories.
+_BATCH_CHARS: Final = 100_000
 _STATE: Final = state_name("")
 
 
@@ -60,17 +62,35 @@ def fences_for(changes: Iterable[UndoChange]) -> set[str]:
     return {site_of(each.name) + FENCE for each in changes if is_in_releases(each.name)}
 
 
-def batches_of(changes: Iterable[UndoChange], fences: Mapping[str, int]) -> Iterator[tuple[int, list[Step]]]:
-    """Yield (number of changes, steps) in a safe order. `fences` has the version of each site's fence."""
-    ordered = sorted(changes, key=_stage)
-    for start in range(0, len(ordered), _BATCH_CHANGES):
-        some = ordered[start : start + _BATCH_CHANGES]
-        checks = [Step(Action.CHECK, name, condition=fences[name]) for name in sorted(fences_for(some))]
-        steps = [
-            Step(Action.RESTORE if it.version else Action.REMOVE, it.name, it.version, it.current)
-            for it in some
-        ]
-        yield len(some), checks + steps
+def stages_of(changes: Iterable[UndoChange], fences: Mapping[str, int]) -> Iterator[Iterator[list[Step]]]:
+    """Yield the stages of an undo in order, each as batches that may be committed concurrently.
+
+    `fences` has the version of each site's fence. An undo that fits in one batch is one atomic stage.
+    """
+    # The catalog stores the history of one version in one place.
+    ordered = sorted(changes, key=lambda change: (_stage(change), change.version or change.current))
+    if len(list(islice(_batches_of(ordered, fences), 2))) == 1:
+        yield _batches_of(ordered, fences)
+    else:
+        yield from (_batches_of(list(stage), fences) for _, stage in groupby(ordered, _stage))
+
+
+def _batches_of(changes: Iterable[UndoChange], fences: Mapping[str, int]) -> Iterator[list[Step]]:
+    steps: dict[str, Step] = {}
+    chars = 0
+    for change in changes:
+        # One change may need two steps.
+        if len(steps) + 2 > BATCH_MAX_PAGES or chars > _BATCH_CHARS:
+            yield list(steps.values())
+            steps, chars = {}, 0
+        if is_in_releases(change.name):
+            fence = site_of(change.name) + FENCE
+            steps[fence] = Step(Action.CHECK, fence, condition=fences[fence])
+        action = Action.RESTORE if change.version else Action.REMOVE
+        steps[change.name] = Step(action, change.name, change.version, change.current)
+        chars += len(change.name)
+    if steps:
+        yield list(steps.values())
 
 
 def _stage(change: UndoChange) -> int:

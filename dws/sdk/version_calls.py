@@ -1,8 +1,9 @@
 """The client methods that list, lock and delete individual page versions. S3 versioning is built on them."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,6 +16,9 @@ from dws.names import check_name
 from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_lock, checked_time
 from dws.sdk.calls import ClientCalls, IsWanted, IsWantedGuard
 
+_TIMEOUT_S: Final = 30.0
+#: The most batches in flight. The balancer plans the next ones while it writes the first.
+_WINDOW: Final = 4
 _OLD_BALANCER: Final = "history needs dws 0.2.0 or later on every node; first upgrade the balancer"
 
 
@@ -51,7 +55,7 @@ class VersionCalls(ClientCalls):
         return next(iter(reply.versions), None)
 
     async def revise(
-        self, steps: Sequence[Step], *, bypass_governance: bool = False, timeout_s: float = 30.0,
+        self, steps: Sequence[Step], *, bypass_governance: bool = False, timeout_s: float = _TIMEOUT_S,
         is_wanted: IsWanted = None,
     ) -> int:  # fmt: skip
         """Take up to 1,000 steps atomically, and return the version of any delete markers that they add.
@@ -68,12 +72,41 @@ class VersionCalls(ClientCalls):
             check_is_name(step.name)
             check_name(step.name)
             _check_version_or_null(step.version)
-        deadline, new_id = time.monotonic() + timeout_s, self._runner.new_id
-        operation = RevisePages(self._directory, deadline, new_id, list(steps), bool(bypass_governance))
+        operation = self._revision(list(steps), timeout_s, bool(bypass_governance))
         with IsWantedGuard(is_wanted) as guard:
             operation.is_wanted = guard or operation.is_wanted
             version: int = await self._runner.result(operation)
         return version
+
+    async def _revise_all(self, batches: Iterator[list[Step]], on_done: Callable[[list[Step]], None]) -> None:
+        """Commit batches of valid steps concurrently. After an error, those in flight are awaited."""
+        runner = self._runner
+        running: dict[RevisePages, list[Step]] = {}
+        failed: list[RevisePages] = []
+        try:
+            while True:
+                for steps in islice(batches, 0 if failed else _WINDOW - len(running)):
+                    running[operation := self._revision(steps, _TIMEOUT_S)] = steps
+                    runner.begin(operation)
+                if not running:
+                    break
+                await runner.until(list(running), lambda: any(each.finished for each in running))
+                for operation in [each for each in running if each.finished]:
+                    steps = running.pop(operation)
+                    runner.forget(operation)
+                    if operation.error is None:
+                        on_done(steps)
+                    else:
+                        failed.append(operation)
+        finally:
+            for operation in running:
+                runner.forget(operation)
+        if failed:
+            runner.raise_if_failed(failed[0])
+
+    def _revision(self, steps: list[Step], timeout_s: float, bypass_governance: bool = False) -> RevisePages:
+        deadline = time.monotonic() + timeout_s
+        return RevisePages(self._directory, deadline, self._runner.new_id, steps, bypass_governance)
 
     async def set_retention(
         self, name: str, mode: str, until: float | datetime, *, version: int = 0,

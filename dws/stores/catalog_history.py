@@ -26,23 +26,25 @@ _decode_revision = msgspec.msgpack.Decoder(tuple[str, Revision]).decode
 def apply_history(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, decision: Decision) -> None:
     """Apply a catalog update's changes of history. Call this before applying its puts and removals."""
     mark_history(txn, tables)
-    pages, history = tables.pages, tables.history
+    pages, history = txn.cursor(db=tables.pages), txn.cursor(db=tables.history)
+    changes = sorted((page_key(name), name, change) for name, change in decision.page_changes())
+    # Each database is read and written in the order of its keys, which keeps a cursor on the right block.
+    kept = dict(pages.getmulti([key for key, _, change in changes if change.kept]))
     entries: list[tuple[bytes, bytes]] = []
-    for name, change in decision.page_changes():
-        key = page_key(name)
+    restored: list[tuple[bytes, bytes]] = []
+    for key, name, change in changes:
         if change.kept:
-            kept = txn.get(key, db=pages)
-            assert kept is not None, f"{name} has no current version to keep"
-            entries.append((number_key(change.kept) + key + _RECORD, kept))
+            entries.append((number_key(change.kept) + key + _RECORD, kept[key]))
         if change.is_restored:
-            restored = txn.pop(number_key(change.current) + key + _RECORD, db=history)
-            assert restored is not None, f"{name} has no such version to restore"
-            txn.put(key, encode(replace(decode_record(restored), expires=change.expires)), db=pages)
+            raw = history.pop(number_key(change.current) + key + _RECORD)
+            assert raw is not None, f"{name} has no such version to restore"
+            restored.append((key, encode(replace(decode_record(raw), expires=change.expires))))
         entries += [(number_key(it.version) + key + _REVISION, encode((name, it))) for it in change.revisions]
         for version in change.purged:
-            txn.delete(number_key(version) + key + _RECORD, db=history)
-            txn.delete(number_key(version) + key + _REVISION, db=history)
-    txn.cursor(db=history).putmulti(sorted(entries))
+            txn.delete(number_key(version) + key + _RECORD, db=tables.history)
+            txn.delete(number_key(version) + key + _REVISION, db=tables.history)
+    pages.putmulti(restored)
+    history.putmulti(sorted(entries))
 
 
 def put_history(

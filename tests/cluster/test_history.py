@@ -68,13 +68,15 @@ def test_an_interrupted_undo_is_finished_by_repeating_it(client: dws.Client) -> 
     client.put(pages)
     good = time.time()
     client.remove(list(pages))
+    added = {f"/resumed/added-{number}": b"y" for number in range(400)}
+    client.put(added)
 
-    def overwrite_the_last_page(progress: object) -> None:
+    def overwrite_a_page(progress: object) -> None:
         client.put({"/resumed/99": b"newer"})
 
-    with pytest.raises(Conflict, match="500 of 700 pages"):
-        client.undo("/resumed/", good, on_progress=overwrite_the_last_page)
-    assert len(client.undo("/resumed/", good).changes) == 200
+    with pytest.raises(Conflict, match="400 of 1,100 pages"):
+        client.undo("/resumed/", good, on_progress=overwrite_a_page)
+    assert len(client.undo("/resumed/", good).changes) == 700
     assert client.get_many(list(pages)) == pages
 
 

@@ -13,7 +13,7 @@ from dws.names import RESERVED_PREFIX
 #: The most names that one request takes from the indexes. Lookups wait for that long.
 _EXAMINED_MAX: Final = 4_000
 #: The names taken at once. The rest of them is discarded whenever a folder is skipped.
-_CHUNK: Final = 250
+_CHUNK: Final = 1_000
 _FOLDER_CHUNK: Final = 16
 
 
@@ -104,17 +104,16 @@ class _Lister:
         # If that version is gone, the page starts again: a client that deletes what it lists misses nothing.
         if after_version and any(_is_named(each, after_version) for each in self._selected(name)):
             revisions = islice(dropwhile(lambda each: not _is_named(each, after_version), revisions), 1, None)
-        latest = None
+        current, _ = catalog.visible(name) or (0, b"")
+        latest = 0
         for revision in revisions:
             if self._is_full():
                 return
-            latest = latest or next(
-                (each for each in revisions_of(catalog, name) if each.is_listed), revision
-            )
+            if revision.is_listed and not latest:
+                latest = next(each.version for each in revisions_of(catalog, name) if each.is_listed)
             key = name if revision.is_current else kept_key(name, revision.version)
             record = None if revision.is_marker else catalog.pages[key].record(name)
-            is_latest = revision.is_listed and revision.version == latest.version
-            current = latest.version if latest.is_current else 0
+            is_latest = revision.version == latest
             reply.versions.append(PageVersion(name, revision, record, current, is_latest))
             reply.after, reply.after_version = name, revision.version
         reply.after, reply.after_version = name, 0
