@@ -136,7 +136,7 @@ class LockRestore:
         self._revise(
             Step(Action.REMOVE, it.saved.name, condition=it.top) for it in compared if it.is_unfinished
         )
-        steps = []
+        steps: list[Step] = []
         for each in compared:
             steps += (
                 Step(Action.RETAIN, page.name, page.version, lock=retention_of(saved_lock(entry)))

@@ -108,8 +108,9 @@ def test_the_printed_commands_undo_a_mirror_and_reverse_that(
 
 def test_an_interrupted_undo_prints_how_to_resume_it(sh: Shell, real: dws.Client) -> None:
     real.create_bucket("many")
-    real.put({f"/many/{number}": b"x" for number in range(501)})
+    real.put({f"/many/{number}": b"x" for number in range(1_000)})
     [undo] = sh.json("rm -r -y /many")["undo"]["commands"]
+    real.put({"/many/added": b"the first stage removes only this page"})
 
     def interrupt(_bar: object, _progress: Progress) -> None:
         raise KeyboardInterrupt
@@ -117,8 +118,8 @@ def test_an_interrupted_undo_prints_how_to_resume_it(sh: Shell, real: dws.Client
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("dws.cli.output.ProgressBar.show_pages", interrupt)
         interrupted = sh(f"{undo} -y", 130)
-    assert len(sh.json(f"{printed_command(interrupted, 'to resume')} -y")["changes"]) == 1
-    assert len(sh.json(f"{printed_command(interrupted, 'to reverse')} --dry-run")["changes"]) == 501
+    assert len(sh.json(f"{printed_command(interrupted, 'to resume')} -y")["changes"]) == 1_000
+    assert len(sh.json(f"{printed_command(interrupted, 'to reverse')} --dry-run")["changes"]) == 1_001
 
 
 def test_a_site_is_summarized_by_its_releases(sh: Shell) -> None:
