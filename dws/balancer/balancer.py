@@ -498,7 +498,7 @@ class Balancer:
         for server in self.members.by_id.values():
             effects += self.sync.retry(server, now)
             if server.live:
-                self.garbage.sweep(server.number, self.decisions.durable, now)
+                self.garbage.sweep(server, self.decisions.durable, now)
         effects += self.repair.tick(now)
         if not self.repair.idle:
             self.surplus.disturbed(now)

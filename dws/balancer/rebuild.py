@@ -15,10 +15,11 @@ from math import inf
 from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, ClientAsked, Event, ServerAsked, Tick, Unanswered
-from dws.balancer.history.rebuilding import rebuilt_history
+from dws.balancer.history.rebuilding import rebuilt_history, with_history_from
 from dws.config import Config
 from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import TryAgain, WrongCluster
@@ -42,8 +43,9 @@ _NOT_RECOVERED: Final = (
 )
 _HISTORY_LOST: Final = (
     "buckets with history keep their old versions, but a rebuild cannot recover their times, removals, undos"
-    " or locks: the newest version of each page is current, and `dws history` lists the others. A default"
-    " retention starts again in governance mode. `dws restore DIR --overwrite` sets locks from a backup"
+    " or locks: every page that was removed within the history period is back, in its newest version, and"
+    " `dws history` lists the other versions. A default retention starts again in governance mode."
+    " `dws restore DIR --overwrite` sets locks from a backup"
 )
 _CHECK_CONFIG: Final = (
     "buckets, access keys and domains are pages too, so a failed change may have taken effect, or a change"
@@ -218,11 +220,13 @@ class Rebuild:
             return effects + self._progress(now)
         self._finished = True
         # Without a clock, the versions are kept for good.
-        history = list(rebuilt_history(self._records, self._older.values(), event.wall or TIME_MAX))
+        wall = event.wall or TIME_MAX
+        history = list(rebuilt_history(self._records, self._older.values(), wall))
+        records = [with_history_from(record, wall) for record in self._records.values()]
         effects += self._summary()
-        if history:
+        if history or records != list(self._records.values()):
             effects.append(Log("warning", _HISTORY_LOST))
-        return [*effects, self._result(history)]
+        return [*effects, self._result(records, history)]
 
     def _check_source(self, source: _Source, now: float) -> Effects:
         effects: Effects = []
@@ -283,22 +287,22 @@ class Rebuild:
             effects.append(Log("warning", _CHECK_CONFIG))
         return effects
 
-    def _result(self, history: list[StoredRevision]) -> Rebuilt:
+    def _result(self, records: list[Record], history: list[StoredRevision]) -> Rebuilt:
         hellos = [source.hello for source in self._sources.values()]
         epoch = max(self._epoch, *(hello.start_epoch for hello in hellos))
-        servers = dict(self._expected)
+        servers = {id_: replace(known, is_accounted_for=False) for id_, known in self._expected.items()}
         for source in self._sources.values():
             id_ = source.hello.server
             draining = id_ in servers and servers[id_].draining
             place = full_place(source.hello.place, source.hello.pages_endpoint)
-            servers[id_] = KnownServer(source.number, id_, source.hello.name, draining, place)
+            servers[id_] = KnownServer(source.number, id_, source.hello.name, draining, place, source.done)
         return Rebuilt(
             self._cluster or self._new_cluster,
             epoch + REBUILD_EPOCH_STEP,
             max(hello.decision for hello in hellos) + _DECISION_STEP,
             [(hello.start_epoch, hello.start_nonce) for hello in hellos if hello.cluster],
             list(servers.values()),
-            list(self._records.values()),
+            records,
             history,
         )
 

@@ -103,7 +103,6 @@ class Cluster:
         """With history, the (page, version) pairs that are kept but not current in each state of `truths`."""
         self.buckets = buckets_for(seed, true_time(BEGIN_S)) if options.history else {}
         self.has_wall_clock = options.history
-        self._before_rebuild: set[tuple[str, int]] = set()
         self.contents: dict[tuple[str, int], bytes] = {}
         self.remembers = True
         """If True, every past state of the page catalog is kept for checks. Large runs keep only the last."""
@@ -203,10 +202,6 @@ class Cluster:
     def is_stored(self, name: str, version: int) -> bool:
         """Return True if the version is current or kept."""
         return self.truth.get(name) == version or (name, version) in self.kept
-
-    def is_spared(self, name: str, version: int) -> bool:
-        """Return True for an obsolete version that may stay on disks, because it predates a rebuild."""
-        return (name, version) in self._before_rebuild and not self.is_stored(name, version)
 
     def start(self) -> None:
         for node in self.nodes:
@@ -418,6 +413,5 @@ class Cluster:
         if self.options.history:
             kept = [(each.name, each.record.version) for each in effect.history if each.record is not None]
             self.kept_states.append(frozenset(kept))
-            self._before_rebuild = set(self.stored.values())
         self.observer.rebuilt()
         self.balancer.start()

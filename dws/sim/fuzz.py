@@ -198,8 +198,7 @@ def unrest(world: World) -> str:
         inventory = balancer.catalog.inventories[known.number]
         if inventory.sums != server.disk.summary()[1]:
             return f"the balancer's list of the pages on {server.name} differs from that server's disk"
-        has_garbage = not all(world.is_spared(*key) for key in inventory.strays)
-        if has_garbage or server.disk.staged or len(server.writer):
+        if inventory.strays or server.disk.staged or len(server.writer):
             return f"{server.name} still has obsolete pages, unfinished uploads or pending writes"
     copies = count_good_copies(world)
     few = [name for name, count in copies.items() if count < world.options.copies]
@@ -254,7 +253,7 @@ def check_final_state(world: World) -> None:
     for server in world.servers:
         for key, held in server.disk.held.items():
             name, version = key
-            if not (world.is_stored(name, version) or world.is_spared(name, version)):
+            if not world.is_stored(name, version):
                 raise BrokenInvariant(
                     "garbage", f"{server.name} still stores {name} {version}, which is not current or kept"
                 )

@@ -226,13 +226,16 @@ class PageChecker(Protocol):
 
 class KnownServer(Struct, frozen=True):
     """A web server as recorded in the balancer's catalog. `draining` means that an operator wants all pages
-    moved off it. `place` is its full failure domain (such as a zone and rack), or empty if unknown."""
+    moved off it. `place` is its full failure domain (such as a zone and rack), or empty if unknown.
+    `is_accounted_for` means that it holds no page that a rebuild of the catalog has missed: the last rebuild
+    read all its pages, or it joined later without any."""
 
     number: int
     server: bytes
     name: str
     draining: bool = False
     place: str = ""
+    is_accounted_for: bool = False
 
 
 class PageChange(Struct, array_like=True, gc=False):

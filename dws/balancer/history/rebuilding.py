@@ -7,11 +7,28 @@ bucket's default retention starts again for all versions, in governance mode so 
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from msgspec.structs import replace
+
 from dws.balancer.metadata.tenants import Tenants
+from dws.extras import pack_extra
 from dws.limits import TIME_MAX
 from dws.messages import GOVERNANCE, ObjectLock, Record, Revision
 from dws.stores.interface import StoredRevision
 from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
+from dws.tenancy.records import bucket_in, bucket_named_by, extra_of
+
+
+def with_history_from(record: Record, wall: float) -> Record:
+    """Return a page's record. If it has the settings of a bucket with history, that history begins at `wall`.
+
+    Otherwise an undo to an earlier time would find nothing to change, and report success.
+    """
+    if (name := bucket_named_by(record.name)) is None:
+        return record
+    bucket = bucket_in(name, record.extra)
+    if not bucket.history_since:
+        return record
+    return replace(record, packed_extra=pack_extra(extra_of(replace(bucket, history_since=wall))))
 
 
 def rebuilt_history(
@@ -30,7 +47,7 @@ def rebuilt_history(
         policy = tenants.policy_of(folder_of(record.name))
         if policy.keeps_versions:
             revision = Revision(
-                record.version, 0, wall, wall, dropped_at=0.0 if policy.versioning else wall,
+                record.version, 0, 0.0, wall, dropped_at=0.0 if policy.versioning else wall,
                 is_null=not policy.versioning, lock=_lock(policy, wall),
             )  # fmt: skip
             yield StoredRevision(record.name, revision, record)

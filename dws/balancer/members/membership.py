@@ -163,7 +163,9 @@ class Members:
         if hello.server in self.by_id:
             return None
         place = full_place(hello.place, hello.pages_endpoint)
-        known = KnownServer(self._last_number + 1, hello.server, hello.name, place=place)
+        known = KnownServer(
+            self._last_number + 1, hello.server, hello.name, place=place, is_accounted_for=not hello.pages
+        )
         self._register(known)
         return known
 
@@ -213,6 +215,7 @@ class Members:
 
     def _register(self, known: KnownServer) -> Server:
         server = Server(known.number, known.server, known.name, place=known.place, draining=known.draining)
+        server.is_accounted_for = known.is_accounted_for
         self.places_in_catalog[known.number] = known.place
         self._domains = None
         self._last_number = max(self._last_number, known.number)

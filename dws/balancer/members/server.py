@@ -73,6 +73,7 @@ class Server(Struct, eq=False):
     """True if the balancer has read this server's complete page list since the balancer started."""
     contested: bool = False
     draining: bool = False
+    is_accounted_for: bool = False  # as in KnownServer
     paused_until: float = 0.0
     """The end of the maintenance window in which an operator expects the server to be offline."""
     unhealthy: str = ""

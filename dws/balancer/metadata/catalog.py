@@ -49,18 +49,16 @@ class Inventory:
 
     `strays` holds the stored page versions that are not valid replicas, as (name, version) → time found,
     oldest first. They are not current, have the wrong digest, or are in `disowned`. `disowned` holds the
-    replicas that are about to be deleted. They never count as replicas, even if reported again. `purged`
-    holds the strays that a bucket's history has given up, which are certainly garbage.
+    replicas that are about to be deleted. They never count as replicas, even if reported again.
     """
 
-    __slots__ = ("count", "disowned", "purged", "strays", "sums")
+    __slots__ = ("count", "disowned", "strays", "sums")
 
     def __init__(self) -> None:
         self.sums = [0] * MANIFEST_BUCKETS
         self.count = 0
         self.strays: dict[tuple[str, int], float] = {}
         self.disowned: set[tuple[str, int]] = set()
-        self.purged: set[tuple[str, int]] = set()
 
     def account(self, name: str, version: int) -> None:
         sums, bucket = self.sums, bucket_of(version)
@@ -241,7 +239,6 @@ class Catalog:
         if kept_key(name, version) in self.packed:
             for server in self._take_kept(name, version).holders:
                 self.inventories[server].strays[(name, version)] = now
-                self.inventories[server].purged.add((name, version))
 
     def _take_kept(self, name: str, version: int) -> PageEntry:
         key = kept_key(name, version)
@@ -333,8 +330,6 @@ class Catalog:
                 if (key := self._replica_key(server, name, version)) is None:
                     continue
                 self._take_from(server, key)
-            elif inventory.purged:
-                inventory.purged.discard((name, version))
             inventory.count -= 1
             bucket = bucket_of(version)
             sums[bucket] = (sums[bucket] - record_hash(page_key(name), version)) & _MASK_64

@@ -1,16 +1,17 @@
 """Garbage collection: deletes strays, the page versions that a web server stores but the catalog lacks.
 
 A stray is kept while its upload may still commit, while it is younger than the `garbage_s` setting, or if it
-was written after this copy of the catalog was made, by a later run of the balancer. After --rebuild, a stray
-from before the rebuild is also kept unless the catalog has a newer version of its page, because it may be the
-only trace of a page whose server was offline. In a bucket with history, it is kept even then. These
-exceptions apply neither to purged versions nor to temporary pages: deploy locks and multipart parts.
+was written after this copy of the catalog was made, by a later run of the balancer. After --rebuild, a server
+that the rebuild did not read also keeps its strays from before, because one may be the only trace of a page.
+That does not apply to deploy locks and multipart parts, nor, in a bucket without history, to a page of which
+the catalog has a newer version.
 """
 
 from collections.abc import Callable
 from itertools import islice
 
 from dws.balancer.core.jobs import JobDispatcher
+from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.config import Config
 from dws.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
@@ -48,8 +49,9 @@ class GarbageCollector:
         """Server → how many page versions on it are missing from the catalog but kept, because they may be
         valid: they predate the catalog's rebuild, or were written after this copy of it was made."""
 
-    def sweep(self, number: int, decision: int, now: float) -> None:
+    def sweep(self, server: Server, decision: int, now: float) -> None:
         """Send a job to delete one web server's garbage. The server's page list must be in sync."""
+        number = server.number
         if self._dropping.get(number) or not self._dispatcher.has_room(number):
             return
         due: list[tuple[str, int]] = []
@@ -61,7 +63,7 @@ class GarbageCollector:
                 break
             looked_at += 1
             name, version = copy
-            if epoch_of(version) > self._head.epoch or self._from_before_rebuild(number, name, version):
+            if epoch_of(version) > self._head.epoch or self._from_before_rebuild(server, name, version):
                 spared += 1
             elif not self._is_open(version) and not self._is_in_catalog(name, version):
                 due.append(copy)
@@ -92,13 +94,9 @@ class GarbageCollector:
         their digest differs from the catalog's, because the catalog may be the one that is corrupt."""
         return self._catalog.key_of(name, version) is not None
 
-    def _from_before_rebuild(self, number: int, name: str, version: int) -> bool:
+    def _from_before_rebuild(self, server: Server, name: str, version: int) -> bool:
         catalog = self._catalog
-        if (
-            not self._head.rebuilt
-            or is_temporary(name)
-            or (name, version) in catalog.inventories[number].purged
-        ):
+        if not self._head.rebuilt or server.is_accounted_for or is_temporary(name):
             return False
         visible = catalog.visible(name)
         is_wanted = can_have_history(name) and catalog.tenants.policy_of(folder_of(name)).keeps_versions

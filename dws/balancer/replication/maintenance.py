@@ -93,7 +93,9 @@ class Maintenance:
 
     def _record(self, server: Server, draining: bool, done: _Done) -> Effects:
         self._members.places_in_catalog[server.number] = server.place
-        known = KnownServer(server.number, server.id, server.name, draining, server.place)
+        known = KnownServer(
+            server.number, server.id, server.name, draining, server.place, server.is_accounted_for
+        )
         return self._decide(known, 0, done)
 
     def _decide(self, server: KnownServer | None, forget: int, done: _Done) -> Effects:

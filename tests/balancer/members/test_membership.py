@@ -130,7 +130,7 @@ def test_a_renamed_server_keeps_its_number_and_clients_are_told() -> None:
 def test_a_new_server_gets_the_next_number_to_be_made_durable() -> None:
     known = members(KnownServer(4, ONE, "web-1"))
     assert known.know(hello(ONE)) is None
-    assert known.know(hello(TWO, "web-2")) == KnownServer(5, TWO, "web-2", place="web-2")
+    assert known.know(hello(TWO, "web-2")) == KnownServer(5, TWO, "web-2", False, "web-2", True)
     assert known.know(hello(TWO, "web-2")) is None
 
 
