@@ -9,7 +9,7 @@ A site is a name prefix without its trailing slash: "/blog", or "" for the root.
 name: "/index.html". Times are seconds since 1970.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from hmac import compare_digest
 from typing import Annotated, Final, Self, TypeVar
 from urllib.parse import quote
@@ -321,3 +321,32 @@ def _read(data: bytes, kind: type[_Stored], what: str) -> _Stored:
         return msgspec.msgpack.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise IntegrityError(f"{what} cannot be read: {error}") from None
+
+
+#: Returns the digest and the bytes of each of the given blobs, and omits those that turn out to be gone.
+ReadBlobs = Callable[[Sequence[bytes]], Iterable[tuple[bytes, bytes]]]
+
+
+def missing_blobs(state: SiteState, present: Container[bytes], read: ReadBlobs) -> dict[int, set[bytes]]:
+    """Return the digests of the missing files of each incomplete release, by release number.
+
+    If a release's manifest (its file list) is missing in whole or in part, only that loss can be reported.
+    """
+
+    def read_present(digests: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
+        return read([digest for digest in digests if digest in present])
+
+    parts = {digest: read_manifest(data).parts for digest, data in read_present(state.manifests)}
+    missing_files = {
+        digest: {file.digest for file in read_part(data).values() if file.digest not in present}
+        for digest, data in read_present(set().union(*parts.values()))
+    }
+    missing = {
+        manifest: {digest for part in listed for digest in missing_files.get(part, {part})}
+        for manifest, listed in parts.items()
+    }
+    return {
+        release.number: digests
+        for release in state.releases
+        if release.manifest and (digests := missing.get(release.manifest, {release.manifest}))
+    }

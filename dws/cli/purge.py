@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dws.cli import exits, output, prompts
+from dws.cli import exits, output, prompts, released
 from dws.cli.history_text import first_lines, lock_json, lock_text
 from dws.cli.session import Session
 from dws.errors import Conflict, NotFound
 from dws.messages import GOVERNANCE, PageVersion
-from dws.names import format_version
+from dws.names import format_version, is_in_releases
 from dws.sdk.history_calls import PurgeResult
 
 if TYPE_CHECKING:
@@ -28,6 +28,8 @@ def purge_versions(
         with exits.looking_in_history():
             result = purge(dry_run=True)
         remaining = _remaining_text(client, name)
+        if not is_in_releases(name):
+            released.note_deployed_file(client, name + "index.html" * name.endswith("/"))
         if not (result.purged or result.locked or remaining):
             raise NotFound(f"{name} has no pages and no kept versions")
         prompts.preview(session, _preview(result.purged), asks=asks)

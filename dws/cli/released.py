@@ -72,6 +72,15 @@ def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
         output.warn(f"could not check whether a release hides this change from visitors: {error}")
 
 
+def note_deployed_file(client: "Client", name: str) -> None:
+    """Say so if `name` is below a deployed site, whose files have no history under their own names."""
+    for site, _ in _deployed(client, _states_above(client, [name])):
+        output.say(
+            f"dws: {site_text(site)} serves deployed releases, whose files are not pages of their own and may"
+            " still be served; `dws releases` lists them, and the history guide explains how to purge one"
+        )
+
+
 def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new: bool) -> None:
     """After a deploy, warn if an inner site, such as /a/b/, hides the files of an outer site, such as /a/.
 

@@ -74,11 +74,15 @@ def _to_time(session: Session, client: "Client", target: str, to: float, *, yes:
     output.warn_of_no_history(plan.skipped)
     document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped}
     if not plan.changes:
+        if not target.endswith("/"):
+            released.note_deployed_file(client, target)
         changes = command_text(session, "history", target)
         text = f"nothing to undo: {target} is as it was at {moment_text(to)}; `{changes}` lists its changes"
         return _finish(session, document, [], dry_run, text)
     heading = f"to bring {target} back to {moment_text(to)}:"
     prompts.preview(session, [heading, *_preview(plan.changes)], asks=asks)
+    for warning in plan.warnings:
+        output.warn(output.printable(warning))
     if dry_run:
         return _finish(session, document, plan.changes, dry_run, "this was a dry run; nothing was changed")
     if asks and not prompts.confirm("make these changes?"):
@@ -86,7 +90,7 @@ def _to_time(session: Session, client: "Client", target: str, to: float, *, yes:
     result = _apply(session, client, target, to, plan)
     if result.changes != plan.changes:
         output.warn("another client made changes after the preview, and those were undone too")
-    for warning in result.warnings:
+    for warning in (each for each in result.warnings if each not in plan.warnings):
         output.warn(output.printable(warning))
     if not any(is_in_releases(each.name) for each in result.changes):
         released.warn_if_hidden(client, (each.name for each in result.changes))

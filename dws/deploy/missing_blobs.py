@@ -4,14 +4,14 @@ A blob counts as present if a page has its name and its digest. Whether that pag
 checked here: `dws doctor` reports pages without copies separately.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.names import RELEASES_FOLDER
-from dws.releases import SiteState, blob_name, read_manifest, read_part, read_state, state_name
+from dws.releases import SiteState, blob_name, missing_blobs, read_state, state_name
 from dws.stores.backup_archive import Archive, BackupEntry
 
 if TYPE_CHECKING:
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 #: Manifest parts that are fetched with one request. Each has up to 1 MiB.
 _PARTS_AT_ONCE: Final = 32
 
-#: Returns the digest and the bytes of each of the given blobs, and omits those that turn out to be gone.
-ReadBlobs = Callable[[Sequence[bytes]], Iterable[tuple[bytes, bytes]]]
 
 
 class IncompleteSite(NamedTuple):
@@ -29,31 +27,6 @@ class IncompleteSite(NamedTuple):
 
     site: str
     reason: str
-
-
-def missing_blobs(state: SiteState, present: Container[bytes], read: ReadBlobs) -> dict[int, set[bytes]]:
-    """Return the digests of the missing files of each incomplete release, by release number.
-
-    If a release's manifest (its file list) is missing in whole or in part, only that loss can be reported.
-    """
-
-    def read_present(digests: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
-        return read([digest for digest in digests if digest in present])
-
-    parts = {digest: read_manifest(data).parts for digest, data in read_present(state.manifests)}
-    missing_files = {
-        digest: {file.digest for file in read_part(data).values() if file.digest not in present}
-        for digest, data in read_present(set().union(*parts.values()))
-    }
-    missing = {
-        manifest: {digest for part in listed for digest in missing_files.get(part, {part})}
-        for manifest, listed in parts.items()
-    }
-    return {
-        release.number: digests
-        for release in state.releases
-        if release.manifest and (digests := missing.get(release.manifest, {release.manifest}))
-    }
 
 
 def _incomplete(site: str, state: SiteState, missing: dict[int, set[bytes]]) -> IncompleteSite | None:

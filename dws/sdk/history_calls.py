@@ -23,6 +23,7 @@ from dws.sdk.arguments import check_is_name, check_listing, check_version, check
 from dws.sdk.audited import put_audited
 from dws.sdk.results import OnProgress, Progress
 from dws.sdk.site_calls import SiteCalls
+from dws.sdk.undo_checks import check_lifecycle, check_releases
 from dws.sdk.undo_plan import UndoChange, change_for, fences_for, stages_of
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.history import folder_of, history_of
@@ -80,7 +81,7 @@ class _Coverage:
     """Tells which top-level folders have a complete history from the Unix time `at` on."""
 
     def __init__(self, settings: dict[str, Bucket], at: float) -> None:
-        self._settings = settings
+        self.settings = settings
         self._at = at
         self._now = time.time()
         self._known: dict[str, bool] = {}
@@ -94,13 +95,13 @@ class _Coverage:
 
     def require(self, prefix: str) -> None:
         """Raise Refused unless the history of the prefix, or for `/` that of any folder, reaches the time."""
-        if prefix == ROOT and any(map(self.covers, self._settings)):
+        if prefix == ROOT and any(map(self.covers, self.settings)):
             return
         if gap := self._gap(folder_of(prefix)):
             raise Refused(gap)
 
     def _gap(self, folder: str) -> str:
-        since = history_of(self._settings, folder).complete_since(self._now)
+        since = history_of(self.settings, folder).complete_since(self._now)
         what = ROOT if folder == ROOT else f"/{folder}/"
         if since is None:
             return f"{what} keeps no history; turn it on with `dws bucket set NAME --history 30d`"
@@ -162,15 +163,18 @@ class HistoryCalls(SiteCalls):
         """Bring a page or folder back to a time: restore what it had, and remove what was added since.
 
         No content is transferred or copied. The changes are made in atomic batches. After an interruption,
-        call it again with the same time. Raises Conflict if another client changes one of the pages.
+        call it again with the same time. Raises Conflict if another client changes one of the pages, and
+        Refused if a lifecycle rule would remove the pages at once, or if a site would lack purged files.
         """
         to = checked_time("to", to)
         coverage = await self._coverage(to)
         coverage.require(_folder_in(target))
         skipped = await self.folders_without_history(to) if target == ROOT else []
         changes, started_at = await self._undo_changes(target, to, coverage)
+        warnings = check_lifecycle(changes, coverage.settings, started_at)
+        await check_releases(self, changes, to)
         if dry_run or not changes:
-            return UndoResult(changes, started_at, skipped, [])
+            return UndoResult(changes, started_at, skipped, warnings)
         fences: dict[str, int] = {}
         # A deploy may have changed a site before its fence was rewritten, so the plan is made again.
         while unfenced := fences_for(changes) - fences.keys():
@@ -178,7 +182,7 @@ class HistoryCalls(SiteCalls):
                 fences[name] = (await self.put({name: secrets.token_bytes(16)})).version
             changes, started_at = await self._undo_changes(target, to, coverage)
         detail = f"to {_time_text(to)}, {len(changes):,} pages"
-        warnings = await self._log(AuditEntry(time.time(), by, "undo", target, detail))
+        warnings += await self._log(AuditEntry(time.time(), by, "undo", target, detail))
         progress = Progress(0, len(changes), 0, None, 0, 0, "")
 
         def count(steps: list[Step]) -> None:

@@ -8,13 +8,15 @@ from datetime import datetime
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
 import dws
 from dws.errors import BadRequest, Conflict, Full, Locked, NotFound, Refused
 from dws.limits import MIB
 from dws.messages import View
+from dws.releases import blob_name
 from dws.sdk.undo_plan import UndoKind
-from dws.tenancy.records import LockSettings
+from dws.tenancy.records import LifecycleRule, LockSettings
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 
@@ -151,3 +153,34 @@ def test_a_locked_version_survives_removal_and_purge(client: dws.Client) -> None
     assert client.get("/vault/copy") == b"a"
     with pytest.raises(Refused, match="does not have Object Lock"):
         client.put({"/elsewhere": b""}, locks={"/elsewhere": dws.ObjectLock(legal_hold=True)})
+
+
+def test_an_undo_that_a_lifecycle_rule_would_reverse_is_announced_or_refused(client: dws.Client) -> None:
+    client.create_bucket("ruled")
+    client.put({"/ruled/logs/a": b"a"})
+    good = time.time()
+    client.remove(["/ruled/logs/a"])
+    client.set_bucket("ruled", lifecycle=[LifecycleRule(prefix="other/", expire_at=1)])
+    assert client.undo("/ruled/", good, dry_run=True).warnings == []
+    client.set_bucket("ruled", lifecycle=[LifecycleRule(prefix="logs/", expire_s=86_400)])
+    assert "will remove the restored pages" in client.undo("/ruled/", good, dry_run=True).warnings[0]
+    client.set_bucket("ruled", lifecycle=[LifecycleRule(expire_at=1)])
+    with pytest.raises(Refused, match="whose date has passed"):
+        client.undo("/ruled/", good)
+
+
+@pytest.mark.parametrize("purged_content", [b"first", None])
+def test_a_site_does_not_go_back_to_a_release_with_purged_files(
+    client: dws.Client, tmp_path: Path, purged_content: bytes | None
+) -> None:
+    name = client.create_bucket(f"purged-{bool(purged_content)}".lower()).name
+    site = dws.Site(client, f"/{name}")
+    (tmp_path / "index.html").write_text("first")
+    site.deploy(tmp_path)
+    good = time.time()
+    (tmp_path / "index.html").write_text("second")
+    site.deploy(tmp_path, keep=1, grace_s=0)
+    assert client.undo(f"/{name}/", good, dry_run=True).changes
+    client.purge(blob_name(f"/{name}", blake3(purged_content).digest() if purged_content else b""))
+    with pytest.raises(Refused, match="some of its files were purged"):
+        client.undo(f"/{name}/", good)

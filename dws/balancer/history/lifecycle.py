@@ -25,6 +25,8 @@ _NAMES_PER_STEP: Final = 1_000
 _PAUSE_SHARE: Final = 1 / 24
 _PAUSE_MIN_S: Final = 1.0
 _PAUSE_MAX_S: Final = 3_600.0
+#: The pause for a rule whose date has passed, which removes every new page.
+_PAST_DATE_PAUSE_S: Final = 60.0
 
 
 class _Walk(Struct):
@@ -111,6 +113,6 @@ class Lifecycle:
 
 def _pause_s(rule: LifecycleRule, at: float) -> float:
     pauses_s = [age_s * _PAUSE_SHARE for age_s in (rule.expire_s, rule.noncurrent_s) if age_s]
-    if rule.expire_at > at:
-        pauses_s.append(rule.expire_at - at)
+    if rule.expire_at:
+        pauses_s.append(rule.expire_at - at if rule.expire_at > at else _PAST_DATE_PAUSE_S)
     return max(_PAUSE_MIN_S, min([*pauses_s, _PAUSE_MAX_S]))

@@ -1,0 +1,71 @@
+"""The checks that an undo makes first: that its result would last, and that its sites would work."""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from dws.errors import Refused
+from dws.messages import View
+from dws.names import is_in_releases, site_of
+from dws.releases import blob_name, missing_blobs, read_manifest, read_state, state_name
+from dws.sdk.undo_plan import UndoChange
+from dws.sdk.version_calls import VersionCalls
+from dws.tenancy.history import folder_of, history_of
+from dws.tenancy.records import Bucket
+
+
+def check_lifecycle(changes: Sequence[UndoChange], buckets: Mapping[str, Bucket], now: float) -> list[str]:
+    """Return a warning for each bucket whose lifecycle rules will remove restored pages again.
+
+    Raises Refused if a rule would do so at once. A stolen key can leave such a rule behind.
+    """
+    rules = {name: history_of(buckets, name).lifecycle for name, it in buckets.items() if it.lifecycle}
+    warnings: dict[str, str] = {}
+    for change in (each for each in changes if rules and each.version and not is_in_releases(each.name)):
+        bucket = folder_of(change.name)
+        for rule in rules.get(bucket, ()):
+            prefix = f"/{bucket}/{rule.prefix}"
+            if not (rule.expire_s or rule.expire_at) or not change.name.startswith(prefix):
+                continue
+            advice = f"`dws bucket show {bucket}` lists the rules, and `dws bucket set` removes them"
+            if 0 < rule.expire_at <= now:
+                raise Refused(f"a lifecycle rule whose date has passed would remove {prefix} again; {advice}")
+            warnings.setdefault(
+                bucket, f"a lifecycle rule will remove the restored pages of {prefix}; {advice}"
+            )
+    return list(warnings.values())
+
+
+async def check_releases(client: VersionCalls, changes: Sequence[UndoChange], at: float) -> None:
+    """Raise Refused if a site would go back to an active release whose files have been purged."""
+    for change in changes:
+        if change.version and change.name == state_name(site := site_of(change.name)):
+            await _check_site(client, site, change.version, at)
+
+
+async def _check_site(client: VersionCalls, site: str, state_version: int, at: float) -> None:
+    state = read_state(await client.get(state_name(site), version=state_version))
+    if (release := state.current) is None or not release.manifest:
+        return
+    versions: dict[bytes, int] = {}
+    after, more = "", True
+    while more:
+        reply = await client.version_listing(blob_name(site, b""), view=View.AT, at=at, after=after)
+        versions |= {page.record.digest: page.version for page in reply.versions if page.record}
+        after, more = reply.after, reply.more
+
+    async def read(digests: Sequence[bytes]) -> dict[bytes, bytes]:
+        return {
+            it: await client.get(blob_name(site, it), version=versions[it])
+            for it in digests
+            if it in versions
+        }
+
+    lists = await read([release.manifest])
+    if lists:
+        lists |= await read(read_manifest(lists[release.manifest]).parts)
+    if missing_blobs(
+        replace(state, releases=(release,)), versions, lambda some: ((it, lists[it]) for it in some)
+    ):
+        text = f"{site}/ would go back to release {release.number}, but some of its files were purged"
+        raise Refused(f"{text}; choose a later time, or deploy the site again")
