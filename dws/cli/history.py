@@ -1,7 +1,6 @@
 """The `dws history` command, which lists the changes of a page or folder."""
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import filterfalse
 from typing import Final
 
@@ -19,7 +18,6 @@ from dws.sdk.history_calls import HistoryEvent
 _DEFAULT_LIMIT: Final = 100
 #: In a summary, a longer pause between two changes starts a new line.
 _PAUSE_S: Final = 10.0
-_ACTIONS: Final = ("put", "restore", "remove")
 
 
 @click.command(
@@ -36,7 +34,7 @@ Examples:
     "-n", "--limit", metavar="N", type=click.IntRange(min=0),
     help=f"Show only the newest N lines, or all for 0.  [default: {_DEFAULT_LIMIT}; all with --json]",
 )  # fmt: skip
-@click.option("--summary", is_flag=True, help="Show one line for each series of changes without a pause.")
+@click.option("--summary", is_flag=True, help="Show one line for each series of puts, restores or removals.")
 @click.option("--purge", is_flag=True, help="Delete the kept versions for good (prompts; needs admin).")
 @click.option("--version", metavar="V", callback=times.version, help="With --purge, delete only version V.")
 @click.option("--bypass-governance", is_flag=True, help="With --purge, override locks in governance mode.")
@@ -70,7 +68,7 @@ def history(
     # One change more than the limit shows whether any were left out.
     events = _newest_first(session, name, 0 if summary or not limit else limit + 1)
     if summary:
-        series = list(_series(events))
+        series = _series(events)
         _show_summary(session, series[: limit or None])
     else:
         if not is_in_releases(name):
@@ -134,28 +132,30 @@ def _event_json(event: HistoryEvent) -> dict[str, object]:
     }
 
 
-def _series(events: Sequence[HistoryEvent]) -> Iterator[list[HistoryEvent]]:
-    """Split changes, which are sorted newest first, at each pause."""
-    series: list[HistoryEvent] = []
+def _series(events: Sequence[HistoryEvent]) -> list[list[HistoryEvent]]:
+    """Group changes, which are sorted newest first, by their kind, and split each group at its pauses."""
+    all_series: list[list[HistoryEvent]] = []
+    latest: dict[str, list[HistoryEvent]] = {}
     for event in events:
-        if series and series[-1].at - event.at > _PAUSE_S:
-            yield series
-            series = []
+        series = latest.get(event.action)
+        if series is None or series[-1].at - event.at > _PAUSE_S:
+            all_series.append(series := [])
+            latest[event.action] = series
         series.append(event)
-    if series:
-        yield series
+    return all_series
 
 
 def _show_summary(session: Session, all_series: Sequence[Sequence[HistoryEvent]]) -> None:
-    lines = [(each[-1].at, each[0].at, Counter(it.action for it in each)) for each in all_series]
+    lines = [(each[-1].at, each[0].at, each[0].action, len(each)) for each in all_series]
     if session.json:
         return output.emit_json_list(
-            {"first": moment_text(first) if first else None, "last": moment_text(last) if last else None}
-            | {action: counts[action] for action in _ACTIONS}
-            for first, last, counts in lines
-        )
+            {
+                "first": moment_text(first) if first else None, "last": moment_text(last) if last else None,
+                "action": action, "count": count,
+            }
+            for first, last, action, count in lines
+        )  # fmt: skip
     rows = (
-        (_time_text(first), _time_text(last), *(f"{counts[action]:,}" for action in _ACTIONS))
-        for first, last, counts in lines
+        (_time_text(first), _time_text(last), action, f"{count:,}") for first, last, action, count in lines
     )
-    output.data(output.table(("FIRST CHANGE", "LAST CHANGE", ">PUT", ">RESTORED", ">REMOVED"), rows))
+    output.data(output.table(("FIRST", "LAST", "CHANGE", ">COUNT"), rows))

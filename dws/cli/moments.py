@@ -56,7 +56,9 @@ def _parse(text: str, now: float) -> datetime:
     match = re.fullmatch(_CALENDAR, text)
     if match and (match["day"] or match["hour"]):
         return _calendar_time(match, now)
-    if re.fullmatch(r"(?i)[\d.][^-:/]*[a-z]", text):
+    if re.fullmatch(r"(?i)\d+ ?[ap]m", text):
+        raise ValueError(f"{text!r} is not supported: use the 24-hour clock, as in 18:00")
+    if re.fullmatch(r"(?i)(?!\d{8}t)[\d.][^-:/]*[a-z]", text):
         return _rounded_up(now - parse_period(re.sub(r"(?i) ago$", "", text)))
     raise ValueError(f"{text!r} is not a time, such as {_EXAMPLES}")
 

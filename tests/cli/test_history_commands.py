@@ -79,7 +79,9 @@ def test_the_times_and_versions_of_the_history_select_each_state(sh: Shell, real
     assert [it["version"] for it in sh.json(f"ls /past/a --at {second[0]}")] == [second[2]]
     assert [it["name"] for it in sh.json("history /past/") if it["current"]] == ["/past/sub/b"]
     assert [it["time"] for it in sh.json("history /past --limit 1")] == [removal[0]]
-    assert sum(it["put"] for it in sh.json("history /past --summary")) == 4
+    summary = sh.json("history /past --summary")
+    assert (summary[0]["action"], summary[0]["first"]) == ("remove", removal[0])
+    assert sum(it["count"] for it in summary if it["action"] == "put") == 4
     reverse = printed_command(sh(f"undo /past/sub/b --version {first[2]} -y"), "to reverse")
     assert real.get("/past/sub/b") == b"one"
     sh(f"{reverse} -y")
