@@ -56,7 +56,7 @@ ENDED_S: Final = 0.5
 def changed_pages(decision: Decision) -> dict[str, int]:
     """Return the new current version of each page that a catalog change puts, restores or removes (0)."""
     changed = {record.name: record.version for record in decision.puts} | dict.fromkeys(decision.removes, 0)
-    return changed | {name: change.current for name, change in decision.page_changes() if change.is_restored}
+    return changed | {name: change.current for name, change in decision.page_changes() if change.restored_at}
 
 
 def current_after(truth: dict[str, int], decision: Decision) -> dict[str, int]:
@@ -279,7 +279,7 @@ class Cluster:
         names = [f"{record.name} {format_version(record.version)}" for record in decision.puts]
         names += [f"{name} removed" for name in decision.removes]
         for name, change in decision.page_changes():
-            names += [f"{name} {format_version(change.current)} restored"] if change.is_restored else []
+            names += [f"{name} {format_version(change.current)} restored"] if change.restored_at else []
             names += [f"{name} {format_version(version)} purged" for version in change.purged]
             dropped = [each.version for each in change.revisions if not each.is_listed]
             names += [f"{name} {format_version(version)} dropped" for version in dropped]

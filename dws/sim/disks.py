@@ -420,10 +420,10 @@ class CatalogDisk:
 
     def _change_history(self, name: str, change: PageChange) -> None:
         before = self.pages.get(name)
-        if change.is_restored:
+        if change.restored_at:
             restored = self.history[name, change.current].record
             assert restored is not None
-            self.pages[name] = replace(restored, expires=change.expires)
+            self.pages[name] = change.restored(restored)
         for revision in change.revisions:
             stored = self.history.get((name, revision.version))
             record = before if stored is None or revision.version == change.kept else stored.record

@@ -9,7 +9,6 @@ from typing import Final
 
 import lmdb
 import msgspec
-from msgspec.structs import replace
 
 from dws.messages import Revision, decode_record, encode
 from dws.names import page_key
@@ -35,10 +34,10 @@ def apply_history(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, decisio
     for key, name, change in changes:
         if change.kept:
             entries.append((number_key(change.kept) + key + _RECORD, kept[key]))
-        if change.is_restored:
+        if change.restored_at:
             raw = history.pop(number_key(change.current) + key + _RECORD)
             assert raw is not None, f"{name} has no such version to restore"
-            restored.append((key, encode(replace(decode_record(raw), expires=change.expires))))
+            restored.append((key, encode(change.restored(decode_record(raw)))))
         entries += [(number_key(it.version) + key + _REVISION, encode((name, it))) for it in change.revisions]
         for version in change.purged:
             txn.delete(number_key(version) + key + _RECORD, db=tables.history)

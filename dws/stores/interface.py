@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from dws.messages import Change, Dropped, Record, Revision
 
@@ -249,7 +250,7 @@ class PageChange(Struct, array_like=True, gc=False):
         revisions: The revisions to add or replace, oldest first.
         purged: The versions and delete markers to forget.
         kept: The version that was current and is now kept, or 0.
-        is_restored: True if `current` is a version that was kept. Its expiry time is then `expires`.
+        restored_at: The Unix time of the update if `current` is a version that was kept, or else 0.
     """
 
     page: int | str
@@ -257,8 +258,11 @@ class PageChange(Struct, array_like=True, gc=False):
     revisions: list[Revision]
     purged: list[int]
     kept: int = 0
-    is_restored: bool = False
-    expires: int = 0
+    restored_at: float = 0.0
+
+    def restored(self, kept: Record) -> Record:
+        """Return the record of a restored version. A past expiry would remove it again at once."""
+        return replace(kept, expires=0) if 0 < kept.expires <= self.restored_at else kept
 
 
 class StoredRevision(Struct, gc=False):

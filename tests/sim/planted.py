@@ -854,7 +854,7 @@ PLANTED = [
         breaks="a standby applies every change of history",
         module="dws/balancer/ha/standby.py",
         old="        self.catalog.apply(decision, holders, now)",
-        new="        if any(it.kept or it.purged or it.is_restored for it in decision.history)"
+        new="        if any(it.kept or it.purged or it.restored_at for it in decision.history)"
         " or decision.puts or decision.removes:\n            self.catalog.apply(decision, holders, now)",
         found_by={"same-history"},
         said={**HISTORY, "balancers": 3},

@@ -168,7 +168,8 @@ class PageEditor:
             if each is None and (version in self._past or (version == before and self._stored is not None))
         ]
         kept = before if before != current and self._edited.get(before) is not None else 0
-        return PageChange(page, current, revisions, purged, kept, current in self._past)
+        restored_at = self._moment.latest if current in self._past else 0.0
+        return PageChange(page, current, revisions, purged, kept, restored_at)
 
     def _new_revision(self, *, lock: ObjectLock | None = None, is_marker: bool = False) -> Revision:
         moment = self._moment
@@ -209,16 +210,20 @@ class PageEditor:
 
     def _activate(self, revision: Revision) -> None:
         moment = self._moment
-        periods = (*revision.earlier, LivePeriod(revision.since, revision.until, revision.was_removed))
-        complete_since = self._policy.complete_since(moment.earliest) or 0.0
-        periods = tuple(period for period in periods if period.until > complete_since)
-        if len(periods) > PERIODS_MAX:
-            # The oldest periods stay, so that a flood of changes cannot erase the time before it.
-            periods = periods[: PERIODS_MAX // 2] + periods[-PERIODS_MAX // 2 :]
+        periods = (LivePeriod(revision.since, revision.until, revision.was_removed),)
+        earlier = self._worth_keeping(revision.earlier + periods) if revision.earlier else periods
         self._current = self._edited[revision.version] = Revision(
             revision.version, moment.order, moment.latest, is_null=revision.is_null, lock=revision.lock,
-            earlier=periods, is_clock_doubted=moment.doubted_s > 0,
+            earlier=earlier, is_clock_doubted=moment.doubted_s > 0,
         )  # fmt: skip
+
+    def _worth_keeping(self, periods: tuple[LivePeriod, ...]) -> tuple[LivePeriod, ...]:
+        complete_since = self._policy.complete_since(self._moment.earliest) or 0.0
+        periods = tuple(period for period in periods if period.until > complete_since)
+        if len(periods) <= PERIODS_MAX:
+            return periods
+        # The oldest periods stay, so that a flood of changes cannot erase the time before it.
+        return periods[: PERIODS_MAX // 2] + periods[-PERIODS_MAX // 2 :]
 
     def _set_lock(self, revision: Revision, lock: ObjectLock) -> None:
         self._edited[revision.version] = locked = replace(revision, lock=None if lock == _NO_LOCK else lock)

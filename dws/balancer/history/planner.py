@@ -5,16 +5,18 @@ other write to that page is pending. Writes to other pages are not affected.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Final, assert_never
+
+from msgspec.structs import replace
 
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import kept_key
 from dws.errors import DwsError, OverBound
-from dws.messages import Action, Error, PutPage, Revision, Step, encode
-from dws.stores.interface import Decision
+from dws.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
+from dws.stores.interface import Decision, PageChange
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of
 
 #: A catalog update is one etcd request, and etcd allows 1.5 MiB.
@@ -24,6 +26,9 @@ SAFE_PAGES: Final = 200
 
 _NO_PAST: Final[dict[int, Revision]] = {}
 _NO_PAGES: Final[Mapping[str, PutPage]] = {}
+#: All that decides the change of a page without past versions: whether it is put, the id of its policy, its
+#: current revision, and the requested lock.
+_Write = tuple[bool, int, Revision | None, ObjectLock | None]
 
 
 class HistoryPlanner:
@@ -86,16 +91,27 @@ class HistoryPlanner:
         return None
 
     def _plan_writes(self, decision: Decision, pages: Mapping[str, PutPage], moment: Moment) -> None:
-        for index, record in enumerate(decision.puts):
-            if record.name in pages and (policy := self._tracked(record.name)) is not None:
-                editor = self._editor(record.name, policy, moment)
-                editor.put(pages[record.name].lock)
-                decision.history.append(editor.change(index))
-        for index, name in enumerate(decision.removes, len(decision.puts)):
-            if name in self._catalog.packed and (policy := self._tracked(name)) is not None:
+        # Pages that were stored together get equal revisions, and share one copy of them in memory.
+        planned: dict[_Write, PageChange] = {}
+        for index, name in enumerate(chain((record.name for record in decision.puts), decision.removes)):
+            is_put = index < len(decision.puts)
+            if (policy := self._tracked(name)) is None or name not in (
+                pages if is_put else self._catalog.packed
+            ):
+                continue
+            current, lock = self._history.current.get(name), pages[name].lock if is_put else None
+            is_like_others = name not in self._history.past and (current or name not in self._catalog.packed)
+            write = (is_put, id(policy), current, lock) if is_like_others else None
+            if write is None or (change := planned.get(write)) is None:
                 editor = self._editor(name, policy, moment)
-                editor.remove(mark_absent=False)
-                decision.history.append(editor.change(index))
+                if is_put:
+                    editor.put(lock)
+                else:
+                    editor.remove(mark_absent=False)
+                change = editor.change(index)
+                if write is not None:
+                    planned[write] = change
+            decision.history.append(replace(change, page=index))
 
     def _plan_steps(self, decision: Decision, steps: Sequence[Step], moment: Moment) -> None:
         editors: dict[str, PageEditor] = {}
@@ -107,11 +123,7 @@ class HistoryPlanner:
             editors[name].promote()
         for name, editor in editors.items():
             change = editor.change(name)
-            if change.is_restored:
-                expires = self._catalog.pages[kept_key(name, change.current)].expires
-                # A page that is brought back after its expiry would disappear again at once.
-                change.expires = expires if expires > moment.latest else 0
-            elif not change.current and name in self._catalog.packed:
+            if not change.current and name in self._catalog.packed:
                 change.page = len(decision.puts) + len(decision.removes)
                 decision.removes.append(name)
             if change.revisions or change.purged:

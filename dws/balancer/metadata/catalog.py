@@ -14,8 +14,6 @@ are found without a full scan.
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
-from msgspec.structs import replace
-
 from dws.balancer.metadata.entries import (
     PageEntry,
     Pages,
@@ -156,7 +154,7 @@ class Catalog:
                 self.show(record, holders, now, keep=record.name in kept)
         absent = [name for name in decision.removes if not self.hide(name, now, keep=name in kept)]
         for name, change in changes.items():
-            if change.is_restored:
+            if change.restored_at:
                 self._restore(name, change, now)
             for version in change.purged:
                 self._purge(name, version, now)
@@ -232,7 +230,7 @@ class Catalog:
         """Make a kept version current again, with the replicas that it has."""
         entry = self._take_kept(name, change.current)
         name = self._retire(name, now, bool(change.kept)) or name
-        self._insert(name, replace(entry.record(name), expires=change.expires), entry.holders)
+        self._insert(name, change.restored(entry.record(name)), entry.holders)
 
     def _purge(self, name: str, version: int, now: float) -> None:
         """Mark the replicas of a kept version as garbage. A delete marker has no entry."""

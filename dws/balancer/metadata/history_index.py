@@ -14,8 +14,8 @@ from dws.messages import Revision
 from dws.stores.interface import PageChange
 from dws.tenancy.history import folder_of
 
-#: A queue is rebuilt when it has this many entries more than twice its valid ones.
-_SLACK: Final = 16
+#: A queue is rebuilt when it is this many times as long as the number of its valid entries.
+_SLACK: Final = 4
 #: (the time from which the history period runs, page name, version)
 _Dropped = tuple[float, str, int]
 
@@ -99,7 +99,7 @@ class HistoryIndex:
         self.dropped[folder] -= 1
         if not self.dropped[folder]:
             del self.dropped[folder], self._queues[folder]
-        elif len(self._queues[folder]) > 2 * self.dropped[folder] + _SLACK:
+        elif len(self._queues[folder]) > _SLACK * self.dropped[folder]:
             self._queues[folder] = queue = list(dict.fromkeys(filter(self._is_valid, self._queues[folder])))
             heapify(queue)
 
