@@ -245,7 +245,7 @@ def test_a_deploy_over_the_quota_leaves_space_for_a_smaller_one(
     run: Run, cluster: RealCluster, client: dws.Client, name: str, size_bytes: int
 ) -> None:
     bucket = f"{name}-{size_bytes}"
-    client.create_bucket(bucket, quota_bytes=3 * size_bytes)
+    client.create_bucket(bucket, quota_bytes=3 * size_bytes, history_s=0)
     settings = job(cluster, client, bucket) if name == "http" else {}
     build("big", {str(it): bytes([it]) * size_bytes for it in range(5)})
     build("small", {"a": b"a" * 2 * size_bytes})
