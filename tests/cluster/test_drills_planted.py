@@ -43,7 +43,7 @@ DROP = Planted(
     old="            effects += self._begin(key, server, share)\n",
     new="            effects += self._begin(key, server, share)\n"
     "            check = self._checks[self._serial]\n"
-    "            check.good = {number: set(check.records) for number in check.verifiers}\n"
+    "            check.good = dict.fromkeys(check.verifiers, set(range(len(check.records))))\n"
     "            self._drop(check, now)\n",
 )
 LEASE = Planted(
