@@ -142,10 +142,12 @@ def settle(world: World) -> None:
     world.fsync_longest_s = min(world.fsync_longest_s, 0.02)
     for node in world.nodes:
         world.revive(node)
-    began = world.now
+    began = calm_since = world.now
     while why := unrest(world):
         resume_drained(world)
-        if world.now - began > world.options.calm_s:
+        if _awaits_clock(world, why):
+            calm_since = world.now
+        if world.now - calm_since > world.options.calm_s:
             raise NoConvergence(f"{world.options.calm_s:g} s after the faults ended, {why}")
         world.run(_POLL_S)
     world.note("run", "", f"converged after {world.now - began:.1f} s")
@@ -156,6 +158,12 @@ def settle(world: World) -> None:
     if isinstance(world.workload, VersionWorkload):
         _read_kept(world, world.workload)
     world.observer.check_end()
+
+
+def _awaits_clock(world: World, why: str) -> bool:
+    """Return True if all that is left is a period that cannot end while the balancer distrusts its clock."""
+    is_last = world.options.history and why == world.observer.pending()
+    return is_last and world.balancer.balancer.clock.doubted_s(world.now) > 0
 
 
 def unrest(world: World) -> str:
