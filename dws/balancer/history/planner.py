@@ -17,7 +17,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.errors import DwsError, OverBound
 from dws.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
 from dws.stores.interface import Decision, PageChange
-from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of
+from dws.tenancy.history import HistoryPolicy
 
 #: A catalog update is one etcd request, and etcd allows 1.5 MiB.
 _DECISION_MAX_BYTES: Final = 1_500_000
@@ -43,9 +43,6 @@ class HistoryPlanner:
         """True if any page may have a history. Writes skip all further checks otherwise."""
         return bool(self._catalog.tenants.tracked or self._history.current or self._history.past)
 
-    def policy_of(self, name: str) -> HistoryPolicy:
-        return self._catalog.tenants.policy_of(folder_of(name)) if can_have_history(name) else NO_HISTORY
-
     def must_wait(self, names: Iterable[str], has_steps: bool = False) -> bool:
         """Return True if a write to these pages needs a plan, which cannot be made yet."""
         if not (has_steps or self.is_used):
@@ -58,7 +55,7 @@ class HistoryPlanner:
         try:
             for page in pages:
                 if page.lock is not None:
-                    check_lockable(page.name, self.policy_of(page.name))
+                    check_lockable(page.name, self._catalog.tenants.policy_of_page(page.name))
         except DwsError as error:
             return Error(error.code, str(error))
         return None
@@ -117,7 +114,8 @@ class HistoryPlanner:
         editors: dict[str, PageEditor] = {}
         for step in steps:
             if step.name not in editors:
-                editors[step.name] = self._editor(step.name, self.policy_of(step.name), moment)
+                policy = self._catalog.tenants.policy_of_page(step.name)
+                editors[step.name] = self._editor(step.name, policy, moment)
             _take_step(editors[step.name], step)
         for name in dict.fromkeys(step.name for step in steps if step.action is Action.DELETE):
             editors[name].promote()
@@ -131,7 +129,7 @@ class HistoryPlanner:
 
     def _tracked(self, name: str) -> HistoryPolicy | None:
         """Return a page's policy, or None if the page neither has a history nor gets one."""
-        policy = self.policy_of(name)
+        policy = self._catalog.tenants.policy_of_page(name)
         has_history = policy.is_tracked or name in self._history.current or name in self._history.past
         return policy if has_history else None
 

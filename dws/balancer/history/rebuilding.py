@@ -14,7 +14,7 @@ from dws.extras import pack_extra
 from dws.limits import TIME_MAX
 from dws.messages import GOVERNANCE, ObjectLock, Record, Revision
 from dws.stores.interface import StoredRevision
-from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
+from dws.tenancy.history import HistoryPolicy
 from dws.tenancy.records import bucket_in, bucket_named_by, extra_of
 
 
@@ -38,13 +38,13 @@ def rebuilt_history(
     tenants = Tenants()
     for record in current.values():
         tenants.add(record)
-    for record in (each for each in current.values() if tenants.tracked and can_have_history(each.name)):
-        policy = tenants.policy_of(folder_of(record.name))
+    for record in current.values() if tenants.tracked else ():
+        policy = tenants.policy_of_page(record.name)
         if policy.versioning:
             revision = Revision(record.version, is_null=False, lock=_lock(policy, wall))
             yield StoredRevision(record.name, revision)
-    for record in (each for each in older if can_have_history(each.name)):
-        policy = tenants.policy_of(folder_of(record.name))
+    for record in older:
+        policy = tenants.policy_of_page(record.name)
         if policy.keeps_versions:
             revision = Revision(
                 record.version, 0, 0.0, wall, dropped_at=0.0 if policy.versioning else wall,

@@ -8,7 +8,7 @@ from dws.messages import FolderUsage, Record
 from dws.names import CONFIG_PREFIX, RESERVED_PREFIX
 from dws.releases import LOCKS, state_name
 from dws.temporary_pages import MULTIPART_PARTS
-from dws.tenancy.history import HistoryPolicy, folder_of, history_of
+from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
 
 #: A site's small control pages count towards no quota, so that a full bucket can still be rolled back.
@@ -66,6 +66,10 @@ class Tenants:
         if policy is None:
             policy = self._policies[bucket] = history_of(self.buckets, folder)
         return policy
+
+    def policy_of_page(self, name: str) -> HistoryPolicy:
+        """Return the history policy that applies to a page. Internal pages never have a history."""
+        return self.policy_of(folder_of(name)) if can_have_history(name) else NO_HISTORY
 
     def usage_of(self, folder: str) -> FolderUsage:
         """Return a copy of a top-level folder's counters."""

@@ -19,7 +19,6 @@ from dws.messages import Dropped
 from dws.names import epoch_of
 from dws.stores.interface import CatalogHead
 from dws.temporary_pages import is_temporary
-from dws.tenancy.history import can_have_history, folder_of
 
 #: The maximum garbage candidates examined per server at a time. This limits how long the balancer is busy.
 _SWEEP_MAX = 20_000
@@ -99,7 +98,7 @@ class GarbageCollector:
         if not self._head.rebuilt or server.is_accounted_for or is_temporary(name):
             return False
         visible = catalog.visible(name)
-        is_wanted = can_have_history(name) and catalog.tenants.policy_of(folder_of(name)).keeps_versions
+        is_wanted = catalog.tenants.policy_of_page(name).keeps_versions
         superseded = visible is not None and visible[0] > version and not is_wanted
         # A rebuild raises the balancer's start count (epoch) by REBUILD_EPOCH_STEP: see the upper bits.
         older = epoch_of(version) // REBUILD_EPOCH_STEP < self._head.epoch // REBUILD_EPOCH_STEP

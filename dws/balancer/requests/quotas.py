@@ -16,7 +16,6 @@ from dws.balancer.requests.batch import Batch
 from dws.errors import Full
 from dws.messages import Error
 from dws.tenancy.config import quota_of
-from dws.tenancy.history import can_have_history
 
 
 class Quotas:
@@ -46,7 +45,7 @@ class Quotas:
         folder = charged_folder(stream) if stream else None
         if stream is None or folder is None or not (quota_bytes := quota_of(self._tenants.buckets, folder)):
             return -1
-        return max(0, quota_bytes - self._used_bytes(folder, batch)) + self._freed_bytes(stream, folder)
+        return max(0, quota_bytes - self._used_bytes(folder, batch)) + self._freed_bytes(stream)
 
     def commit(self, batch: Batch) -> Error | None:
         """Return an error if a fully uploaded batch does not fit. Otherwise count it as being committed."""
@@ -75,12 +74,12 @@ class Quotas:
             if (folder := charged_folder(name)) is not None and quota_of(self._tenants.buckets, folder):
                 # A pending change of the page may already have been credited with its old size.
                 is_changing = self._decisions.unwritten(name) is not None
-                growth[folder] += size_bytes - (0 if is_changing else self._freed_bytes(name, folder))
+                growth[folder] += size_bytes - (0 if is_changing else self._freed_bytes(name))
         return +growth
 
-    def _freed_bytes(self, name: str, folder: str) -> int:
+    def _freed_bytes(self, name: str) -> int:
         """Return the space that replacing a page frees."""
-        is_kept = can_have_history(name) and self._tenants.policy_of(folder).keeps_versions
+        is_kept = self._tenants.policy_of_page(name).keeps_versions
         return 0 if is_kept else self._catalog.size_of(name)
 
     def _used_bytes(self, folder: str, batch: Batch) -> int:
