@@ -300,7 +300,7 @@ class _Restorer:
         return PlannedRestore(entry, action, version, restored)
 
     def _upload(self, plan: Sequence[PlannedRestore]) -> dict[str, int]:
-        """Store the planned versions, at most one per page, and return their new numbers by name."""
+        """Upload the pages in `plan`, which must be distinct. Return each page's new version number."""
         by_name = {page.entry.name: page for page in plan}
         entries = sorted((page.entry for page in plan), key=lambda entry: entry.copies)
         versions: dict[str, int] = {}

@@ -98,7 +98,7 @@ class LockRestore:
     """Restores the locks and older versions of batches of pages.
 
     Args:
-        upload: Stores the planned versions, at most one per page, and returns their new numbers by name.
+        upload: Uploads at most one version per page, and returns each page's new version number.
             It sets the action of a version that is damaged in the backup to DAMAGED.
     """
 
@@ -249,7 +249,10 @@ class LockRestore:
         return is_default and epoch_of(page.version) < self._target.rebuild_epoch()
 
     def _current_step(self, compared: Comparison, top: int, prepared: Prepared) -> Step | None:
-        """Return the step that puts the right version on top of the older ones, if that needs no upload."""
+        """Return the step that sets the page's current version after its older versions have been restored.
+
+        Return None if nothing has to change, or if the current version must be uploaded.
+        """
         name, live = compared.saved.name, compared.live
         is_displaced = compared.is_unfinished or top != compared.top
         if (kept := self._revivable(compared)) is not None:

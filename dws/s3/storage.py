@@ -164,8 +164,10 @@ class Storage:
         self, request: S3Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
         expires: int = 0, lock: ObjectLock | None = None, late_pairs: Callable[[], Mapping[str, str]] = dict,
     ) -> Written:  # fmt: skip
-        """Write a page as exactly one new version. The callback `late_pairs` supplies metadata that is known
-        only after the content has been read, such as its MD5."""
+        """Write a page as exactly one new version.
+
+        `late_pairs` is called after the content has been read, and returns more metadata, such as the MD5.
+        """
         now = time.time()
         is_object = name.startswith(f"/{request.bucket}/")
 

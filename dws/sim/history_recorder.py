@@ -50,7 +50,7 @@ def to_operation(
 
 
 def without_pages(operation: HistoryOp, names: set[str]) -> HistoryOp:
-    """Return an operation without what it says about some pages.
+    """Return a copy of `operation` without its reads and writes of the pages in `names`.
 
     The checker needs each version to come from one put, which does not hold once a version is restored.
     """

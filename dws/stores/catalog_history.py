@@ -15,7 +15,8 @@ from dws.names import page_key
 from dws.stores.catalog_tables import CatalogTables, mark_history, number_key
 from dws.stores.interface import Decision, StoredRevision
 
-#: The kinds of values: a Record, and a pair of page name and Revision. The record sorts first.
+#: The last byte of a key says whether its value is a Record or a (page name, Revision) pair.
+#: A version's Record sorts before its Revision.
 _RECORD: Final = b"k"
 _REVISION: Final = b"r"
 

@@ -30,7 +30,10 @@ class Clock:
         self._doubted_until = -inf
 
     def tick(self, wall: float, now: float) -> float:
-        """Take a reading. Return the seconds that the clock has jumped ahead (negative: back), or 0."""
+        """Compare the wall clock with the monotonic time `now`, to detect a jump since the last call.
+
+        Return the size of the jump in seconds, which is negative for a jump back, or 0 if there was none.
+        """
         offset_s = wall - now
         jump_s = offset_s - self._offset_s if self.is_set else 0.0
         is_new = abs(jump_s) > JUMP_S or not self.is_set
