@@ -1,15 +1,19 @@
-"""Encoding of a page's user metadata ("extra"): string pairs that the cluster stores but never interprets.
+"""Encoding of a page's user metadata ("extra"): string pairs that the cluster stores with it.
 
 Messages, stores and the catalog hold the metadata as a msgpack map sorted by key. Equal metadata therefore
 has equal bytes, and its size limit is a simple length check. Empty metadata is encoded as zero bytes.
 """
 
 from collections.abc import Mapping
+from typing import Final
 
 import msgspec
 
 from dws.errors import BadRequest, OverBound
 from dws.limits import EXTRA_MAX_BYTES
+
+#: The key of a version's S3 tags, which are the only metadata that can change without a new version.
+TAGS: Final = "x-amz-tagging"
 
 _encode = msgspec.msgpack.Encoder(order="sorted").encode
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -34,6 +38,13 @@ def pack_extra(pairs: object) -> bytes:
 
 def unpack_extra(packed: bytes) -> dict[str, str]:
     return _decode(packed) if packed else {}
+
+
+def with_tags(packed: bytes, tags: str) -> bytes:
+    """Return encoded user metadata with other tags, or without any for "". Raises OverBound."""
+    pairs = unpack_extra(packed)
+    pairs.pop(TAGS, None)
+    return pack_extra(pairs | {TAGS: tags} if tags else pairs)
 
 
 def is_extra(packed: bytes) -> bool:

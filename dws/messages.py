@@ -129,7 +129,7 @@ class Record(_Message):
 
     `copies` is the requested replica count (0 for the cluster default). A web server's value is read only to
     rebuild a lost catalog. For `expires`, only the balancer's value is valid, because a later put can change
-    the expiry without creating a new version.
+    the expiry without creating a new version. The same holds for the S3 tags in `packed_extra`.
     """
 
     name: Name
@@ -445,6 +445,7 @@ class Action(StrEnum):
     PURGE = "purge"  # delete a version that is not current, for good
     RETAIN = "retain"  # set a version's retention period to that of `lock`
     HOLD = "hold"  # set a version's legal hold to that of `lock`
+    TAG = "tag"  # replace a version's S3 tags with `tags`
 
 
 class Step(_Message):
@@ -455,6 +456,7 @@ class Step(_Message):
     version: VersionOrNull = 0
     condition: Condition = ANY
     lock: ObjectLock = ObjectLock()
+    tags: Annotated[str, Meta(max_length=EXTRA_MAX_BYTES)] = ""
 
 
 class Revise(_Message, tag="revise"):

@@ -430,6 +430,13 @@ class CatalogDisk:
             if revision.is_current or revision.is_marker:
                 record = None
             self.history[name, revision.version] = StoredRevision(name, revision, record)
+        if change.retagged:
+            version, packed_extra = change.retagged
+            kept = self.history[name, version]
+            assert kept.record is not None
+            self.history[name, version] = replace(
+                kept, record=replace(kept.record, packed_extra=packed_extra)
+            )
         for version in change.purged:
             del self.history[name, version]
 

@@ -109,6 +109,13 @@ class VersionChecks:
         durable = {key: each.revision for key, each in disk.history.items()}
         differing = sorted(key for key in known | durable if known.get(key) != durable.get(key))
         require(not differing, "same-history", f"{node.name} differs from the durable history in {differing}")
+        kept = (each.record for each in disk.history.values() if each.record is not None)
+        for record in (*disk.pages.values(), *kept):
+            entry = machine.catalog.pages.get(machine.catalog.key_of(record.name, record.version) or "")
+            text = (
+                f"{node.name} differs from the durable tags of {record.name} {format_version(record.version)}"
+            )
+            require(entry is None or entry.packed_extra == record.packed_extra, "same-history", text)
 
     def pending(self) -> str:
         """Describe a version that the balancer has yet to drop or purge, or return "" if there is none."""

@@ -1,4 +1,4 @@
-"""The workload of a simulation with history: clients also restore, delete, lock, list and read versions."""
+"""The workload of a simulation with history: clients also restore, delete, lock, tag and read versions."""
 
 from functools import partial
 from random import Random
@@ -24,8 +24,8 @@ from dws.tenancy.records import extra_of, page_of
 
 #: The fraction of calls that concern versions. The others are those of the ordinary workload.
 _SHARE: Final = 0.5
-_ACTIONS: Final = (Action.RESTORE, Action.DELETE, Action.PURGE, Action.REMOVE)
-_ACTION_WEIGHTS: Final = (3, 3, 2, 1)
+_ACTIONS: Final = (Action.RESTORE, Action.DELETE, Action.PURGE, Action.REMOVE, Action.TAG)
+_ACTION_WEIGHTS: Final = (3, 3, 2, 1, 1)
 _LOCK_ACTIONS: Final = (Action.RETAIN, Action.RETAIN, Action.HOLD)
 #: Retention periods. The longest outlasts every run, but not a clock that is a year ahead.
 _RETAIN_S: Final = (0.5, 3.0, 10.0, 30 * 86_400.0)
@@ -110,7 +110,8 @@ class VersionWorkload(Workload):
         ]
         if action is Action.DELETE and markers and rng.random() < 0.3:
             version = rng.choice(markers)
-        return Step(action, name, version, condition)
+        tags = f"n={rng.randrange(1_000)}" if action is Action.TAG else ""
+        return Step(action, name, version, condition, tags=tags)
 
     def _some_version(self, name: str) -> int:
         """Return a version that the page has, or sometimes one that it may have lost or never had."""

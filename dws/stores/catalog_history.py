@@ -9,6 +9,7 @@ from typing import Final
 
 import lmdb
 import msgspec
+from msgspec.structs import replace
 
 from dws.messages import Revision, decode_record, encode
 from dws.names import page_key
@@ -39,6 +40,11 @@ def apply_history(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, decisio
             raw = history.pop(number_key(change.current) + key + _RECORD)
             assert raw is not None, f"{name} has no such version to restore"
             restored.append((key, encode(change.restored(decode_record(raw)))))
+        if change.retagged:
+            version, packed_extra = change.retagged
+            raw = history.get(record_key := number_key(version) + key + _RECORD)
+            assert raw is not None, f"{name} has no such version to tag"
+            entries.append((record_key, encode(replace(decode_record(raw), packed_extra=packed_extra))))
         entries += [(number_key(it.version) + key + _REVISION, encode((name, it))) for it in change.revisions]
         for version in change.purged:
             txn.delete(number_key(version) + key + _RECORD, db=tables.history)

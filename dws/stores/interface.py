@@ -239,10 +239,10 @@ class KnownServer(Struct, frozen=True):
     is_accounted_for: bool = False
 
 
-class PageChange(Struct, array_like=True, gc=False):
+class PageChange(Struct, array_like=True, gc=False, omit_defaults=True):
     """The part of a catalog update that changes the history of one page.
 
-    It holds no page metadata, so that an update of a thousand pages still fits in one etcd request.
+    It holds no records of pages, so that an update of a thousand pages still fits in one etcd request.
 
     Attributes:
         page: The page's name, or its index in the update's `puts` followed by its `removes`.
@@ -251,6 +251,7 @@ class PageChange(Struct, array_like=True, gc=False):
         purged: The versions and delete markers to forget.
         kept: The version that was current and is now kept, or 0.
         restored_at: The Unix time of the update if `current` is a version that was kept, or else 0.
+        retagged: A kept version whose tags change, and its new user metadata.
     """
 
     page: int | str
@@ -259,6 +260,7 @@ class PageChange(Struct, array_like=True, gc=False):
     purged: list[int]
     kept: int = 0
     restored_at: float = 0.0
+    retagged: tuple[int, bytes] | None = None
 
     def restored(self, kept: Record) -> Record:
         """Return the record of a restored version. A past expiry would remove it again at once."""
@@ -283,7 +285,7 @@ class Decision(Struct):
     number: int  # the catalog's decision number after this update
     batch: bytes
     version: int
-    puts: list[Record]  # a record whose version is already published only changes that page's expiry
+    puts: list[Record]  # a record whose version is already published only changes its expiry or tags
     removes: list[str]
     keep_s: float  # how long the batch id is remembered
     server: KnownServer | None = None  # a server to add or update

@@ -94,7 +94,7 @@ class PageEditor:
         if default is not None and default.mode and not (lock and lock.mode):
             retain_until = min(TIME_MAX, moment.latest + default.retain_s)
             lock = replace(lock or _NO_LOCK, mode=default.mode, retain_until=retain_until)
-        self._make_way(was_removed=False, for_null=policy.versioning != ENABLED)
+        self._end_current(was_removed=False, for_null=policy.versioning != ENABLED)
         self._current = self._new_revision(lock=lock)
         if policy.is_tracked or self._past or any(self._edited.values()):
             self._edited[moment.version] = self._current
@@ -103,7 +103,7 @@ class PageEditor:
         """Remove the page. With `mark_absent`, a page that does not exist also gets a delete marker."""
         if self._current is None and not mark_absent:
             return
-        self._make_way(was_removed=True, for_null=self._policy.versioning != ENABLED)
+        self._end_current(was_removed=True, for_null=self._policy.versioning != ENABLED)
         if self._policy.versioning:
             self._edited[self._moment.version] = self._new_revision(is_marker=True)
 
@@ -113,7 +113,7 @@ class PageEditor:
         if revision.is_current:
             return
         is_null = revision.is_null if revision.is_listed else self._policy.versioning != ENABLED
-        self._make_way(was_removed=False, for_null=is_null and not revision.is_listed)
+        self._end_current(was_removed=False, for_null=is_null and not revision.is_listed)
         self._activate(replace(revision, is_null=is_null))
 
     def delete(self, version: int) -> None:
@@ -151,6 +151,10 @@ class PageEditor:
         revision = self._lockable(version)
         self._set_lock(revision, replace(revision.lock or _NO_LOCK, legal_hold=legal_hold))
 
+    def listed_version(self, version: int) -> int:
+        """Return the number of a version that S3 lists. 0 stands for the current one."""
+        return self._content(version, must_be_listed=True).version
+
     def promote(self) -> None:
         """Make the newest listed version current, if deletions have left it on top of S3's list."""
         if self._current is None and self._policy.versioning:
@@ -179,7 +183,7 @@ class PageEditor:
             is_clock_doubted=moment.doubted_s > 0,
         )  # fmt: skip
 
-    def _make_way(self, *, was_removed: bool, for_null: bool) -> None:
+    def _end_current(self, *, was_removed: bool, for_null: bool) -> None:
         """End the current version. If a null version or marker follows it, drop the one that S3 lists."""
         ended = self._current and self._end(self._current, was_removed=was_removed)
         if not self._policy.versioning:
@@ -211,13 +215,13 @@ class PageEditor:
     def _activate(self, revision: Revision) -> None:
         moment = self._moment
         periods = (LivePeriod(revision.since, revision.until, revision.was_removed),)
-        earlier = self._worth_keeping(revision.earlier + periods) if revision.earlier else periods
+        earlier = self._trimmed_periods(revision.earlier + periods) if revision.earlier else periods
         self._current = self._edited[revision.version] = Revision(
             revision.version, moment.order, moment.latest, is_null=revision.is_null, lock=revision.lock,
             earlier=earlier, is_clock_doubted=moment.doubted_s > 0,
         )  # fmt: skip
 
-    def _worth_keeping(self, periods: tuple[LivePeriod, ...]) -> tuple[LivePeriod, ...]:
+    def _trimmed_periods(self, periods: tuple[LivePeriod, ...]) -> tuple[LivePeriod, ...]:
         complete_since = self._policy.complete_since(self._moment.earliest) or 0.0
         periods = tuple(period for period in periods if period.until > complete_since)
         if len(periods) <= PERIODS_MAX:

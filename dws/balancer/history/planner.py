@@ -15,6 +15,7 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.balancer.metadata.catalog import Catalog
 from dws.errors import DwsError, OverBound
+from dws.extras import with_tags
 from dws.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
 from dws.stores.interface import Decision, PageChange
 from dws.tenancy.history import HistoryPolicy
@@ -82,7 +83,10 @@ class HistoryPlanner:
             self._plan_steps(decision, steps, moment)
         except DwsError as error:
             return Error(error.code, str(error))
-        if len(decision.history) > SAFE_PAGES and len(encode(decision)) > _DECISION_MAX_BYTES:
+        if (
+            max(len(decision.history), len(steps)) > SAFE_PAGES
+            and len(encode(decision)) > _DECISION_MAX_BYTES
+        ):
             text = f"the names, metadata and history of these pages exceed {_DECISION_MAX_BYTES:,} bytes"
             return Error(OverBound.code, f"{text}; change at most {SAFE_PAGES} such pages at once")
         return None
@@ -116,7 +120,7 @@ class HistoryPlanner:
             if step.name not in editors:
                 policy = self._catalog.tenants.policy_of_page(step.name)
                 editors[step.name] = self._editor(step.name, policy, moment)
-            _take_step(editors[step.name], step)
+            self._take_step(decision, editors[step.name], step)
         for name in dict.fromkeys(step.name for step in steps if step.action is Action.DELETE):
             editors[name].promote()
         for name, editor in editors.items():
@@ -126,6 +130,38 @@ class HistoryPlanner:
                 decision.removes.append(name)
             if change.revisions or change.purged:
                 decision.history.append(change)
+
+    def _take_step(self, decision: Decision, editor: PageEditor, step: Step) -> None:
+        match step.action:
+            case Action.CHECK:
+                pass
+            case Action.REMOVE:
+                editor.remove(mark_absent=True)
+            case Action.RESTORE:
+                editor.restore(step.version)
+            case Action.DELETE:
+                editor.delete(step.version)
+            case Action.PURGE:
+                editor.purge(step.version)
+            case Action.RETAIN:
+                editor.retain(step.version, step.lock)
+            case Action.HOLD:
+                editor.hold(step.version, step.lock.legal_hold)
+            case Action.TAG:
+                self._plan_tags(decision, step.name, editor.listed_version(step.version), step.tags)
+            case _:
+                assert_never(step.action)
+
+    def _plan_tags(self, decision: Decision, name: str, version: int, tags: str) -> None:
+        key = self._catalog.key_of(name, version)
+        assert key is not None
+        record = self._catalog.pages[key].record(name)
+        packed_extra = with_tags(record.packed_extra, tags)
+        if key == name:
+            decision.puts.append(replace(record, packed_extra=packed_extra))
+        else:
+            current, _ = self._catalog.visible(name) or (0, b"")
+            decision.history.append(PageChange(name, current, [], [], retagged=(version, packed_extra)))
 
     def _tracked(self, name: str) -> HistoryPolicy | None:
         """Return a page's policy, or None if the page neither has a history nor gets one."""
@@ -137,23 +173,3 @@ class HistoryPlanner:
         version, _ = self._catalog.visible(name) or (0, b"")
         current, past = self._history.current.get(name), self._history.past.get(name, _NO_PAST)
         return PageEditor(name, version, current, past, policy, moment)
-
-
-def _take_step(editor: PageEditor, step: Step) -> None:
-    match step.action:
-        case Action.CHECK:
-            pass
-        case Action.REMOVE:
-            editor.remove(mark_absent=True)
-        case Action.RESTORE:
-            editor.restore(step.version)
-        case Action.DELETE:
-            editor.delete(step.version)
-        case Action.PURGE:
-            editor.purge(step.version)
-        case Action.RETAIN:
-            editor.retain(step.version, step.lock)
-        case Action.HOLD:
-            editor.hold(step.version, step.lock.legal_hold)
-        case _:
-            assert_never(step.action)

@@ -14,6 +14,8 @@ are found without a full scan.
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
+from msgspec.structs import replace
+
 from dws.balancer.metadata.entries import (
     PageEntry,
     Pages,
@@ -156,6 +158,9 @@ class Catalog:
         for name, change in changes.items():
             if change.restored_at:
                 self._restore(name, change, now)
+            if change.retagged:
+                key = kept_key(name, change.retagged[0])
+                self._repack(key, replace(self.pages[key].record(name), packed_extra=change.retagged[1]))
             for version in change.purged:
                 self._purge(name, version, now)
             self.history.update(name, change)
@@ -173,11 +178,14 @@ class Catalog:
         self._insert(name, record, tuple(sorted(holding)))
 
     def renew(self, record: Record) -> None:
-        """Change the expiry time of a page's visible version, keeping its replicas."""
-        version, _, _, _, number, _, slot = unpack_page(self.packed[record.name])
-        assert version == record.version
-        self.packed[record.name] = pack(record, number, slot)
+        """Change the expiry time or the tags of a page's visible version, keeping its replicas."""
+        self._repack(record.name, record)
         self.expiries.note(record.name, record.expires)
+
+    def _repack(self, key: str, record: Record) -> None:
+        version, _, _, _, number, _, slot = unpack_page(self.packed[key])
+        assert version == record.version
+        self.packed[key] = pack(record, number, slot)
 
     def hide(self, name: str, now: float, *, keep: bool = False) -> bool:
         """Remove a page, but with `keep` not its version. Return False if the page did not exist."""

@@ -39,6 +39,9 @@ NEVER: Final = "never"
 _BATCH_BYTES: Final = 2_000
 _NAME_BYTES: Final = 1_000
 
+#: The actions that must be a request's only step for their page.
+_EXCLUSIVE: Final = {Action.RESTORE: "restored", Action.TAG: "tagged"}
+
 #: (state, event) → next state. In DECIDING or DOOMED, an abort or a deadline waits for the pending write.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (OPEN, "enough copies"): DECIDING,
@@ -124,6 +127,7 @@ class Batch(Struct):
         names = itertools.chain(names, (step.name for step in self.steps))
         # User metadata is held twice: in the request and in a record.
         extras_bytes = 2 * sum(len(page.packed_extra) for page in (*self.pages.values(), *self.skipped))
+        extras_bytes += sum(len(step.tags) for step in self.steps)
         return _BATCH_BYTES + extras_bytes + sum(_NAME_BYTES + len(name) for name in names)
 
     def step(self, event: str) -> None:
@@ -167,8 +171,9 @@ def validate_steps(request: Revise) -> Error | None:
     for step in request.steps:
         if step.action is not Action.CHECK and not can_have_history(step.name):
             return Error(BadRequest.code, f"{step.name} is an internal page, which has no history")
-        if step.action is Action.RESTORE and steps_per_page[step.name] > 1:
-            return Error(BadRequest.code, f"{step.name} cannot be restored and changed in one request")
+        if step.action in _EXCLUSIVE and steps_per_page[step.name] > 1:
+            text = f"{step.name} cannot be {_EXCLUSIVE[step.action]} and changed in one request"
+            return Error(BadRequest.code, text)
         if error := _validate_lock(step.name, step.lock):
             return error
     return None
