@@ -1,6 +1,6 @@
 """The `dws bucket` commands, which create, show, change and remove buckets."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -9,7 +9,7 @@ from dws.cli.bucket_retention import RetentionFlags
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import top_folder
-from dws.tenancy.records import LockSettings
+from dws.tenancy.records import Bucket, LockSettings
 from dws.tenancy.validation import checked_bucket
 from dws.units import parse_size
 
@@ -17,6 +17,12 @@ if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.sdk.config_calls import BucketInfo
     from dws.tenancy.records import AccessKey
+
+_SITE_TEXTS: Final = {
+    True: "yes: its _headers and _redirects files take effect",
+    None: "not until it has a domain: its _headers and _redirects files are ignored",
+    False: "no: its _headers and _redirects files are ignored",
+}
 
 
 def _quota(_context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
@@ -33,10 +39,14 @@ def _quota(_context: click.Context, parameter: click.Parameter, text: str | None
     return size_bytes
 
 
-_public_option = click.option("--public", is_flag=True, help="Let anyone read it at the gateway's address.")
+_public_option = click.option("--public", is_flag=True, help="Let anyone read it, over HTTP and over S3.")
 _private_option = click.option(
     "--private", is_flag=True, help="Require a key to read it, except on its own domains."
 )
+_site_option = click.option(
+    "--site/--no-site", "is_site", default=None,
+    help="Apply or ignore its _headers and _redirects files. A new bucket applies them once it has a domain.",
+)  # fmt: skip
 _quota_option = click.option(
     "--quota", "quota_bytes", metavar="SIZE", callback=_quota,
     help="Limit its size, including releases, history and unfinished uploads, such as 5GiB or `none`.",
@@ -64,6 +74,7 @@ def bucket() -> None:
 @click.argument("name")
 @_public_option
 @_private_option
+@_site_option
 @_quota_option
 @bucket_retention.history_option
 @prompts.yes_option
@@ -71,8 +82,8 @@ def bucket() -> None:
 @client_options
 @pass_session
 def create(
-    session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
-    history_s: float | None, yes: bool,
+    session: Session, /, name: str, public: bool, private: bool, is_site: bool | None,
+    quota_bytes: int | None, history_s: float | None, yes: bool,
 ) -> int:  # fmt: skip
     """Create a bucket.
 
@@ -85,9 +96,9 @@ def create(
         if not bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes):
             return exits.FAILED
         made = client.create_bucket(
-            name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s
+            name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site
         )
-        _report_change(session, client, made.name)
+        _print_settings(session, client, made.name)
         if holders := _keys_granted(client, made.name):
             output.warn(f"these existing access keys already have access to it: {holders}")
     return exits.OK
@@ -107,6 +118,7 @@ Examples:
 @click.argument("name")
 @_public_option
 @_private_option
+@_site_option
 @_quota_option
 @bucket_retention.retention_options
 @prompts.yes_option
@@ -117,7 +129,7 @@ def set_(
     session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
     history_s: float | None, versioning: str | None, object_lock: bool, retention: LockSettings | None,
     expire_s: int | None, noncurrent_s: int | None, abort_s: int | None, clear_lifecycle: bool,
-    prefix: str | None, yes: bool,
+    prefix: str | None, is_site: bool | None, yes: bool,
 ) -> int:  # fmt: skip
     """Change the settings of a bucket or top-level folder.
 
@@ -141,7 +153,7 @@ def set_(
     )
     if prefix is not None and not (flags.ages or clear_lifecycle):
         raise click.UsageError("--prefix requires a lifecycle flag, such as --expire")
-    if visibility is None and quota_bytes is None and flags == RetentionFlags():
+    if visibility is None and quota_bytes is None and is_site is None and flags == RetentionFlags():
         raise click.UsageError("nothing to change; pass --public, --private, --quota or --history")
     with session.client() as client:
         change = HistoryChange()
@@ -154,8 +166,9 @@ def set_(
         changed = client.set_bucket(
             name, public=visibility, quota_bytes=quota_bytes, history_s=change.history_s,
             versioning=change.versioning, object_lock=change.object_lock, lifecycle=change.lifecycle,
+            is_site=is_site,
         )  # fmt: skip
-        _report_change(session, client, changed.name)
+        _print_settings(session, client, changed.name)
     return exits.OK
 
 
@@ -212,6 +225,9 @@ def show(session: Session, /, name: str) -> None:
         ("history", bucket_retention.history_text(info)),
         ("kept", f"{output.bytes_text(info.kept_bytes)} in {output.counted(info.kept_versions, 'version')}"),
         *bucket_retention.s3_settings(info),
+        ("site", _SITE_TEXTS[_settings_of(info).is_site]),
+        *(("CORS", f"{' '.join(it.methods)} from {' '.join(it.origins)}") for it in _settings_of(info).cors),
+        *(("tag", f"{key}={value}") for key, value in _settings_of(info).tags),
         ("readable by", _readers_text(info, keys)),
         *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
         *(("access key", f"{key.name}: {key.grants_text}") for key in keys if _has_grant(key, info.name)),
@@ -250,7 +266,7 @@ def _visibility(public: bool, private: bool) -> bool | None:
     return public if public or private else None
 
 
-def _report_change(session: Session, client: "Client", name: str) -> None:
+def _print_settings(session: Session, client: "Client", name: str) -> None:
     info = client.bucket(name)
     if session.json:
         output.emit_json(_document(info, _valid_keys(client)))
@@ -264,7 +280,9 @@ def _report_change(session: Session, client: "Client", name: str) -> None:
     output.say(f"it keeps {period or f'{text} of history'}")
     for label, text in bucket_retention.s3_settings(info):
         output.say(f"{label}: {output.printable(text)}")
-    if not info.public and info.settings is not None and info.settings.public:
+    if _settings_of(info).is_site is False:
+        output.say("it is not a site, so its _headers and _redirects files are ignored, with any passwords")
+    if not info.public and _settings_of(info).public:
         output.warn("it stays private until you remove it from the balancer's `private` setting")
     if 0 < info.quota_bytes < info.size_bytes:
         output.warn(f"it already holds {output.bytes_text(info.size_bytes)}, so it accepts nothing new")
@@ -291,6 +309,10 @@ def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
     return [key.name for key in keys if key.admin or _touches((*key.read, *key.write), info.name)]
 
 
+def _settings_of(info: "BucketInfo") -> Bucket:
+    return info.settings or Bucket(info.name)
+
+
 def _is_removed(info: "BucketInfo") -> bool:
     return bool(info.settings and info.settings.removed_at and info.kept_versions and not info.pages)
 
@@ -303,7 +325,8 @@ def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
     if info.public:
         return "anyone"
     hosts, names = ", ".join(domain.host for domain in info.domains), ", ".join(_reading_keys(info, keys))
-    parts = [f"visitors of {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
+    parts = [f"anyone in /{info.name}/{prefix}*" for prefix in _settings_of(info).public_prefixes]
+    parts += [f"visitors of {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
     return "; ".join(parts) or "nobody yet"
 
 
@@ -318,4 +341,7 @@ def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
         "readers": _reading_keys(info, keys),
         "created_at": info.settings.created_at if info.settings else None,
         "removed": _is_removed(info),
+        "site": bool(_settings_of(info).is_site),
+        "public_prefixes": list(_settings_of(info).public_prefixes),
+        "tags": dict(_settings_of(info).tags),
     } | bucket_retention.settings_json(info)

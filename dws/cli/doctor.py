@@ -99,7 +99,7 @@ def _site_findings(session: Session, status: ClusterStatus) -> list[Finding]:
         try:
             return [
                 *found,
-                *site_checks.check_cluster(client, site_checks.with_domains(client, sites)),
+                *site_checks.check_cluster(client, site_checks.cluster_sites(client, sites)),
                 *app_findings.check_reservations(client, status),
                 *release_findings.check_releases(client),
             ]

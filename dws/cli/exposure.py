@@ -9,7 +9,7 @@ import errno
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import click
@@ -37,11 +37,11 @@ _UNDO_HINTS: Final = {
 
 
 def review(
-    plan: Sequence[PlannedFile], to: str, sites: Mapping[str, str], *, may_ask: bool, command: str = "put"
+    plan: Sequence[PlannedFile], to: str, sites: site_checks.Sites, *, may_ask: bool, command: str = "put"
 ) -> bool:
     """Warn about invalid site rules, hidden files and likely secrets, and return True to proceed.
 
-    An interactive user must confirm secrets if `may_ask` is set. `sites` maps host names to site prefixes.
+    An interactive user must confirm secrets if `may_ask` is set.
     """
     for finding in site_checks.check_files(plan, sites):
         output.warn(site_checks.as_line(finding))

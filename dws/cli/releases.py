@@ -87,7 +87,7 @@ def deploy(
         exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
     with _site(session, to) as site:
         prefix, plan = site.prefix, site.scan(directory, follow_links=follow_links, exclude=exclude)
-        sites = session.settings.get("sites") | {"": prefix}
+        sites = site_checks.local_sites(session.settings.get("sites") | {"": prefix})
         if not exposure.review(plan, prefix, sites, may_ask=not (yes or session.json), command="deploy"):
             return exits.FAILED
         with output.ProgressBar("deploy") as bar:

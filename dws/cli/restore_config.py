@@ -38,7 +38,7 @@ from dws.sdk.write_order import is_headers_file
 from dws.stores.backup_archive import Archive, BackupEntry
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
-from dws.tenancy.config import ClusterConfig, is_public, top_folder
+from dws.tenancy.config import ClusterConfig, is_in_site, is_public, is_public_page, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
 from dws.tenancy.records import (
     ROOT,
@@ -119,12 +119,17 @@ class ConfigRestore:
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per bucket, if a page that was private would be public here."""
         if is_headers_file(name):  # it is never served, and its passwords may protect pages of other buckets
+            if is_in_site(self._saved, name) and not is_in_site(self._buckets, name):
+                self._warn_once(
+                    f"the bucket {top_folder(name)!r} was a site in the backup but is none here, so its"
+                    " _headers files and their passwords have no effect; see `dws bucket set --site`"
+                )
             return False
         folders = [self._folder_of(name)]
         if name.startswith(RELEASES_FOLDER):  # a site at `/` can have files in every bucket
             folders += self._saved.keys() - self._buckets.keys()
         for folder in filter(None, folders):
-            if is_public(self._buckets, folder) and not is_public(self._saved, folder):
+            if _is_readable(self._buckets, folder, name) and not _is_readable(self._saved, folder, name):
                 self._warn_once(
                     f"the pages of the bucket {folder!r} are not restored, because they were private in the"
                     " backup and would be public here; use --allow-public to restore them anyway"
@@ -157,7 +162,7 @@ class ConfigRestore:
             own = replace(self._buckets[saved.name], history_since=saved.history_since)
             return SAME if own in (saved, _lifted(saved)) else KEPT
         # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
-        would_publish = saved.public and not is_public(self._buckets, saved.name)
+        would_publish = (saved.public or saved.public_prefixes) and not is_public(self._buckets, saved.name)
         return KEPT if would_publish and self._client.listing(f"/{saved.name}/", limit=1).records else STORE
 
     def _adapted(self, saved: Bucket, planned: Mapping[str, Bucket]) -> Bucket:
@@ -320,6 +325,11 @@ class ConfigRestore:
     @cached_property
     def _is_balancer_old(self) -> bool:
         return not self._client.status().dws_version
+
+
+def _is_readable(buckets: Mapping[str, Bucket], folder: str, name: str) -> bool:
+    """Return True if the settings of `folder` let anyone read a page that they apply to."""
+    return is_public_page(buckets, name) if top_folder(name) == folder else is_public(buckets, folder)
 
 
 def _lifted(bucket: Bucket) -> Bucket:

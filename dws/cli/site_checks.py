@@ -5,17 +5,20 @@ local setting, so it says that a file elsewhere has no effect "unless a gateway 
 """
 
 import re
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.cli.output import printable
 from dws.diagnostics.doctor import Finding
 from dws.errors import DwsError, NotFound
 from dws.http.auth.basic_auth import DEPTH_MAX
 from dws.http.sites.rules import FILE_MAX_BYTES, Rules
+from dws.names import CONFIG_PREFIX
 from dws.sdk.file_scan import PlannedFile
-from dws.tenancy.records import Domain
+from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
+from dws.tenancy.records import Bucket, Domain
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -36,23 +39,35 @@ def is_rules_file(name: str) -> bool:
     return _NAME.search(name) is not None
 
 
-def with_domains(client: "Client", sites: Mapping[str, str]) -> dict[str, str]:
-    """Return `sites`, which maps host names to site prefixes, together with the cluster's domains."""
-    return {**sites, **{it.host: it.prefix[:-1] for it in client.domains() if it.prefix}}
+class Sites(NamedTuple):
+    """Where `_headers` and `_redirects` files take effect.
+
+    Attributes:
+        roots: The prefixes of the sites, without a trailing slash.
+        buckets: The settings of the buckets, some of which may ignore such files.
+    """
+
+    roots: Collection[str]
+    buckets: Mapping[str, Bucket] = {}
 
 
-def has_rules_outside(names: Iterable[str], sites: Mapping[str, str]) -> bool:
-    """Return True if `names` has a `_headers` or `_redirects` file that is not in a site's root folder."""
-    roots = _roots(sites)
-    return any(name.rpartition("/")[0] not in roots for name in filter(is_rules_file, names))
+def local_sites(setting: Mapping[str, str]) -> Sites:
+    """Return the sites of the `sites` setting, which maps host names to prefixes, and the site at `/`."""
+    return Sites({"", *setting.values()})
 
 
-def check_files(plan: Iterable[PlannedFile], sites: Mapping[str, str]) -> Iterator[Finding]:
-    """Check the `_headers` and `_redirects` files to upload. `sites` maps host names to site prefixes."""
-    roots = _roots(sites)
+def cluster_sites(client: "Client", setting: Mapping[str, str]) -> Sites:
+    """Return the local sites together with the cluster's domains and buckets."""
+    config = ClusterConfig(client.list(CONFIG_PREFIX))
+    domains = {it.host: it.prefix[:-1] for it in config.domains.values() if it.prefix}
+    return Sites(local_sites({**setting, **domains}).roots, config.buckets)
+
+
+def check_files(plan: Iterable[PlannedFile], sites: Sites) -> Iterator[Finding]:
+    """Check the `_headers` and `_redirects` files to upload."""
     for name, path, size in plan:
         if is_rules_file(name):
-            yield from _check(name, str(path), path.read_bytes() if size <= FILE_MAX_BYTES else None, roots)
+            yield from _check(name, str(path), path.read_bytes() if size <= FILE_MAX_BYTES else None, sites)
 
 
 def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Domain]) -> list[str]:
@@ -62,19 +77,18 @@ def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Dom
     return sorted(host for host in hosts if not {host, f"*.{host.partition('.')[2]}"} & own)
 
 
-def check_cluster(client: "Client", sites: Mapping[str, str]) -> list[Finding]:
+def check_cluster(client: "Client", sites: Sites) -> list[Finding]:
     """Check the `_headers` and `_redirects` pages that are stored in the cluster."""
-    known = [f"{root}/{file}" for root in sorted(_roots(sites)) for file in _FILES]
+    known = [f"{root}/{file}" for root in sorted(sites.roots) for file in _FILES]
     listed = [record.name for record in islice(client.list(), NAMES_MAX)]
     return check_pages(client, known + listed, sites)
 
 
-def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]) -> list[Finding]:
+def check_pages(client: "Client", names: Iterable[str], sites: Sites) -> list[Finding]:
     """Check the `_headers` and `_redirects` pages among `names`.
 
     Stop with a notice at the first unreadable page, because each further one could take a full timeout.
     """
-    roots = _roots(sites)
     pages = client.stat(list(dict.fromkeys(filter(is_rules_file, names))))
     found: list[Finding] = []
     for record in islice((page.record for page in pages if page), FILES_MAX):
@@ -86,7 +100,7 @@ def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]
         except DwsError as error:
             text = f"cannot be read, so some _headers and _redirects files were not checked: {error}"
             return [*found, Finding("notice", "rules-unread", name, text, "run `dws doctor` again later")]
-        found += _check(name, name, data, roots)
+        found += _check(name, name, data, sites)
     return found
 
 
@@ -97,16 +111,16 @@ def as_line(finding: Finding) -> str:
     return printable(f"{finding.where}: {finding.text}{advice}")
 
 
-def _roots(sites: Mapping[str, str]) -> set[str]:
-    return {"", *sites.values()}
-
-
-def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) -> Iterator[Finding]:
+def _check(name: str, where: str, data: bytes | None, sites: Sites) -> Iterator[Finding]:
     """Yield the problems of one `_headers` or `_redirects` file. `data` is None if it is too large."""
     folder, _, file = name.rpartition("/")
     proper = file.lower().removesuffix(".txt")
     # Removing NUL bytes makes UTF-16 text match as ASCII.
     has_password = proper == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
+    if not is_in_site(sites.buckets, name):
+        if file == proper:
+            yield _ignored(name, where, bool(has_password))
+        return
     if has_password and file != proper:
         text = "the file is misnamed, so its Basic-Auth protects nothing and visitors can read the password"
         yield Finding("problem", "password-misplaced", where, text, f"rename it {proper}, and remove {name}")
@@ -115,13 +129,23 @@ def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) ->
         yield Finding("problem", "password-misplaced", where, text, "move its rules to a parent folder")
     elif file != proper:
         yield Finding("notice", "rules-misplaced", where, "misnamed, so it is ignored", f"rename it {proper}")
-    elif folder not in roots:
+    elif folder not in sites.roots:
         effect = "only its Basic-Auth has an effect" if has_password else "it has no effect"
         text = f"{effect} in {folder}, unless a gateway has a site there"
         advice = f"move its rules to the {file} at the site's root, or add {folder} to [sites] in dws.toml"
         yield Finding("notice", "rules-misplaced", where, text, advice)
     for error in _parse_errors(file, data) if file == proper else ():
         yield Finding("notice", "rules-unusable", where, error, "fix the file and upload it again")
+
+
+def _ignored(name: str, where: str, has_password: bool) -> Finding:
+    """Return the finding for a rule file in a bucket that is not a site. Any user may have uploaded it."""
+    bucket = top_folder(name)
+    effect = "its Basic-Auth protects nothing" if has_password else "it is ignored"
+    advice = f"if the file should take effect, run: dws bucket set {shlex.quote(bucket)} --site"
+    return Finding(
+        "notice", "rules-ignored", where, f"the bucket {bucket} is not a site, so {effect}", advice
+    )
 
 
 def _parse_errors(file: str, data: bytes | None) -> list[str]:

@@ -240,14 +240,15 @@ def _put_stdin(
                 output.warn(site_checks.as_line(finding))
 
 
-def _sites(session: Session, names: Iterable[str]) -> dict[str, str]:
-    """Return the site prefixes by host name. Ask for the domains only if they matter to one of `names`."""
-    sites: dict[str, str] = session.settings.get("sites")
-    if not site_checks.has_rules_outside(names, sites):
+def _sites(session: Session, names: Iterable[str]) -> site_checks.Sites:
+    """Return the sites. Ask the cluster for its domains and buckets only if they matter to one of `names`."""
+    setting: dict[str, str] = session.settings.get("sites")
+    sites = site_checks.local_sites(setting)
+    if not any(name.count("/") > 1 for name in filter(site_checks.is_rules_file, names)):
         return sites
     try:
         with session.client(timeout_s=_DOMAINS_TIMEOUT_S) as client:
-            return site_checks.with_domains(client, sites)
+            return site_checks.cluster_sites(client, setting)
     except DwsError as error:
         # A dry run works without a cluster, and a real upload fails later with its own error.
         output.warn(f"could not look up the cluster's domains: {error}")

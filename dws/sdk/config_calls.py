@@ -93,31 +93,35 @@ class ConfigCalls(VersionCalls):
 
     async def create_bucket(
         self, name: str, *, public: bool | None = None, quota_bytes: int = 0, history_s: float | None = None,
-        object_lock: LockSettings | None = None, by: str = "",
+        object_lock: LockSettings | None = None, is_site: bool | None = None, by: str = "",
     ) -> Bucket:  # fmt: skip
         """Create a bucket. A new one is private by default, and an existing folder keeps its visibility.
 
-        By default it keeps seven days of history, or more if its folder already does. See `set_bucket`.
+        By default it keeps seven days of history, or more if its folder already does. A new one is not a site
+        until it has a domain. See `set_bucket`.
         """
         name, now = validation.checked_bucket(name), time.time()
         before, version = await self._bucket_settings(name)
         existing = before.get(name)
         if (existing is not None and not existing.removed_at) or name == ROOT:
             raise Refused(f"the bucket {name!r} already exists; change it with `dws bucket set`")
+        bucket = existing or Bucket(name)
         if not await self._is_folder(name):
             if not validation.is_dns_bucket(name):
                 raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")
             public = False if public is None else public
-        elif public is None and existing is not None:
-            public = existing.public
+            has_domain = any(top_folder(domain.prefix) == name for domain in await self.domains())
+            bucket = replace(bucket, is_site=has_domain or None)
+        elif public is None:
+            public = bucket.public
         bucket = replace(
-            existing or Bucket(name), public=_checked_public(public), quota_bytes=_checked_quota(quota_bytes),
-            created_at=now, removed_at=0.0,
+            _with_site(bucket, is_site), public=_checked_flag("public", public),
+            quota_bytes=_checked_quota(quota_bytes), created_at=now, removed_at=0.0,
         )  # fmt: skip
         asked = HistoryChange(history_s, object_lock=object_lock)
         change = bucket_history.with_default_history(asked, before, name)
         bucket = bucket_history.changed(bucket, change, before, now)
-        detail = _bucket_text(public, quota_bytes or None, asked)
+        detail = _bucket_text(public, quota_bytes or None, is_site, asked)
         await self._change(bucket, version, by, "bucket create", name, detail)
         return bucket
 
@@ -125,7 +129,7 @@ class ConfigCalls(VersionCalls):
         self, name: str, *, public: bool | None = None, quota_bytes: int | None = None,
         history_s: float | None = None, versioning: str | None = None,
         object_lock: LockSettings | None = None, lifecycle: Sequence[LifecycleRule] | None = None,
-        expected: Bucket | None = None, by: str = "",
+        is_site: bool | None = None, expected: Bucket | None = None, by: str = "",
     ) -> Bucket:  # fmt: skip
         """Change the given settings of a bucket or an existing folder.
 
@@ -133,30 +137,33 @@ class ConfigCalls(VersionCalls):
         without its own.
 
         Args:
+            public: The visibility of the whole bucket. It replaces any S3 bucket policy.
             quota_bytes: The size limit. 0 removes its own quota.
             history_s: How long to keep replaced and removed versions: 0, seconds, or `math.inf`. A shorter
                 period also purges the versions that are already older.
             versioning: The state of S3 versioning, "enabled" or "suspended".
             object_lock: Turns on Object Lock and versioning for good, and sets the default retention.
             lifecycle: The rules that replace all of the bucket's lifecycle rules.
+            is_site: True if the bucket's stored `_headers` and `_redirects` files should take effect.
             expected: Raise Conflict unless these are still its settings. `Bucket(name)` stands for none.
         """
         name, now = validation.checked_bucket(name), time.time()
         change = HistoryChange(history_s, versioning, object_lock, lifecycle)
-        if public is None and quota_bytes is None and change == HistoryChange():
+        if public is None and quota_bytes is None and is_site is None and change == HistoryChange():
             raise BadRequest("nothing to change: give the bucket's visibility, quota or history")
         before, version = await self._bucket_settings(name)
         await self._require_bucket(name, before.get(name))
         stored = before.get(name)
         if expected not in (None, stored if stored and not stored.removed_at else Bucket(name)):
             raise Conflict(f"the settings of the bucket {name!r} were changed by another client")
-        bucket = replace(stored or Bucket(name, created_at=now), removed_at=0.0)
+        bucket = _with_site(replace(stored or Bucket(name, created_at=now), removed_at=0.0), is_site)
         if public is not None:
-            bucket = replace(bucket, public=_checked_public(public))
+            bucket = bucket.with_visibility(_checked_flag("public", public))
         if quota_bytes is not None:
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, change, before, now)
-        await self._change(bucket, version, by, "bucket set", name, _bucket_text(public, quota_bytes, change))
+        detail = _bucket_text(public, quota_bytes, is_site, change)
+        await self._change(bucket, version, by, "bucket set", name, detail)
         return bucket
 
     async def remove_bucket(self, name: str, *, by: str = "") -> BucketInfo:
@@ -177,7 +184,9 @@ class ConfigCalls(VersionCalls):
         if (bucket := before.get(name)) is None:
             await put_audited(self, {}, AuditEntry(now, by, "bucket rm", name))
         else:
-            removed = replace(bucket, public=False if bucket.public is False else None, removed_at=now)
+            removed = replace(
+                bucket.with_visibility(False if bucket.public is False else None), removed_at=now
+            )
             removed = bucket_history.after_removal(removed, before, now)
             await self._change(removed, version, by, "bucket rm", name)
         await self.remove([S3_BUCKETS + name])
@@ -371,12 +380,21 @@ class ConfigCalls(VersionCalls):
     async def add_domain(self, host: str, *, to: str = "", redirect_to: str = "", by: str = "") -> Domain:
         """Publish the pages below the prefix `to` on a host name, or redirect it to the URL `redirect_to`.
 
-        `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken.
+        `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken. The
+        prefix's bucket becomes a site, unless `set_bucket` has said that it is none.
         """
         domain, version = await self._planned_domain(host, to, redirect_to)
         if version is not None:
+            # The site's passwords must be in force before the domain is, and must outlast it.
+            await self._make_site(top_folder(domain.prefix), by)
             await self._change(domain, version, by, "domain add", domain.host, domain.target)
         return domain
+
+    async def _make_site(self, folder: str, by: str) -> None:
+        if validation.is_bucket(folder):
+            bucket, version = await self._setting(records.bucket_page(folder), Bucket)
+            if bucket is not None and bucket.is_site is None:
+                await self._change(replace(bucket, is_site=True), version, by, "bucket set", folder, "site")
 
     async def check_domain(self, host: str, *, to: str = "", redirect_to: str = "") -> Domain:
         """Return the domain that `add_domain` would add, or raise its error. This changes nothing."""
@@ -467,10 +485,18 @@ class ConfigCalls(VersionCalls):
         return found
 
 
-def _checked_public(public: bool | None) -> bool | None:
-    if public is not None and type(public) is not bool:
-        raise TypeError(f"public: expected a bool or None, not {type(public).__name__}")
-    return public
+def _checked_flag(name: str, value: bool | None) -> bool | None:
+    if value is not None and type(value) is not bool:
+        raise TypeError(f"{name}: expected a bool or None, not {type(value).__name__}")
+    return value
+
+
+def _with_site(bucket: Bucket, is_site: bool | None) -> Bucket:
+    if _checked_flag("is_site", is_site) is None:
+        return bucket
+    if bucket.name == ROOT:
+        raise BadRequest("/ is always a site: only a bucket can ignore its _headers and _redirects files")
+    return replace(bucket, is_site=is_site)
 
 
 def _checked_quota(quota_bytes: int) -> int:
@@ -479,8 +505,12 @@ def _checked_quota(quota_bytes: int) -> int:
     return quota_bytes
 
 
-def _bucket_text(public: bool | None, quota_bytes: int | None, change: HistoryChange) -> str:
+def _bucket_text(
+    public: bool | None, quota_bytes: int | None, is_site: bool | None, change: HistoryChange
+) -> str:
     parts = [] if public is None else ["public" if public else "private"]
     if quota_bytes is not None:
         parts.append(f"quota {quota_bytes:,} bytes" if quota_bytes else "no quota")
+    if is_site is not None:
+        parts.append("site" if is_site else "not a site")
     return ", ".join(filter(None, [*parts, change.text]))

@@ -10,9 +10,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.errors import BadRequest, OverBound, Refused
-from dws.extras import pack_extra
-from dws.limits import EXTRA_MAX_BYTES, KEEP_MAX_S, NAME_MAX_BYTES, TIME_MAX
+from dws.errors import BadRequest, Refused
+from dws.limits import KEEP_MAX_S, NAME_MAX_BYTES, TIME_MAX
 from dws.messages import LOCK_MODES
 from dws.tenancy.history import DEFAULT_HISTORY_S, history_of
 from dws.tenancy.records import (
@@ -23,7 +22,7 @@ from dws.tenancy.records import (
     Bucket,
     LifecycleRule,
     LockSettings,
-    extra_of,
+    check_bucket_size,
 )
 
 _RULE_ID_MAX: Final = 255
@@ -75,14 +74,16 @@ def changed(bucket: Bucket, change: HistoryChange, before: Mapping[str, Bucket],
         bucket = replace(bucket, versioning=_checked_versioning(change.versioning, bucket))
     if change.lifecycle is not None:
         bucket = replace(bucket, lifecycle=_checked_rules(change.lifecycle))
-        _check_size(bucket)
+        check_bucket_size(bucket, "too many lifecycle rules")
     return bucket
 
 
 def after_removal(bucket: Bucket, before: Mapping[str, Bucket], now: float) -> Bucket:
     """Return a removed bucket without its S3 settings. Its history stays, so the removal can be undone."""
     since = _complete_since(before, bucket.name, now) if bucket.history_s else 0.0
-    return replace(bucket, history_since=since, versioning="", object_lock=None, lifecycle=())
+    return replace(
+        bucket, history_since=since, versioning="", object_lock=None, lifecycle=(), cors=(), tags=()
+    )
 
 
 def _complete_since(buckets: Mapping[str, Bucket], name: str, now: float) -> float:
@@ -149,11 +150,3 @@ def _check_rule(rule: LifecycleRule) -> None:
 def _check_seconds(what: str, seconds: int) -> None:
     if type(seconds) is not int or not 0 <= seconds <= KEEP_MAX_S:
         raise BadRequest(f"{what} must be a whole number of seconds up to 100 years, got {seconds!r}")
-
-
-def _check_size(bucket: Bucket) -> None:
-    try:
-        pack_extra(extra_of(bucket))
-    except OverBound:
-        limit = f"a bucket's settings may take {EXTRA_MAX_BYTES:,} bytes, which is enough for about 50 rules"
-        raise BadRequest(f"too many lifecycle rules: {limit}") from None

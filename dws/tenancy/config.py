@@ -21,6 +21,17 @@ def is_public(buckets: Mapping[str, Bucket], folder: str) -> bool:
     return own if own is not None else buckets.get(ROOT, _DEFAULTS).public is not False
 
 
+def is_public_page(buckets: Mapping[str, Bucket], name: str) -> bool:
+    """Return True if anyone may read a page or folder: its bucket is public, or a policy covers it."""
+    folder, _, key = name[1:].partition("/")
+    return is_public(buckets, folder) or buckets.get(folder, _DEFAULTS).publishes(key)
+
+
+def is_in_site(buckets: Mapping[str, Bucket], name: str) -> bool:
+    """Return True if a stored `_headers` or `_redirects` file takes effect under this page name."""
+    return bool(buckets.get(top_folder(name), _DEFAULTS).is_site)
+
+
 def quota_of(buckets: Mapping[str, Bucket], folder: str) -> int:
     """Return the size limit of a top-level folder in bytes, or 0 if it has none."""
     return buckets.get(folder, _DEFAULTS).quota_bytes or buckets.get(ROOT, _DEFAULTS).quota_bytes
@@ -73,20 +84,23 @@ class ClusterConfig:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
         return self.domains.get(host) or self.domains.get(wildcard_for(host))
 
+    def is_kept_private(self, name: str) -> bool:
+        """Return True if the balancer's `private` setting closes a page, whatever its bucket says."""
+        return any(is_below(name, prefix) for prefix in self.private)
+
     def needs_token(self, name: str, host: str = "") -> bool:
         """Return True if reading a page or folder over HTTP takes a credential when `host` is requested.
 
         A domain opens its own prefix, but neither the `private` setting nor, if it serves `/`, a private
         bucket.
         """
-        if self.private and any(is_below(name, prefix) for prefix in self.private):
+        if self.private and self.is_kept_private(name):
             return True
-        folder = top_folder(name)
-        if is_public(self.buckets, folder):
+        if is_public_page(self.buckets, name):
             return False
         domain = self.domain_of(host) if host else None
         if domain is None or not domain.prefix:
             return True
         if domain.prefix == ROOT:
-            return self.buckets.get(folder, _DEFAULTS).has_admin_settings
+            return self.buckets.get(top_folder(name), _DEFAULTS).has_admin_settings
         return not is_below(name, domain.prefix)

@@ -11,7 +11,10 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
+from dws.errors import BadRequest
+from dws.limits import EXTRA_MAX_BYTES
 from dws.messages import Record
 from dws.names import CONFIG_PREFIX, is_below, page_key, record_hash
 from dws.releases import DEPLOY
@@ -31,6 +34,9 @@ FOREVER: Final = -1
 #: The states of S3 versioning. A bucket that was never set to the first one has "".
 ENABLED: Final = "enabled"
 SUSPENDED: Final = "suspended"
+#: The size limit of a bucket's record. The rest of the page's metadata stays free, so that an administrator
+#: can always change the visibility, the quota and the history.
+_BUCKET_MAX_BYTES: Final = EXTRA_MAX_BYTES - 256
 
 _Duration = Annotated[int, Meta(ge=0)]
 
@@ -82,6 +88,23 @@ class LifecycleRule(Struct, frozen=True, omit_defaults=True):
     abort_s: _Duration = 0
 
 
+class CorsRule(Struct, frozen=True, omit_defaults=True):
+    """The cross-origin requests that browsers may send to a bucket at the S3 gateway.
+
+    Attributes:
+        origins: The allowed origins. Like an entry of `headers`, each may contain one `*` wildcard.
+        headers: The request headers that a preflight request may ask for.
+        exposed: The response headers that scripts may read.
+    """
+
+    origins: tuple[str, ...]
+    methods: tuple[str, ...]
+    headers: tuple[str, ...] = ()
+    exposed: tuple[str, ...] = ()
+    max_age_s: _Duration | None = None
+    id: str = ""
+
+
 class Bucket(Struct, frozen=True, omit_defaults=True):
     """The settings of a top-level folder.
 
@@ -94,6 +117,11 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         history_since: The Unix time from which its history is complete.
         versioning: The state of S3 versioning: "", ENABLED or SUSPENDED.
         object_lock: None unless its versions can be locked.
+        is_site: True if its stored `_headers` and `_redirects` files take effect. None means False until the
+            bucket gets a domain.
+        public_prefixes: The starts of the page names, without the leading `/BUCKET/`, that anyone may read
+            even if `public` is not True.
+        policy: The S3 bucket policy that set `public` or `public_prefixes`, as JSON. It is only displayed.
     """
 
     name: str
@@ -106,11 +134,29 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     versioning: str = ""
     object_lock: LockSettings | None = None
     lifecycle: tuple[LifecycleRule, ...] = ()
+    is_site: bool | None = True
+    public_prefixes: tuple[str, ...] = ()
+    policy: str = ""
+    cors: tuple[CorsRule, ...] = ()
+    tags: tuple[tuple[str, str], ...] = ()
 
     @property
     def has_admin_settings(self) -> bool:
-        """True if it has its own visibility, quota or history period. Any S3 writer can set the rest."""
-        return self.public is not None or bool(self.quota_bytes) or self.history_s is not None
+        """True if it has its own visibility, quota or history period."""
+        return self.public is not None or self.is_managed
+
+    @property
+    def is_managed(self) -> bool:
+        """True if it has a setting that only an administrator or a named access key can make."""
+        return self.public is False or bool(self.quota_bytes) or self.history_s is not None
+
+    def publishes(self, key: str) -> bool:
+        """Return True if the bucket's own settings let anyone read the page `/BUCKET/KEY`."""
+        return self.public is True or key.startswith(self.public_prefixes)
+
+    def with_visibility(self, public: bool | None) -> "Bucket":
+        """Return these settings with one visibility for the whole bucket, which replaces any policy."""
+        return replace(self, public=public, public_prefixes=(), policy="")
 
 
 class AccessKey(Struct, frozen=True, omit_defaults=True):
@@ -240,6 +286,15 @@ def page_of(setting: Setting) -> str:
 def extra_of(setting: Setting) -> dict[str, str]:
     """Return the user metadata of the page that stores a record."""
     return {_DOCUMENT: msgspec.json.encode(setting).decode()}
+
+
+def check_bucket_size(bucket: Bucket, what: str) -> None:
+    """Raise BadRequest if a bucket's settings are too large to store. `what` starts the message."""
+    if (size_bytes := len(msgspec.json.encode(bucket))) > _BUCKET_MAX_BYTES:
+        raise BadRequest(
+            f"{what}: the bucket's lifecycle rules, CORS rules, policy and tags would take {size_bytes:,}"
+            f" bytes together (limit: {_BUCKET_MAX_BYTES:,})"
+        )
 
 
 def bucket_named_by(page: str) -> str | None:

@@ -58,7 +58,7 @@ def test_put_knows_the_sites_of_its_settings(run: Run) -> None:
 )
 def test_stored_pages(client: FakeClient, name: str, data: bytes, codes: list[str]) -> None:
     client.add(name, data)
-    found = site_checks.check_cluster(client, {"www.example.org": "/www"})
+    found = site_checks.check_cluster(client, site_checks.local_sites({"www.example.org": "/www"}))
     assert [(each.where, each.code) for each in found] == [(name, code) for code in codes]
     assert "secret" not in repr(found)
 
@@ -70,7 +70,7 @@ def test_known_roots_go_first(
     monkeypatch.setattr(site_checks, bound, most)
     for root in "abz":
         client.add(f"/{root}/_redirects")
-    found = site_checks.check_cluster(client, {"z.example.org": "/z"})
+    found = site_checks.check_cluster(client, site_checks.local_sites({"z.example.org": "/z"}))
     assert {each.where for each in found} == {"/a/_redirects", "/z/_redirects"}
 
 
@@ -78,7 +78,9 @@ def test_it_ends_at_a_page_that_cannot_be_read(client: FakeClient) -> None:
     client.add("/_headers")
     client.add("/_redirects")
     client.raises = errors.Unavailable("no live server holds it")
-    assert [each.code for each in site_checks.check_cluster(client, {})] == ["rules-unread"]
+    assert [each.code for each in site_checks.check_cluster(client, site_checks.local_sites({}))] == [
+        "rules-unread"
+    ]
 
 
 def test_it_needs_no_http_library() -> None:

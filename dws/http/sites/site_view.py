@@ -25,7 +25,7 @@ from dws.http.content.release_affinity import (
     releases_for,
     set_cookie,
 )
-from dws.http.content.urls import HEADERS, STATE, SUFFIXES
+from dws.http.content.urls import HEADERS, STATE, SUFFIXES, is_rules_file
 from dws.http.sites.listing import Folder, list_release_folder
 from dws.http.sites.rules import NO_RULES, FolderRules, Rules
 from dws.http.sites.site_files import SiteFiles, rules_files_of
@@ -33,15 +33,21 @@ from dws.httpd.headers import NO_STORE, Headers, url_path
 from dws.names import name_error
 from dws.releases import PREVIEW, Release, SiteState, state_name
 from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.tenancy.config import ClusterConfig, is_in_site
 
 Pages = Mapping[str, LocatedPage]
 
 
 class Found(Struct, gc=False):
-    """The pages that exist among some names, by their names in URLs, and the passwords that apply to them."""
+    """The pages that exist among some names, by their names in URLs, and the passwords that apply to them.
+
+    Attributes:
+        stored_auth: The passwords of the stored `_headers` files. Those of a release replace them in `auth`.
+    """
 
     pages: Pages
     auth: AuthFiles
+    stored_auth: AuthFiles = {}
 
     def first(self, names: Iterable[str]) -> str | None:
         return next(filter(self.pages.__contains__, names), None)
@@ -83,8 +89,10 @@ class SiteView:
     """
 
     def __init__(
-        self, batcher: LookupBatcher, files: SiteFiles, visitor: Visitor, root: str, name: str
-    ) -> None:
+        self, batcher: LookupBatcher, files: SiteFiles, config: ClusterConfig, visitor: Visitor, root: str,
+        name: str,
+    ) -> None:  # fmt: skip
+        self._buckets = config.buckets
         self._batcher = batcher
         self._files = files
         self._visitor = visitor
@@ -125,13 +133,13 @@ class SiteView:
             elif name.endswith(STATE) and name not in self._choices:
                 self._choices[name] = await self._choose(stored, name)
         if not self._choices:
-            return Found(stored, auth)
+            return Found(stored, auth, auth)
         wanted = [*names, *rules_files_of(self._root)]
         if folder := self._released_folder():
             wanted += rules_files_of(folder)
         headers_files = [name for name in site_files if name.endswith(HEADERS)]
         pages = await self._mapped(stored, wanted)
-        found = Found(pages, await self._auth_files(stored, headers_files, use_current=True))
+        found = Found(pages, await self._auth_files(stored, headers_files, use_current=True), auth)
         if self.is_private and auth_rule_for(found.first(names) or self._name, found.auth) is None:
             found.auth = await self._auth_files(stored, headers_files, use_current=False)
         return found
@@ -234,8 +242,10 @@ class SiteView:
         return choice.site if choice and len(choice.site) > len(self._root) else ""
 
     async def _look_up(self, names: tuple[str, ...]) -> Pages:
+        """Return the stored pages among `names`, without the rule files of buckets that are not sites."""
         self.lookups.append(lookup := await self._batcher.locate(names[0], names[1:]))
-        return lookup.pages
+        pages = lookup.pages
+        return {it: pages[it] for it in pages if not is_rules_file(it) or is_in_site(self._buckets, it)}
 
     async def _mapped(self, stored: Pages, names: list[str], *, use_current: bool = False) -> Pages:
         """Return the pages among `names`, taking each from its site's chosen (or current) release, if any."""

@@ -260,7 +260,7 @@ class Resolver:
             self._served_publicly.put((page.name, page.version), page, _PAGE_BYTES + 2 * len(page.name))
 
     def _view(self, visitor: Visitor, root: str, name: str) -> SiteView:
-        return SiteView(self._lookups, self._files, visitor, root, name)
+        return SiteView(self._lookups, self._files, self._watch.config, visitor, root, name)
 
     def _require_access(self, route: Route, name: str, auth: AuthFiles, host: str = "") -> None:
         """Add the token or password that a page requires to a route. `host` is the request's domain."""
