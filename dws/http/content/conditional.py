@@ -15,6 +15,7 @@ from werkzeug.datastructures import ETags
 from werkzeug.http import parse_date, parse_etags
 
 from dws.http.content.encodings import ENCODINGS, is_compressible
+from dws.http.content.stored_headers import DECLARED_TYPE
 from dws.httpd.request_fields import KnownFields, text_of
 from dws.messages import Record
 from dws.names import is_content_type
@@ -75,7 +76,7 @@ def page_type(record: Record) -> str:
     """Return a page's content type as uploaded, or else the type implied by its name."""
     kind = record.content_type
     # The stored type is untrusted. Ignore a value that could inject a header line.
-    if not kind or kind == UNKNOWN_TYPE or not is_content_type(kind):
+    if not kind or not is_content_type(kind) or (kind == UNKNOWN_TYPE and DECLARED_TYPE not in record.extra):
         return content_type(record.name)
     return kind
 

@@ -62,7 +62,7 @@ class Variant(Struct, gc=False):
         source: The stored page that supplies the bytes.
         compression: The encoding that dws applies to those bytes, or "".
         representation: The validators and size that a request's conditions are evaluated against.
-        site_headers: The headers that the site's `_headers` file sets for the page.
+        site_headers: The headers that were stored with the page, or that the site's `_headers` file sets.
         removed_headers: The default headers that the site's `_headers` file removes.
         fits_in_memory: False if the body is so large that it is always streamed.
         heads: The serialized response heads by status. That of a 206 lacks the range and the length.

@@ -23,6 +23,7 @@ from dws.http.content.conditional import (
     representation_of,
 )
 from dws.http.content.encodings import is_compressible
+from dws.http.content.stored_headers import stored_headers
 from dws.http.content.urls import SUFFIXES, page_name_error, uncompressed
 from dws.http.sites.rules import NO_RULES
 from dws.http.sites.site_files import SiteFiles
@@ -61,10 +62,12 @@ class VariantSelector:
             record = replace(record, content_type=content_type(target.name))
         kind = page_type(record)
         own, removed = _site_headers(key, target, kind)
+        is_encoded_by_rule = "content-encoding" in own
+        own = _stored_headers(target, record, removed) | own
         if "content-encoding" in own and await self._bodies.is_utf8(source, kind):
             # UTF-8 text is not compressed data, even if a rule sets Content-Encoding for its whole folder.
             del own["content-encoding"]
-        if "content-encoding" in own and kind == content_type(target.name):
+        elif is_encoded_by_rule and kind == content_type(target.name):
             own.setdefault("content-type", content_type(uncompressed(target.name)))
         representation, compression = representation_of(record), ""
         may_compress = representation.varies and record.size <= TEXT_MAX
@@ -133,6 +136,13 @@ def _site_headers(key: RouteKey, target: PageTarget, kind: str) -> tuple[dict[st
         own = fallback_headers(own, of_page, bare_type(kind) == "text/html")
         removed -= {"cache-control"}
     return dict(own), removed
+
+
+def _stored_headers(target: PageTarget, record: Record, removed: frozenset[str]) -> dict[str, str]:
+    """Return the headers that were stored with a page, except those that a `_headers` file removes."""
+    # A page such as 404.html must not be cached under the URL for which it stands in.
+    omitted = removed | {"cache-control", "expires"} if target.is_substitute else removed
+    return {name: value for name, value in stored_headers(record).items() if name not in omitted}
 
 
 def response_headers(
