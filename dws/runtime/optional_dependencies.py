@@ -23,8 +23,8 @@ def has_tokens() -> bool:
 
 
 def has_s3() -> bool:
-    """Return True if the HTTP dependencies and awscrt, which computes S3 checksums, are installed."""
-    return is_installed() and importlib.util.find_spec("awscrt") is not None
+    """Return True if the HTTP dependencies and the packages for S3 checksums and forms are installed."""
+    return is_installed() and all(importlib.util.find_spec(it) is not None for it in ("awscrt", "multipart"))
 
 
 def has_acme() -> bool:

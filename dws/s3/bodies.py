@@ -49,20 +49,67 @@ class UploadLimits:
             reader.interrupt(BodyFailed(503, "the S3 gateway is shutting down"))
 
 
-class Body:
-    """An S3 request body that is read once. Reads raise S3Error, or TryAgain if the gateway is overloaded."""
+class RawBody:
+    """An S3 request body as it arrives, and its share of the limits. Close it at the end of the request.
 
-    def __init__(self, exchange: Exchange, check: BodyCheck, limits: UploadLimits) -> None:
-        self.size = check.size
-        """The body size without aws-chunked framing, or -1 if the client did not declare it."""
-        self._check = check
+    Reads raise S3Error, or TryAgain if the gateway is overloaded.
+    """
+
+    def __init__(self, exchange: Exchange, limits: UploadLimits) -> None:
+        fields = exchange.headers
+        self.has_length = "content-length" in fields or "transfer-encoding" in fields
         self._limits = limits
-        self._fields = exchange.headers
-        self._reader = BodyReader(exchange, int(self._fields.get("content-length", -1)), _LIMITS)
+        self._reader = BodyReader(exchange, int(fields.get("content-length", -1)), _LIMITS)
         self._collected = Claim(limits.collected)
         self._has_slot = False
-        self._has_ended = False
         limits.readers.add(self._reader)
+
+    @property
+    def is_complete(self) -> bool:
+        return self._reader.is_complete
+
+    async def next(self) -> bytes:
+        """Return the next bytes that arrive, or b"" at the end."""
+        return await self._up_to(self._reader.received)
+
+    async def block(self) -> bytes:
+        """Return the bytes up to about the next multiple of CHUNK_BYTES."""
+        return await self._up_to((self._reader.received // CHUNK_BYTES + 1) * CHUNK_BYTES - 1)
+
+    async def start_streaming(self) -> None:
+        """Wait for one of the slots for large bodies. Further reads then count towards no memory limit."""
+        try:
+            async with asyncio.timeout(self._limits.wait_s):
+                self._has_slot = await self._limits.streams.acquire()
+        except TimeoutError:
+            raise TryAgain(_BUSY) from None
+
+    def close(self) -> None:
+        self._limits.readers.remove(self._reader)
+        self._collected.release()
+        if self._has_slot:
+            self._limits.streams.release()
+
+    async def _up_to(self, size_bytes: int) -> bytes:
+        try:
+            return b"".join(await self._reader.up_to(size_bytes, self._count))
+        except BodyFailed as error:
+            raise S3Error(_CODES[error.status], error.text) from None
+
+    def _count(self, size_bytes: int) -> None:
+        if not self._has_slot:
+            self._collected.add(size_bytes)
+
+
+class Body:
+    """A decoded and verified S3 request body, which is read once. Reads raise the errors of RawBody."""
+
+    def __init__(self, raw: RawBody, check: BodyCheck) -> None:
+        self.size = check.size
+        """The body size without framing, or -1 if the client did not declare it."""
+        self._raw = raw
+        self._check = check
+        self._has_ended = False
 
     @property
     def md5(self) -> bytes:
@@ -70,8 +117,12 @@ class Body:
         return self._check.md5
 
     @property
-    def checksum(self) -> tuple[str, str] | None:
-        return self._check.checksum
+    def checksums(self) -> dict[str, str]:
+        return self._check.checksums
+
+    def also_compute(self, checksum_name: str) -> None:
+        """Add a checksum to `checksums`, even if the client sent none. Call this before reading the body."""
+        self._check.also_compute(checksum_name)
 
     async def whole(self, max_bytes: int) -> bytes:
         if self.size > max_bytes or len(data := await self._collect(max_bytes)) > max_bytes:
@@ -81,23 +132,13 @@ class Body:
     async def source(self) -> bytes | SizedStream:
         """Return the request body for a write to the cluster: as bytes up to CHUNK_BYTES, else as a stream.
         Bytes can be batched with other writes, and resent if a web server fails."""
-        if self._reader.length < 0 and "transfer-encoding" not in self._fields:
+        if not self._raw.has_length:
             raise S3Error("MissingContentLength", "the upload requires a Content-Length header")
         first = await self._collect(CHUNK_BYTES) if self.size <= CHUNK_BYTES else b""
         if self._has_ended and len(first) <= CHUNK_BYTES:
             return first
-        try:
-            async with asyncio.timeout(self._limits.wait_s):
-                self._has_slot = await self._limits.streams.acquire()
-        except TimeoutError:
-            raise TryAgain(_BUSY) from None
+        await self._raw.start_streaming()
         return SizedStream(self._stream(first), self.size)
-
-    def close(self) -> None:
-        self._limits.readers.remove(self._reader)
-        self._collected.release()
-        if self._has_slot:
-            self._limits.streams.release()
 
     async def _collect(self, size_bytes: int) -> bytes:
         blocks = []
@@ -110,26 +151,16 @@ class Body:
         while not self._has_ended:
             block = await self._block()
             # A put may stop reading at the declared size, so verify the body before the last block.
-            while self._check.decoded_bytes == self.size and not self._reader.is_complete:
+            while self._check.decoded_bytes == self.size and not self._raw.is_complete:
                 await self._block()
             yield block
 
     async def _block(self) -> bytes:
         """Read and decode about CHUNK_BYTES of the body. The last block is returned only if the body is
         valid."""
-        reader = self._reader
-        boundary = (reader.received // CHUNK_BYTES + 1) * CHUNK_BYTES
-        try:
-            data = b"".join(await reader.up_to(boundary - 1, self._count))
-        except BodyFailed as error:
-            raise S3Error(_CODES[error.status], error.text) from None
-        feed = self._check.feed
+        data, feed = await self._raw.block(), self._check.feed
         block = feed(data) if len(data) < _THREAD_BYTES else await asyncio.to_thread(feed, data)
-        if reader.is_complete:
+        if self._raw.is_complete:
             self._check.end()
             self._has_ended = True
         return block
-
-    def _count(self, size_bytes: int) -> None:
-        if not self._has_slot:
-            self._collected.add(size_bytes)

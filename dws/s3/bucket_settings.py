@@ -1,7 +1,6 @@
 """Reading and changing a bucket's settings for an S3 request.
 
-No change here touches a bucket's visibility, quota or history period. A folder without settings gets a record
-that leaves all three unset.
+A folder without settings gets a record that leaves its visibility, quota and history period unset.
 """
 
 import asyncio
@@ -10,13 +9,18 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from msgspec.structs import replace
+
 from dws.errors import BadRequest, Conflict, NotAllowed, NotFound, Refused
+from dws.messages import ABSENT
 from dws.s3.errors import S3Error
 from dws.s3.request import S3Request
 from dws.s3.storage import Storage, no_such_bucket
+from dws.sdk.audited import put_audited
+from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Bucket
+from dws.tenancy.records import Bucket, bucket_in, bucket_page, check_bucket_size, extra_of
 
 _RETRY_S: Final = 30.0
 _PAUSE_MAX_S: Final = 0.1
@@ -43,6 +47,31 @@ async def change_settings(
             )  # fmt: skip
 
     await retry_conflicts(storage, request.bucket, attempt)
+
+
+async def store_settings(
+    storage: Storage, request: S3Request, plan: Callable[[Bucket], Bucket], detail: str
+) -> None:
+    """Store what `plan` makes of the bucket's current settings. `detail` describes that in the audit log.
+
+    Changes that affect the bucket's history need `change_settings` instead.
+    """
+    name, page = request.bucket, bucket_page(request.bucket)
+
+    async def attempt(_: ClusterConfig) -> None:
+        await storage.require_bucket(name)
+        record, now = await storage.record(page), time.time()
+        stored = Bucket(name, created_at=now) if record is None else bucket_in(name, record.extra)
+        if (wanted := plan(stored)) == stored:
+            return
+        check_bucket_size(wanted, "the settings are too large")
+        entry = AuditEntry(now, request.permissions.author, "bucket set", name, detail)
+        await put_audited(
+            storage.client, {page: b""}, entry, conditions={page: record.version if record else ABSENT},
+            extras={page: extra_of(replace(wanted, removed_at=0.0))},
+        )  # fmt: skip
+
+    await retry_conflicts(storage, name, attempt)
 
 
 async def retry_conflicts(

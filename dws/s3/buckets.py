@@ -5,39 +5,56 @@ a folder without settings, for which a hidden marker page does the same.
 """
 
 from typing import Final
+from urllib.parse import quote
 
 from dws.errors import Conflict, Refused
 from dws.messages import View
+from dws.s3.acls import asks_for_public
+from dws.s3.arguments import parse_token, parse_uint, token_after
 from dws.s3.bucket_settings import change_settings, retry_conflicts
 from dws.s3.errors import S3Error
 from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
 from dws.s3.request import S3Request
 from dws.s3.responses import OWNER, respond_xml
 from dws.s3.storage import Storage
-from dws.s3.xml import XML_MAX_BYTES, element, fields, parse_document, timestamp
+from dws.s3.tagging import replace_bucket_tags
+from dws.s3.tags import BUCKET_TAGS_MAX, parse_tag_set
+from dws.s3.visibility import may_change, publish
+from dws.s3.xml import XML_MAX_BYTES, element, escaped, fields, parse_document, timestamp
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import Bucket, LockSettings
 from dws.tenancy.validation import is_bucket
 
 _LOCK_ENABLED: Final = "x-amz-bucket-object-lock-enabled"
+_BUCKETS_MAX: Final = 10_000
 
 
 async def list_buckets(storage: Storage, request: S3Request) -> None:
     """List the buckets of which the access key may read at least a part."""
-    permissions, prefix = request.permissions, request.query.get("prefix", "")
+    permissions, query = request.permissions, request.query
+    prefix, after = query.get("prefix", ""), parse_token(query.get("continuation-token", ""))
+    limit = parse_uint("max-buckets", query["max-buckets"]) if "max-buckets" in query else None
+    if limit is not None and not 1 <= limit <= _BUCKETS_MAX:
+        raise S3Error("InvalidArgument", f"max-buckets must be from 1 to {_BUCKETS_MAX:,}, got {limit:,}")
     # A folder that was never written through S3 has no marker page, so its creation time is unknown.
     created = {folder: 0.0 async for folder in storage.folders("/")}
     created |= {
         each.name: each.created_at for each in permissions.config.buckets.values() if not each.removed_at
     }
     created |= {each.name.removeprefix(BUCKETS): each.modified async for each in storage.client.list(BUCKETS)}
-    buckets = [
-        element("Bucket", fields(Name=name, CreationDate=timestamp(at)))
-        for name, at in sorted(created.items())
-        if is_bucket(name) and name.startswith(prefix) and permissions.allows_part_of(name)
-    ]
-    respond_xml(request, "ListAllMyBucketsResult", OWNER, element("Buckets", *buckets))
+    names = sorted(it for it in created if it > after and it.startswith(prefix) and is_bucket(it))
+    # A gateway without a region accepts any region, so its buckets count as being in each of them.
+    is_in_region = not storage.region or query.get("bucket-region", storage.region) == storage.region
+    names = list(filter(permissions.allows_part_of, names)) if is_in_region else []
+    listed, region = names[:limit], storage.region or None
+    entries = (
+        element("Bucket", fields(Name=name, CreationDate=timestamp(created[name]), BucketRegion=region))
+        for name in listed
+    )
+    token = token_after(listed[-1]) if len(listed) < len(names) else None
+    tail = fields(ContinuationToken=token, Prefix=query.get("prefix"))
+    respond_xml(request, "ListAllMyBucketsResult", OWNER, element("Buckets", *entries), tail)
 
 
 async def create_bucket(storage: Storage, request: S3Request) -> None:
@@ -48,9 +65,11 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
     lock = LockSettings() if wants_lock == "true" else None
     body = await request.body.whole(XML_MAX_BYTES)
     # An upload of an XML file with the bucket in Host must not look successful.
-    if body:
-        parse_document(body, "CreateBucketConfiguration", "CreateBucketConstraint")
-    bucket, permissions = request.bucket, request.permissions
+    document = parse_document(body, "CreateBucketConfiguration", "CreateBucketConstraint") if body else None
+    tag_set = None if document is None else document.find("Tags")
+    tags = () if tag_set is None else parse_tag_set(tag_set, BUCKET_TAGS_MAX)
+    bucket, permissions, wants_public = request.bucket, request.permissions, asks_for_public(request)
+    is_new = False
     if permissions.named_key is None:
         permissions.check(bucket, writes=True)
     if permissions.config.bucket(bucket) is None and not await storage.is_marked(bucket):
@@ -66,13 +85,24 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
                 )
         elif is_new:
             await _create_private(storage, bucket, lock, permissions.author)
-    if lock is not None:
-        settings = (await storage.current_config()).bucket(bucket)
-        if settings is None or settings.object_lock is None:
-            advice = "enable versioning, and then use PutObjectLockConfiguration"
-            text = f"the bucket {bucket!r} already exists without Object Lock: {advice}"
-            raise S3Error("BucketAlreadyOwnedByYou", text)
-    request.respond(200)
+    if is_new and tags:
+        await replace_bucket_tags(storage, request, tags)
+    if is_new and wants_public and may_change(permissions, Bucket(bucket)):
+        await publish(storage, request, [""])
+    settings = (await storage.current_config()).bucket(bucket) or Bucket(bucket)
+    if lock is not None and settings.object_lock is None:
+        raise _exists(
+            bucket, "without Object Lock: enable versioning, and then use PutObjectLockConfiguration"
+        )
+    if wants_public and permissions.named_key is not None and not settings.public:
+        raise _exists(bucket, "without the ACL public-read: use PutBucketAcl")
+    if tags and permissions.named_key is not None and tags != settings.tags:
+        raise _exists(bucket, "with other tags: use PutBucketTagging")
+    request.respond(200, [("location", f"/{quote(bucket)}")])
+
+
+def _exists(bucket: str, how: str) -> S3Error:
+    return S3Error("BucketAlreadyOwnedByYou", f"the bucket {bucket!r} already exists {how}")
 
 
 async def _create_private(storage: Storage, bucket: str, lock: LockSettings | None, author: str) -> None:
@@ -86,7 +116,15 @@ async def _create_private(storage: Storage, bucket: str, lock: LockSettings | No
 
 async def head_bucket(storage: Storage, request: S3Request) -> None:
     await storage.require_bucket(request.bucket)
-    request.respond(200)
+    request.respond(200, [("x-amz-bucket-region", storage.region)] if storage.region else [])
+
+
+async def get_location(storage: Storage, request: S3Request) -> None:
+    await storage.require_bucket(request.bucket)
+    # S3 reports its default region as an empty location.
+    respond_xml(
+        request, "LocationConstraint", "" if storage.region == "us-east-1" else escaped(storage.region)
+    )
 
 
 async def delete_bucket(storage: Storage, request: S3Request) -> None:
@@ -125,7 +163,7 @@ def _check_may_delete(request: S3Request, settings: Bucket) -> None:
     key, domains = permissions.named_key, permissions.config.domains.values()
     host = next((it.host for it in domains if top_folder(it.prefix) == settings.name), "")
     has = f"the bucket {settings.name!r} has"
-    if key is None and settings.has_admin_settings:
+    if key is None and settings.is_managed:
         text = f"{has} settings, so only a named access key or `dws bucket rm` can delete it"
         raise S3Error("AccessDenied", text)
     retention = settings.object_lock is not None and settings.object_lock.mode

@@ -13,13 +13,19 @@ from typing import Final, Protocol
 from awscrt import checksums
 
 from dws.limits import PAGE_MAX_BYTES
+from dws.s3 import xml
 from dws.s3.chunks import ChunkDecoder
 from dws.s3.errors import S3Error
 from dws.s3.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, SignatureChain
 
 CHECKSUM_PREFIX: Final = "x-amz-checksum-"
+CHECKSUM_ALGORITHM: Final = f"{CHECKSUM_PREFIX}algorithm"
+CHECKSUM_TYPE: Final = f"{CHECKSUM_PREFIX}type"
+#: A checksum of the parts' checksums, which ends with `-COUNT`, and a checksum of the content.
+COMPOSITE: Final = "COMPOSITE"
+FULL_OBJECT: Final = "FULL_OBJECT"
 #: Headers that have the checksum prefix but carry no checksum.
-_OPTIONS: Final = frozenset(CHECKSUM_PREFIX + name for name in ("algorithm", "mode", "type"))
+_OPTIONS: Final = frozenset({CHECKSUM_ALGORITHM, CHECKSUM_TYPE, f"{CHECKSUM_PREFIX}mode"})
 _SIGNED_CHUNKS: Final = ("STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER")
 _UNSIGNED_CHUNKS: Final = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
 _DECODED_LENGTH: Final = "x-amz-decoded-content-length"
@@ -31,6 +37,14 @@ class _Hash(Protocol):
     def digest_size(self) -> int: ...
     def update(self, data: bytes, /) -> None: ...
     def digest(self) -> bytes: ...
+
+
+class BodyDecoder(Protocol):
+    """Removes the framing from a request body. Both methods raise S3Error."""
+
+    def feed(self, data: bytes, /) -> bytes: ...
+    def end(self) -> Mapping[str, str]:
+        """Check that the body is complete, and return its trailer fields."""
 
 
 class _Crc:
@@ -56,6 +70,8 @@ _ALGORITHMS: Final[dict[str, Callable[[], _Hash]]] = {
     "sha512": hashlib.sha512,
 }
 
+CHECKSUM_NAMES: Final = tuple(CHECKSUM_PREFIX + algorithm for algorithm in _ALGORITHMS)
+
 
 def checksum_fields(fields: Mapping[str, str]) -> list[str]:
     """Return the names of the x-amz-checksum-* headers that carry a checksum."""
@@ -64,16 +80,43 @@ def checksum_fields(fields: Mapping[str, str]) -> list[str]:
 
 def digest_of(field: str, data: bytes) -> bytes:
     """Return the digest of `data`, using the algorithm in a header name such as x-amz-checksum-crc32."""
-    computed = _new_hash(field)
+    computed = new_hash(field)
     computed.update(data)
     return computed.digest()
 
 
-def _new_hash(field: str) -> _Hash:
+def asked_checksum(headers: Mapping[str, str]) -> str:
+    """Return the checksum header that x-amz-checksum-algorithm asks for, or "". Raises S3Error."""
+    if not (algorithm := headers.get(CHECKSUM_ALGORITHM, "").lower()):
+        return ""
+    if algorithm not in _ALGORITHMS:
+        raise _unsupported(algorithm[:40])
+    return CHECKSUM_PREFIX + algorithm
+
+
+def typed_checksums(checksums: dict[str, str]) -> dict[str, str]:
+    """Return an object's checksum headers together with their x-amz-checksum-type."""
+    is_composite = any("-" in value for value in checksums.values())
+    return checksums | {CHECKSUM_TYPE: COMPOSITE if is_composite else FULL_OBJECT} if checksums else {}
+
+
+def checksum_xml(headers: Mapping[str, str]) -> str:
+    """Return the XML elements that correspond to x-amz-checksum-* headers, such as ChecksumCRC32."""
+    words = {name.removeprefix(CHECKSUM_PREFIX): value for name, value in headers.items()}
+    cases = {word: word.upper() if word in _ALGORITHMS else word.capitalize() for word in words}
+    return xml.fields(**{f"Checksum{cases[word]}": value for word, value in words.items()})
+
+
+def new_hash(field: str) -> _Hash:
+    """Return a hash object for the algorithm in a header name. Raises S3Error."""
     algorithm = field.rpartition("-")[2]
     if algorithm not in _ALGORITHMS:
-        raise S3Error("InvalidRequest", f"unsupported checksum {field}; supported: {', '.join(_ALGORITHMS)}")
+        raise _unsupported(field)
     return _ALGORITHMS[algorithm]()
+
+
+def _unsupported(checksum: str) -> S3Error:
+    return S3Error("InvalidRequest", f"unsupported checksum {checksum}; supported: {', '.join(_ALGORITHMS)}")
 
 
 class BodyCheck:
@@ -81,19 +124,21 @@ class BodyCheck:
 
     `payload` is the signed x-amz-content-sha256 value, and `chain` verifies chunk signatures. `is_object` is
     False for CompleteMultipartUpload, where x-amz-checksum-* describes the whole object, not the body.
+    `decoder` is given for a body that is not framed as `payload` says, but as a form.
     """
 
     def __init__(
-        self, fields: Mapping[str, str], payload: str, chain: SignatureChain | None, *, is_object: bool = True
-    ) -> None:
+        self, fields: Mapping[str, str], payload: str, chain: SignatureChain | None, *,
+        is_object: bool = True, decoder: BodyDecoder | None = None,
+    ) -> None:  # fmt: skip
         self.decoded_bytes = 0
         self._hashes = {"md5": _ALGORITHMS["md5"]()}
         self._expected: list[tuple[str, _Hash, bytes]] = []
-        self._decoder = None
+        self._decoder = decoder
         if payload in _SIGNED_CHUNKS:
             self._decoder = ChunkDecoder(chain)
         elif payload == _UNSIGNED_CHUNKS or (payload == UNSIGNED_PAYLOAD and _DECODED_LENGTH in fields):
-            self._decoder = ChunkDecoder(None)
+            self._decoder = decoder or ChunkDecoder(None)
         elif _SHA256.fullmatch(payload):
             self._expected.append((PAYLOAD_FIELD, self._hash("sha256"), bytes.fromhex(payload)))
         elif payload != UNSIGNED_PAYLOAD:
@@ -106,16 +151,21 @@ class BodyCheck:
         for name in in_head:
             self._expect(name, fields[name])
         self._in_trailer = fields.get("x-amz-trailer", "").lower().replace(",", " ").split()
-        self._checksums = [(name, self._hash(name)) for name in in_head + self._in_trailer]
+        self._checksums = {name: self._hash(name) for name in (in_head + self._in_trailer)[:1]}
+        for name in self._in_trailer:
+            self._hash(name)
 
     @property
     def md5(self) -> bytes:
         return self._hashes["md5"].digest()
 
     @property
-    def checksum(self) -> tuple[str, str] | None:
-        """The name and computed value of the request's x-amz-checksum-* header, if it has one."""
-        return next(((name, b64encode(each.digest()).decode()) for name, each in self._checksums), None)
+    def checksums(self) -> dict[str, str]:
+        """The computed values of the request's first x-amz-checksum-* header, and of any added one."""
+        return {name: b64encode(each.digest()).decode() for name, each in self._checksums.items()}
+
+    def also_compute(self, name: str) -> None:
+        self._checksums[name] = self._hash(name)
 
     def feed(self, data: bytes) -> bytes:
         """Hash body data and return it without aws-chunked framing. It is verified only at the body's end."""
@@ -145,7 +195,7 @@ class BodyCheck:
     def _hash(self, field: str) -> _Hash:
         algorithm = field.rpartition("-")[2]
         if algorithm not in self._hashes:
-            self._hashes[algorithm] = _new_hash(field)
+            self._hashes[algorithm] = new_hash(field)
         return self._hashes[algorithm]
 
     def _expect(self, field: str, value: str) -> None:

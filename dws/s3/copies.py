@@ -1,19 +1,26 @@
-"""Server-side S3 copies. The web servers transfer the bytes, which never pass through the gateway."""
+"""Server-side S3 copies. The web servers copy the bytes; the gateway reads them only for a new checksum."""
 
+import asyncio
 import re
+from base64 import b64encode
 from typing import Final, NamedTuple
 from urllib.parse import unquote, unquote_to_bytes
 
+from dws.client.download import Replaced
 from dws.errors import SourceChanged
 from dws.messages import ANY, ObjectLock, Record, Span
+from dws.s3.checksums import asked_checksum, checksum_xml, new_hash, typed_checksums
 from dws.s3.conditions import check_source
 from dws.s3.errors import S3Error
 from dws.s3.locks import sent_lock
-from dws.s3.metadata import ETAG, Metadata, checksums_of, etag_of, sent_metadata, stored_metadata
+from dws.s3.metadata import ETAG, Metadata, checksums_of, etag_of, stored_metadata
 from dws.s3.names import check_bucket, name_of
+from dws.s3.objects import new_metadata
+from dws.s3.part_layout import PART_CHECKSUMS, PART_SIZES
 from dws.s3.request import S3Request
 from dws.s3.responses import Result, respond_when_done
 from dws.s3.storage import Storage
+from dws.s3.tags import sent_tags, stored_tags
 from dws.s3.version_ids import LATEST, id_of, parse_id
 from dws.s3.xml import fields, timestamp
 
@@ -34,20 +41,52 @@ class CopySource(NamedTuple):
 
 
 async def copy_object(storage: Storage, request: S3Request) -> None:
-    name, metadata = name_of(request.bucket, request.key), sent_metadata(request.headers)
-    directive = request.headers.get("x-amz-metadata-directive", "COPY").upper()
-    if directive not in ("COPY", "REPLACE"):
-        raise S3Error("InvalidArgument", "x-amz-metadata-directive must be COPY or REPLACE")
+    name, metadata = name_of(request.bucket, request.key), new_metadata(request)
+    keeps_metadata, keeps_tags = (_directive(request, each) == "COPY" for each in ("metadata", "tagging"))
+    checksum_name = asked_checksum(request.headers)
     source, headers, is_by_id = await source_of(storage, request)
-    if directive == "COPY":
-        if source.name == name and not is_by_id and "x-amz-storage-class" not in request.headers:
+    if keeps_metadata:
+        is_changed = is_by_id or checksum_name or not keeps_tags or "x-amz-storage-class" in request.headers
+        if source.name == name and not is_changed:
             raise S3Error("InvalidRequest", "to copy an object onto itself, use metadata directive REPLACE")
         metadata = stored_metadata(source)
+    metadata = metadata.with_tags(stored_tags(source) if keeps_tags else sent_tags(request.headers))
     await storage.require_bucket(request.bucket, for_writing=True)
     lock, condition = sent_lock(request), await storage.condition(request, name)
-    metadata = metadata.plus({ETAG: etag_of(source)} | checksums_of(source))
-    work = copy(storage, request, name, whole(source), metadata, condition=condition, lock=lock)
-    await respond_when_done(request, "CopyObjectResult", work, headers=headers)
+
+    async def work() -> Result:
+        checksums = await checksums_for(storage, source, whole(source), checksum_name) or checksums_of(source)
+        kept = (PART_SIZES, PART_CHECKSUMS) if checksums == checksums_of(source) else (PART_SIZES,)
+        layout = {key: value for key, value in source.extra.items() if key in kept}
+        described = metadata.plus({ETAG: etag_of(source)} | checksums | layout)
+        result = await copy(storage, request, name, whole(source), described, condition=condition, lock=lock)
+        return Result(result.elements + checksum_xml(typed_checksums(checksums)), result.headers)
+
+    await respond_when_done(request, "CopyObjectResult", work(), headers=headers)
+
+
+def _directive(request: S3Request, subject: str) -> str:
+    header = f"x-amz-{subject}-directive"
+    if (directive := request.headers.get(header, "COPY").upper()) not in ("COPY", "REPLACE"):
+        raise S3Error("InvalidArgument", f"{header} must be COPY or REPLACE")
+    return directive
+
+
+async def checksums_for(storage: Storage, source: Record, span: Span, checksum_name: str) -> dict[str, str]:
+    """Return the header `checksum_name` for a byte range of an object, or nothing if that name is ""."""
+    if not checksum_name:
+        return {}
+    stored = checksums_of(source).get(checksum_name, "")
+    if stored and "-" not in stored and span == whole(source):
+        return {checksum_name: stored}
+    computed = new_hash(checksum_name)
+    try:
+        async with storage.spans.open(span) as reader:
+            while chunk := await reader.next():
+                await asyncio.to_thread(computed.update, bytes(chunk))
+    except Replaced:
+        raise _source_changed() from None
+    return {checksum_name: b64encode(computed.digest()).decode()}
 
 
 async def copy(
@@ -60,8 +99,12 @@ async def copy(
             request, name, span, metadata, condition=condition, expires=expires, lock=lock
         )
     except SourceChanged:
-        raise S3Error("SlowDown", "the source object changed during the copy; retry the request") from None
+        raise _source_changed() from None
     return Result(fields(ETag=f'"{metadata.pairs[ETAG]}"', LastModified=timestamp(at)), headers)
+
+
+def _source_changed() -> S3Error:
+    return S3Error("SlowDown", "the source object changed during the copy; retry the request")
 
 
 async def source_of(storage: Storage, request: S3Request) -> CopySource:

@@ -11,11 +11,14 @@ from dws import errors
 from dws.limits import TEXT_MAX
 
 _CODES: Final = {
-    400: """AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest EntityTooLarge
-        IncompleteBody InvalidArgument InvalidBucketName InvalidDigest InvalidPart InvalidPartOrder
-        InvalidRequest InvalidURI KeyTooLongError MalformedTrailerError MalformedXML MaxMessageLengthExceeded
+    400: """AccessControlListNotSupported AuthorizationHeaderMalformed AuthorizationQueryParametersError
+        BadDigest BadRequest EntityTooLarge EntityTooSmall IncompleteBody IncorrectNumberOfFilesInPostRequest
+        InvalidArgument InvalidBucketName InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument
+        InvalidRequest InvalidTag InvalidURI KeyTooLongError MalformedPolicy MalformedPOSTRequest
+        MalformedTrailerError MalformedXML MaxMessageLengthExceeded MaxPostPreDataLengthExceededError
         MetadataTooLarge RequestTimeout XAmzContentSHA256Mismatch""",
-    403: "AccessDenied InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch",
+    403: """AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed
+        SignatureDoesNotMatch""",
     404: """NoSuchBucket NoSuchBucketPolicy NoSuchCORSConfiguration NoSuchKey NoSuchLifecycleConfiguration
         NoSuchObjectLockConfiguration NoSuchPublicAccessBlockConfiguration NoSuchTagSet NoSuchUpload
         NoSuchVersion NoSuchWebsiteConfiguration ObjectLockConfigurationNotFoundError
@@ -46,19 +49,29 @@ _CODE_BY_CLUSTER_ERROR: Final[dict[type[errors.DwsError], str]] = {
 
 
 class S3Error(Exception):
-    """An S3 error response with an AWS error code, such as NoSuchKey, and optional additional headers."""
+    """An S3 error response with an AWS error code, such as NoSuchKey, and optional additional headers.
 
-    def __init__(self, code: str, message: str = "", headers: Sequence[tuple[str, str]] = ()) -> None:
+    `status` replaces the code's usual HTTP status.
+    """
+
+    def __init__(
+        self, code: str, message: str = "", headers: Sequence[tuple[str, str]] = (), status: int = 0
+    ) -> None:
         super().__init__(message or code)
         self.code = code
-        self.status = STATUS[code]
+        self.status = status or STATUS[code]
         self.headers = headers
 
-    def document(self) -> bytes:
+    def document(self, request_id: str, resource: str) -> bytes:
         """Return the S3 `<Error>` element. It omits `<?xml ...?>`, which may already have been sent."""
-        text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(self)[:TEXT_MAX])
-        message = escape(text, quote=False)
-        return f"<Error><Code>{self.code}</Code><Message>{message}</Message></Error>".encode()
+        values = {"Code": self.code, "Message": str(self), "Resource": resource, "RequestId": request_id}
+        elements = "".join(f"<{name}>{_text(value)}</{name}>" for name, value in values.items())
+        return f"<Error>{elements}</Error>".encode()
+
+
+def _text(value: str) -> str:
+    printable = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in value[:TEXT_MAX])
+    return escape(printable, quote=False)
 
 
 def s3_error(error: errors.DwsError) -> S3Error:

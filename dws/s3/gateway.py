@@ -1,13 +1,15 @@
 """Authenticates S3 requests, passes them to their operation, and turns failures into S3 error responses.
 
-If the cluster uses authentication keys, CORS allows any origin, because browsers never sign a request
-automatically. Otherwise signatures are not verified, so cross-origin writes and reads are blocked.
+Every response has a request id, and the CORS headers of its bucket (cors.py). A cluster without keys verifies
+no signatures, so it refuses writes from other web sites unless a CORS rule allows them.
 """
 
 import logging
 import math
+import os
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from typing import Final
 
 from dws.errors import DwsError
@@ -15,26 +17,29 @@ from dws.http.auth import csrf
 from dws.http.content.builtin_pages import RETRY_AFTER
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import ANY_ORIGIN
 from dws.httpd.writer import ClientGone
+from dws.s3 import cors
 from dws.s3.authentication import Authenticator
-from dws.s3.bodies import UploadLimits
+from dws.s3.bodies import RawBody, UploadLimits
 from dws.s3.errors import S3Error, s3_error
-from dws.s3.request import READS, S3Request, target_of
+from dws.s3.form_parser import Form, form_of
+from dws.s3.form_policy import check_policy
+from dws.s3.request import S3Request
+from dws.s3.targets import READS, Target, target_of
+from dws.s3.virtual_hosts import VirtualHosts
 from dws.s3.xml import DECLARATION
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import CorsRule
 
 _log = logging.getLogger("dws.s3.door")
 
 _REQUESTS_MAX: Final = 1000
+#: A form's signature is in its body. Until that has arrived, anyone may have sent the form, so such forms
+#: have a limit of their own and cannot crowd out signed requests.
+_UNVERIFIED_FORMS_MAX: Final = 200
 #: Rate limit for warnings. While the balancer is down, every request fails for the same reason.
 _WARN_EVERY_S: Final = 1.0
-_CORS: Final = (ANY_ORIGIN, ("access-control-expose-headers", "*"))
-_PREFLIGHT: Final = [
-    ANY_ORIGIN,
-    ("access-control-allow-methods", "GET, HEAD, PUT, POST, DELETE"),
-    ("access-control-allow-headers", "*, authorization"),
-    ("access-control-max-age", "3600"),
-]
+_BUSY: Final = "too many concurrent requests on this S3 gateway; retry later"
 
 
 class S3Gateway:
@@ -42,60 +47,105 @@ class S3Gateway:
 
     def __init__(
         self, operate: Callable[[S3Request], Awaitable[None]], authenticator: Authenticator,
-        limits: UploadLimits, own_hosts: frozenset[str] = frozenset(),
+        limits: UploadLimits, virtual_hosts: VirtualHosts, own_hosts: frozenset[str] = frozenset(),
     ) -> None:  # fmt: skip
         self._operate = operate
         self._authenticator = authenticator
         self._limits = limits
+        self._virtual_hosts = virtual_hosts
         self._own_hosts = own_hosts
-        # Sent even without an Origin header: a browser may give a script the cached response of an <img>.
-        self._common_headers = _CORS if authenticator.has_keys else ()
-        self._requests = SharedBudget(
-            _REQUESTS_MAX, "too many concurrent requests on this S3 gateway; retry later"
-        )
+        self._requests = SharedBudget(_REQUESTS_MAX, _BUSY)
+        self._unverified_forms = SharedBudget(_UNVERIFIED_FORMS_MAX, _BUSY)
         self._warned_at = -math.inf
 
     async def handle(self, exchange: Exchange) -> None:
         if exchange.is_received:
             # Without this, after an empty body botocore reuses this response's status for the next one.
             exchange.send_continue()
+        request_id, bucket = os.urandom(8).hex().upper(), ""
         try:
-            await self._dispatch(exchange)
-        except S3Error as error:
-            self._send_error(exchange, error)
-        except DwsError as error:
-            self._send_error(exchange, s3_error(error))
+            target = target_of(exchange, self._virtual_hosts.bucket_in(exchange.headers.get("host", "")))
+            bucket = target.bucket
+            if exchange.method == "OPTIONS":
+                await self._preflight(exchange, request_id, bucket)
+                return
+            with closing(RawBody(exchange, self._limits)) as body:
+                await self._dispatch(exchange, request_id, target, body)
+            return
+        except S3Error as raised:
+            error = raised
+        except DwsError as raised:
+            error = s3_error(raised)
         except ClientGone:
             raise
         except Exception:
-            _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
-            self._send_error(exchange, S3Error("InternalError", "internal error; see the S3 gateway's log"))
+            _log.exception("request %s: %s %s", request_id, exchange.method, ascii(exchange.path[:200]))
+            error = S3Error("InternalError", "internal error; see the S3 gateway's log")
+        # A script can read an error only if that has the CORS headers too.
+        self._set_common_headers(exchange, request_id, _rules_of(self._authenticator.last_config, bucket))
+        self._send_error(exchange, request_id, error)
 
-    async def _dispatch(self, exchange: Exchange) -> None:
-        if not self._authenticator.has_keys and exchange.method not in READS:
-            if csrf.csrf_error(exchange.headers, self._own_hosts):
-                raise S3Error(
-                    "AccessDenied", "cross-origin writes require a cluster with authentication keys (--keys)"
-                )
-        if exchange.method == "OPTIONS":
-            exchange.response_empty(200, _PREFLIGHT)
-            return
-        target = target_of(exchange)
+    async def _dispatch(self, exchange: Exchange, request_id: str, target: Target, body: RawBody) -> None:
+        if (form := form_of(exchange, target)) is not None:
+            with Claim(self._unverified_forms, 1):
+                await form.read_fields(body.next)
         with Claim(self._requests, 1):
-            sender = await self._authenticator.authenticate(exchange, target.query)
-            request = S3Request(exchange, target, sender, self._limits, self._common_headers)
-            try:
-                await self._operate(request)
-            finally:
-                request.close()
+            sender = await self._authenticator.authenticate(exchange, target, form)
+            rules = _rules_of(sender.permissions.config, target.bucket)
+            if exchange.method not in READS:
+                self._check_origin(exchange, rules)
+            if form is not None:
+                target = _form_target(form, target)
+            self._set_common_headers(exchange, request_id, rules)
+            await self._operate(S3Request(exchange, request_id, target, sender, body, form))
 
-    def _send_error(self, exchange: Exchange, error: S3Error) -> None:
+    async def _preflight(self, exchange: Exchange, request_id: str, bucket: str) -> None:
+        with Claim(self._requests, 1):
+            rules = _rules_of(await self._authenticator.current_config(), bucket)
+        if not rules:
+            self._check_origin(exchange, rules)
+        exchange.extra_lines = _id_line(request_id)
+        exchange.response_empty(200, cors.preflight_headers(rules, exchange.headers))
+
+    def _check_origin(self, exchange: Exchange, rules: tuple[CorsRule, ...]) -> None:
+        """Raise S3Error for a write from another web site that neither a signature nor a CORS rule allows."""
+        if self._authenticator.has_keys or cors.rule_for(rules, exchange.method, exchange.headers):
+            return
+        if csrf.csrf_error(exchange.headers, self._own_hosts):
+            text = "cross-origin writes require a cluster with authentication keys (--keys), or a CORS rule"
+            raise S3Error("AccessDenied", text)
+
+    def _set_common_headers(self, exchange: Exchange, request_id: str, rules: tuple[CorsRule, ...]) -> None:
+        headers = cors.response_headers(
+            rules, exchange.method, exchange.headers, self._authenticator.has_keys
+        )
+        lines = "".join([f"{name}: {value}\r\n" for name, value in headers])
+        exchange.extra_lines = _id_line(request_id) + lines.encode("latin-1")
+
+    def _send_error(self, exchange: Exchange, request_id: str, error: S3Error) -> None:
         """Send an S3 error response, or abort the response if it has already started."""
-        headers = [("content-type", "application/xml"), *error.headers, *self._common_headers]
+        headers = [("content-type", "application/xml"), *error.headers]
         if error.status == 503:
             headers.append(RETRY_AFTER)
         is_server_error = error.status >= 500 and error.code != "NotImplemented"
         if is_server_error and (now := time.monotonic()) - self._warned_at >= _WARN_EVERY_S:
             self._warned_at = now
-            _log.warning("S3 request failed with %s: %a", error.code, str(error))
-        exchange.response_bytes(error.status, headers, DECLARATION.encode() + error.document())
+            _log.warning("S3 request failed with %s: %a (request %s)", error.code, str(error), request_id)
+        document = DECLARATION.encode() + error.document(request_id, exchange.raw_path)
+        exchange.response_bytes(error.status, headers, document)
+
+
+def _form_target(form: Form, target: Target) -> Target:
+    """Check a signed form against its policy, and return the object that it uploads. Raises S3Error."""
+    form.size_range = check_policy(form.fields, target.bucket, time.time())
+    # The query string is not signed, so it must have no effect.
+    return Target(target.bucket, form.fields["key"], {}, target.is_virtual)
+
+
+def _rules_of(config: ClusterConfig, bucket: str) -> tuple[CorsRule, ...]:
+    settings = config.bucket(bucket)
+    return settings.cors if settings else ()
+
+
+def _id_line(request_id: str) -> bytes:
+    return f"x-amz-request-id: {request_id}\r\n".encode()

@@ -1,8 +1,9 @@
-"""Detection of requests that have the bucket in `Host` (virtual-hosted style), which is not supported.
+"""Detection of requests that have a bucket in `Host`, but not below one of the gateway's domains.
 
 Read as path-style, such a request would reach the wrong bucket or key. The two styles look the same on the
 wire, so only a list of the gateway's host names separates them reliably. Without that list, a host name is
-refused only on strong evidence, because path-style clients may use any name. The S3 guide lists the cases.
+refused only on strong evidence, because path-style clients may use any name. docs/reference/s3.md has the
+cases.
 """
 
 from collections.abc import Iterator
@@ -16,27 +17,28 @@ from dws.s3.storage import Storage
 from dws.tenancy.validation import is_dns_bucket
 
 USE_PATH_STYLE: Final = (
-    "virtual-hosted-style requests are not supported: configure the client for path-style addressing"
+    "virtual-hosted-style requests are not supported at this host name: configure the client for path-style"
+    " addressing, or start the gateway with --s3-domain"
 )
 
 
 class HostCheck:
-    """Rejects virtual-hosted-style S3 requests, which have the bucket name in the `Host` header.
+    """Rejects the S3 requests that were taken for path-style ones, but may have their bucket in `Host`.
 
     Args:
-        s3_hosts: All host names of the gateway, or empty if they are not configured.
-        advertise: The name or address that the gateway announces.
+        own_hosts: The gateway's known names, which contain no bucket.
+        is_strict: True if the gateway has no other names.
     """
 
-    def __init__(self, storage: Storage, s3_hosts: tuple[str, ...], advertise: str) -> None:
+    def __init__(self, storage: Storage, own_hosts: frozenset[str], is_strict: bool) -> None:
         self._storage = storage
-        self._is_strict = bool(s3_hosts)
-        self._own = frozenset(map(host_name, (*s3_hosts, advertise, "localhost")))
+        self._is_strict = is_strict
+        self._own = own_hosts
 
     async def check(self, request: S3Request) -> None:
         """Raise S3Error if the S3 request may have its bucket in the `Host` header instead of the path."""
-        host = host_name(request.headers.get("host", ""))
-        if host in self._own or "." not in host or _is_address(host):
+        host = host_name(request.exchange.headers.get("host", ""))
+        if request.is_virtual or host in self._own or "." not in host or _is_address(host):
             return
         if self._is_strict:
             raise _refusal(f"Host {host[:80]!r} is not a configured name of this S3 gateway")
@@ -50,7 +52,7 @@ def suspected_buckets(host: str, path_bucket: str, own_hosts: frozenset[str]) ->
     for end, character in enumerate(host[:64]):
         if character == "." and is_dns_bucket(bucket := host[:end]):
             endpoint = host[end + 1 :]
-            is_gateway = endpoint in own_hosts or endpoint.startswith("s3.") or host.endswith(".localhost")
+            is_gateway = endpoint in own_hosts or endpoint.startswith("s3.")
             # Both backup.example.org/photos and backup.example.co.uk/backup are likely to be path-style.
             if is_gateway or (endpoint.count(".") >= 2 and bucket != path_bucket):
                 yield bucket
@@ -65,5 +67,5 @@ def _is_address(host: str) -> bool:
 
 
 def _refusal(reason: str) -> S3Error:
-    remedy = "If the client already uses it, start the gateway with this host name in --s3-hostname"
+    remedy = "If the client already uses path style, start the gateway with this host name in --s3-hostname"
     return S3Error("InvalidRequest", f"{reason}, and {USE_PATH_STYLE}. {remedy}")

@@ -1,12 +1,11 @@
 """ListObjects and ListObjectsV2. A response normally takes one balancer request."""
 
-from base64 import b64decode, urlsafe_b64encode
 from typing import Final, NamedTuple
 
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Listing, Record
 from dws.names import RELEASES_FOLDER, is_in_releases
-from dws.s3.arguments import key_encoder, limit_of
+from dws.s3.arguments import key_encoder, limit_of, parse_token, token_after
 from dws.s3.errors import S3Error
 from dws.s3.metadata import etag_of
 from dws.s3.names import key_of, span_of
@@ -34,12 +33,12 @@ async def list_objects(storage: Storage, request: S3Request) -> None:
         raise S3Error("InvalidArgument", "list-type must be 1 or 2")
     if query.get("list-type") == "2":
         token, start = query.get("continuation-token"), query.get("start-after")
-        listing, last = await list_page(storage, request, _key_in(token) if token else start or "")
+        listing, last = await list_page(storage, request, parse_token(token) if token else start or "")
         own = fields(
             KeyCount=len(listing.records) + len(listing.folders),
             StartAfter=start and encode(start),
             ContinuationToken=token,
-            NextContinuationToken=last and urlsafe_b64encode(last.encode()).decode(),
+            NextContinuationToken=last and token_after(last),
         )
         owner = OWNER if query.get("fetch-owner") == "true" else ""
     else:
@@ -50,13 +49,6 @@ async def list_objects(storage: Storage, request: S3Request) -> None:
     objects = [object_xml("Contents", encode(key_of(bucket, it.name)), it, owner) for it in listing.records]
     folders = [folder_xml(encode(key_of(bucket, folder))) for folder in listing.folders]
     respond_xml(request, "ListBucketResult", own, head_xml(request, listing.more), *objects, *folders)
-
-
-def _key_in(token: str) -> str:
-    try:
-        return b64decode(token, b"-_", validate=True).decode()
-    except ValueError:
-        raise S3Error("InvalidArgument", "invalid continuation token") from None
 
 
 def requested_range(request: S3Request, after: str) -> ListingRange:

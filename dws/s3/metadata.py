@@ -1,7 +1,7 @@
 """Conversion between S3 object metadata and the key-value pairs that dws stores with a page (`extra`).
 
-The pairs hold header names and values, and the ETag. A page that was not written through S3 may have any
-entries, so only those that are safe as object headers are returned.
+The pairs hold header names and values, the tags and the ETag. A page that was not written through S3 may
+have any entries, so only those that are safe as object headers are returned.
 """
 
 import re
@@ -10,28 +10,30 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.extras import TAGS
+from dws.http.content.stored_headers import DECLARED_TYPE, STORED_HEADERS, is_header
 from dws.httpd.request_fields import HeaderFields
 from dws.limits import CONTENT_TYPE_MAX
 from dws.messages import Record
 from dws.names import is_content_type
-from dws.s3.checksums import CHECKSUM_PREFIX
+from dws.s3.checksums import CHECKSUM_NAMES, typed_checksums
 from dws.s3.errors import S3Error
-from dws.sdk.content_types import bare_type
+from dws.s3.tags import Tags, encoded
+from dws.sdk.content_types import UNKNOWN_TYPE, bare_type
 
 ETAG: Final = "etag"
 METADATA_MAX_BYTES: Final = 2_560
-"""The size limit of an S3 object's metadata names and values. It is below dws's limit on metadata per page,
-because a multipart upload must also store the object key there."""
+"""The size limit of an S3 object's metadata and tags. It is below dws's limit on metadata per page, because
+a multipart upload must also store the object key there."""
 
 _USER_PREFIX: Final = "x-amz-meta-"
-_STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
-OVERRIDES: Final = {f"response-{name}": name for name in (*_STANDARD, "content-type")}
-#: Content types that clients send by default when they do not know the real type.
-_DEFAULT_TYPES: Final = ("binary/octet-stream", "application/x-www-form-urlencoded")
+OVERRIDES: Final = {f"response-{name}": name for name in (*STORED_HEADERS, "content-type")}
+#: The content type that curl and urllib send for any data.
+_FORM_TYPE: Final = "application/x-www-form-urlencoded"
+#: The content type that S3 clients send for binary data, but also if they do not know the real type.
+_BINARY_TYPE: Final = "binary/octet-stream"
 #: To ignore these would let a client believe that its object is encrypted or appended to.
 _UNSUPPORTED: Final = ("x-amz-server-side-encryption", "x-amz-write-offset-bytes")
-_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
-_VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
 _TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 
 
@@ -44,38 +46,60 @@ class Metadata(Struct, frozen=True):
     def plus(self, pairs: Mapping[str, str]) -> "Metadata":
         return Metadata(self.content_type, {**self.pairs, **pairs})
 
+    def with_tags(self, tags: Tags) -> "Metadata":
+        """Return this metadata with tags. Raises S3Error if they exceed the size limit together."""
+        if not tags:
+            return self
+        tagged = self.plus({TAGS: encoded(tags)})
+        _check_size(tagged.pairs)
+        return tagged
 
-def sent_metadata(headers: HeaderFields) -> Metadata:
-    """Return the object metadata in a request's headers. Raises S3Error if it cannot be stored."""
+
+def sent_metadata(headers: HeaderFields, *, is_site: bool = True) -> Metadata:
+    """Return the object metadata in a request's headers. Raises S3Error if it cannot be stored.
+
+    In a site, a generic binary type counts as no type, unless the object is an attachment. Otherwise a site
+    that was copied by a client that declares this type for every file would not display.
+    """
     pairs = {}
     for name in headers:
-        if name.startswith(_USER_PREFIX) or name in _STANDARD:
+        if name.startswith(_USER_PREFIX) or name in STORED_HEADERS:
             pairs[name] = ",".join(headers.get_all(name))
             _check_field(name, pairs[name])
         elif name.startswith(_UNSUPPORTED):
             raise S3Error("NotImplemented", f"{name[:80]}: dws does not encrypt or append to objects")
-    if sum(len(name) + len(value.encode()) for name, value in pairs.items()) > METADATA_MAX_BYTES:
-        raise S3Error("MetadataTooLarge", f"object metadata too large (limit: {METADATA_MAX_BYTES:,} bytes)")
+    _check_size(pairs)
     kind = headers.get("content-type", "").strip()
     if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
         raise S3Error("InvalidArgument", f"Content-Type must be at most {CONTENT_TYPE_MAX} ASCII characters")
-    return Metadata("" if bare_type(kind) in _DEFAULT_TYPES else kind, pairs)
+    is_binary = not is_site or pairs.get("content-disposition", "").lower().startswith("attachment")
+    if bare_type(kind) == _FORM_TYPE or (bare_type(kind) == _BINARY_TYPE and not is_binary):
+        return Metadata("", pairs)
+    return Metadata(kind, pairs | {DECLARED_TYPE: kind} if kind == UNKNOWN_TYPE and is_binary else pairs)
+
+
+def _check_size(pairs: Mapping[str, str]) -> None:
+    sizes = (len(name) + len(value.encode()) for name, value in pairs.items() if name != DECLARED_TYPE)
+    if sum(sizes) > METADATA_MAX_BYTES:
+        text = f"object metadata too large (limit: {METADATA_MAX_BYTES:,} bytes, including tags)"
+        raise S3Error("MetadataTooLarge", text)
 
 
 def stored_metadata(record: Record) -> Metadata:
+    """Return an object's content type and headers, without its tags."""
     pairs = {
         name: value
         for name, value in record.extra.items()
-        if (name.startswith(_USER_PREFIX) or name in _STANDARD) and _is_field(name, value)
+        if (name.startswith(_USER_PREFIX) or name in (*STORED_HEADERS, DECLARED_TYPE))
+        and is_header(name, value)
     }
     return Metadata(record.content_type, pairs)
 
 
-def checksums_of(record: Record) -> dict[str, str]:
-    pairs = record.extra.items()
-    return {
-        name: value for name, value in pairs if name.startswith(CHECKSUM_PREFIX) and _is_field(name, value)
-    }
+def checksums_of(record: Record, *, with_type: bool = False) -> dict[str, str]:
+    """Return the checksum headers of an object or a part. `with_type` adds x-amz-checksum-type."""
+    found = {name: it for name, it in record.extra.items() if name in CHECKSUM_NAMES and is_header(name, it)}
+    return typed_checksums(found) if with_type else found
 
 
 def etag_of(record: Record) -> str:
@@ -93,10 +117,6 @@ def overrides_of(query: Mapping[str, str]) -> dict[str, str]:
     return fields
 
 
-def _is_field(name: str, value: str) -> bool:
-    return bool(_NAME.fullmatch(name) and _VALUE.fullmatch(value))
-
-
 def _check_field(name: str, value: str) -> None:
-    if not _is_field(name, value):
+    if not is_header(name, value):
         raise S3Error("InvalidArgument", f"the header {name[:80]!r} contains a character not allowed in HTTP")

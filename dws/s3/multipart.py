@@ -12,7 +12,6 @@ import time
 from bisect import insort
 from itertools import pairwise
 from typing import Final, NamedTuple
-from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
 import msgspec
@@ -20,22 +19,23 @@ from blake3 import blake3
 
 from dws.errors import Conflict, SourceChanged
 from dws.messages import ObjectLock, Record
-from dws.s3.arguments import key_encoder, limit_of, parse_uint
-from dws.s3.checksums import CHECKSUM_PREFIX
-from dws.s3.copies import copy, requested_span, source_of, whole
+from dws.s3.arguments import PARTS_MAX, key_encoder, limit_of, parse_part_number, parse_uint
+from dws.s3.checksums import CHECKSUM_PREFIX, asked_checksum, checksum_xml, typed_checksums
+from dws.s3.copies import checksums_for, copy, requested_span, source_of, whole
 from dws.s3.errors import S3Error
 from dws.s3.locks import sent_lock
-from dws.s3.metadata import ETAG, Metadata, etag_of, sent_metadata, stored_metadata
+from dws.s3.metadata import ETAG, Metadata, checksums_of, etag_of, stored_metadata
 from dws.s3.names import PARTS, UPLOADS, name_of
+from dws.s3.objects import new_metadata
+from dws.s3.part_layout import layout_pairs
 from dws.s3.request import S3Request
 from dws.s3.responses import ACCOUNT, OWNER, Result, respond_when_done, respond_xml
 from dws.s3.storage import Storage, new_version_headers
-from dws.s3.upload_checks import check_object, stated_values
+from dws.s3.tags import sent_tags, stored_tags
+from dws.s3.upload_checks import check_object, declared_checksum, stated_values
 from dws.s3.upload_expiry import abort_headers, expiry_of, expiry_of_new_upload, is_overdue
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
 from dws.sdk.content_types import content_type
-
-PARTS_MAX: Final = 10_000
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")
 #: Keys in the `extra` of an upload page and of the completed object.
@@ -48,44 +48,51 @@ _UPLOAD_ELEMENTS: Final = element("Initiator", ACCOUNT) + OWNER + fields(Storage
 
 
 async def create_upload(storage: Storage, request: S3Request) -> None:
-    name, sent = name_of(request.bucket, request.key), sent_metadata(request.headers)
+    name, declared = name_of(request.bucket, request.key), declared_checksum(request.headers)
+    sent = new_metadata(request).with_tags(sent_tags(request.headers))
     await storage.require_bucket(request.bucket, for_writing=True)
     # Uploads of one key are listed by id, so ids must sort by start time.
     upload_id = f"{time.time_ns():016x}{secrets.token_hex(8)}"
-    metadata = Metadata(sent.content_type or content_type(name), sent.pairs | {_KEY: request.key})
+    metadata = Metadata(sent.content_type or content_type(name), sent.pairs | declared | {_KEY: request.key})
     if (lock := sent_lock(request)) is not None:
         metadata = metadata.plus({_LOCK: msgspec.json.encode(lock).decode()})
     end = expiry_of_new_upload(request.settings, request.key)
     await storage.put(request, f"{UPLOADS}{request.bucket}/{upload_id}", b"", metadata, expires=end)
     details = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
-    headers = abort_headers(request.settings, request.key, end)
+    headers = [*abort_headers(request.settings, request.key, end), *declared.items()]
     respond_xml(request, "InitiateMultipartUploadResult", details, headers=headers)
 
 
 async def upload_part(storage: Storage, request: S3Request) -> None:
-    name = _part_name(request, _part_number(request.query.get("partNumber", "")))
+    name = _part_name(request, parse_part_number(request.query.get("partNumber", "")))
     upload = await _upload(storage, request)
+    if checksum_name := asked_checksum(upload.extra):
+        request.body.also_compute(checksum_name)
     request.respond(200, await storage.put_body(request, name, Metadata("", {}), expires=upload.expires))
 
 
 async def copy_part(storage: Storage, request: S3Request) -> None:
-    name = _part_name(request, _part_number(request.query.get("partNumber", "")))
+    name = _part_name(request, parse_part_number(request.query.get("partNumber", "")))
     upload = await _upload(storage, request)
     source, headers, _ = await source_of(storage, request)
     span, etag = requested_span(request, source), etag_of(source)
     if span != whole(source) or "-" in etag:
         # An MD5 would require reading the bytes here. This hash also differs when the content differs.
         etag = blake3(b"%b%d-%d" % (source.digest, span.start, span.end)).hexdigest(16)
-    work = copy(storage, request, name, span, Metadata("", {ETAG: etag}), expires=upload.expires)
-    await respond_when_done(request, "CopyPartResult", work, headers=headers)
+
+    async def work() -> Result:
+        checksums = await checksums_for(storage, source, span, asked_checksum(upload.extra))
+        metadata = Metadata("", {ETAG: etag} | checksums)
+        result = await copy(storage, request, name, span, metadata, expires=upload.expires)
+        return Result(result.elements + checksum_xml(checksums))
+
+    await respond_when_done(request, "CopyPartResult", work(), headers=headers)
 
 
 async def abort_upload(storage: Storage, request: S3Request) -> None:
     await _upload(storage, request)
     await _discard(storage, _path(request))
     request.respond(204)
-
-
 
 
 class NamedPart(NamedTuple):
@@ -95,9 +102,21 @@ class NamedPart(NamedTuple):
     checksums: dict[str, str]
 
 
+class _Completed(NamedTuple):
+    """The checksum of a completed object, and the response header with its version id."""
+
+    checksums: dict[str, str]
+    headers: list[tuple[str, str]]
+
+
 async def complete_upload(storage: Storage, request: S3Request) -> None:
     name = name_of(request.bucket, request.key)
-    parts = named_parts(await request.body.whole(XML_MAX_BYTES))
+    body = await request.body.whole(XML_MAX_BYTES)
+    try:
+        parts = named_parts(body)
+    except S3Error:
+        await _upload(storage, request)  # NoSuchUpload takes precedence
+        raise
     work = _complete(storage, request, name, parts)
     await respond_when_done(request, "CompleteMultipartUploadResult", work)
 
@@ -105,7 +124,7 @@ async def complete_upload(storage: Storage, request: S3Request) -> None:
 def named_parts(body: bytes) -> dict[int, NamedPart]:
     """Parse an S3 CompleteMultipartUpload body into its parts, keyed by ascending part number."""
     parts = [
-        (_part_number(each.findtext("PartNumber", "")), _named_part(each))
+        (parse_part_number(each.findtext("PartNumber", "")), _named_part(each))
         for each in parse(body).findall("Part")
     ]
     if not parts:
@@ -135,31 +154,30 @@ async def _complete(storage: Storage, request: S3Request, name: str, parts: dict
     if stated := stated_values(request.headers):
         marks[_VERIFIED] = blake3(repr(sorted(stated.items())).encode()).hexdigest(16)
 
-    async def completed() -> list[tuple[str, str]] | None:
-        """Return the response headers if the upload is already complete."""
+    async def completed() -> _Completed | None:
         record = await storage.record(name)
         if record is None or not marks.items() <= record.extra.items():
             return None
-        return new_version_headers(request, record.version)
+        return _Completed(checksums_of(record), new_version_headers(request, record.version))
 
-    if (headers := await completed()) is None:
+    if (done := await completed()) is None:
         try:
-            headers = await _concatenate(storage, request, name, parts, marks)
+            done = await _concatenate(storage, request, name, parts, marks)
         except (S3Error, Conflict):
             # An earlier attempt by the same client may have completed the upload in the meantime.
-            if (headers := await completed()) is None:
+            if (done := await completed()) is None:
                 raise
     await _discard(storage, _path(request))
-    bucket, key = request.bucket, request.key
-    location = f"{request.exchange.scheme}://{request.headers.get('host', '')}/{quote(f'{bucket}/{key}')}"
-    return Result(fields(Location=location, Bucket=bucket, Key=key, ETag=f'"{marks[ETAG]}"'), headers)
+    result = fields(
+        Location=request.object_url, Bucket=request.bucket, Key=request.key, ETag=f'"{marks[ETAG]}"'
+    )
+    return Result(result + checksum_xml(typed_checksums(done.checksums)), done.headers)
 
 
 async def _concatenate(
     storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart], marks: dict[str, str]
-) -> list[tuple[str, str]]:
+) -> _Completed:
     upload = await _upload(storage, request)
-    metadata = stored_metadata(upload).plus(marks)
     lock = msgspec.json.decode(upload.extra[_LOCK], type=ObjectLock) if _LOCK in upload.extra else None
     listed = storage.client.list(_parts_prefix(request))
     stored = {number: record async for record in listed if (number := _number_of(record)) in parts}
@@ -168,19 +186,21 @@ async def _concatenate(
             raise _invalid_part(number)
         if not checksums.items() <= stored[number].extra.items():
             raise S3Error("InvalidPart", f"part {number} was not uploaded with the checksum listed for it")
-    check_object(request.headers, [stored[number] for number in parts])
-    spans = [whole(stored[number]) for number in parts]
+    records = [stored[number] for number in parts]
+    checksums = check_object(request.headers, records, declared_checksum(upload.extra))
+    metadata = stored_metadata(upload).with_tags(stored_tags(upload)).plus(marks | checksums)
+    metadata = metadata.plus(layout_pairs(records, next(iter(checksums), ""), metadata.pairs))
     condition = await storage.condition(request, name)
     try:
-        return (await storage.put(request, name, spans, metadata, condition=condition, lock=lock)).headers
+        spans = [whole(record) for record in records]
+        written = await storage.put(request, name, spans, metadata, condition=condition, lock=lock)
     except SourceChanged:
         raise S3Error("SlowDown", "a part changed while completing the upload; retry the request") from None
+    return _Completed(checksums, written.headers)
 
 
 def _invalid_part(number: int) -> S3Error:
     return S3Error("InvalidPart", f"part {number} was not uploaded, or its ETag does not match")
-
-
 
 
 async def list_parts(storage: Storage, request: S3Request) -> None:
@@ -196,13 +216,14 @@ async def list_parts(storage: Storage, request: S3Request) -> None:
         IsTruncated=bool(limit) and listing.more,
     )  # fmt: skip
     headers = abort_headers(settings, request.key, expiry_of(settings, request.key, upload))
-    entries = map(_part_entry, records)
+    entries = [checksum_xml(declared_checksum(upload.extra)), *map(_part_entry, records)]
     respond_xml(request, "ListPartsResult", head, _UPLOAD_ELEMENTS, *entries, headers=headers)
 
 
 def _part_entry(part: Record) -> str:
     etag, at = f'"{etag_of(part)}"', timestamp(part.modified)
-    return element("Part", fields(PartNumber=_number_of(part), LastModified=at, ETag=etag, Size=part.size))
+    details = fields(PartNumber=_number_of(part), LastModified=at, ETag=etag, Size=part.size)
+    return element("Part", details, checksum_xml(checksums_of(part)))
 
 
 async def list_uploads(storage: Storage, request: S3Request) -> None:
@@ -248,17 +269,15 @@ async def _first_uploads(storage: Storage, request: S3Request, count: int) -> li
     return first
 
 
-
-
 async def _upload(storage: Storage, request: S3Request) -> Record:
+    # An upload without parts outlives `dws bucket rm`, and must not bring the bucket back.
+    await storage.require_bucket(request.bucket)
     record = await storage.record(UPLOADS + _path(request))
     if record is None or record.extra.get(_KEY) != request.key:
         raise _no_upload()
     if is_overdue(request.settings, request.key, record):
         await _discard(storage, _path(request))
         raise _no_upload()
-    # An upload without parts outlives `dws bucket rm`, and must not bring the bucket back.
-    await storage.require_bucket(request.bucket)
     return record
 
 
@@ -289,10 +308,3 @@ def _part_name(request: S3Request, number: int) -> str:
 
 def _number_of(part: Record) -> int:
     return int(part.name.rpartition("/")[2])
-
-
-def _part_number(text: str) -> int:
-    number = parse_uint("the part number", text)
-    if not 1 <= number <= PARTS_MAX:
-        raise S3Error("InvalidArgument", f"the part number must be from 1 to {PARTS_MAX:,}, got {number:,}")
-    return number

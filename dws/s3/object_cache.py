@@ -3,7 +3,7 @@
 Entries are trusted only under a lease, during which the balancer delays writes until this process is
 notified. `find` therefore never returns a version that was replaced before the call began. Because leases
 slow writers down, none is taken while each object is read only once, as during a restore. A change
-of a version's lock ends its entry like any other write. Requests for a version by its id do not come here.
+of a version's lock or tags ends its entry like any other write. Requests for a version id do not come here.
 """
 
 from sys import getsizeof
@@ -19,6 +19,7 @@ from dws.limits import KIB
 from dws.messages import Record, Revision, View
 from dws.s3.locks import lock_headers
 from dws.s3.metadata import etag_of, stored_metadata
+from dws.s3.tags import TAG_COUNT, stored_tags
 from dws.s3.version_ids import VERSION_ID, id_of
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.lease_keeper import LeaseKeeper
@@ -83,4 +84,6 @@ def fields_of(record: Record, revision: Revision | None) -> dict[str, str]:
         "content-length": str(record.size),
         "accept-ranges": "bytes",
     }
+    if tags := stored_tags(record):
+        fields[TAG_COUNT] = str(len(tags))
     return fields | {VERSION_ID: id_of(revision)} | lock_headers(revision.lock) if revision else fields

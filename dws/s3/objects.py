@@ -3,15 +3,29 @@
 A body is read only after the request's headers and preconditions have been checked.
 """
 
+from dws.s3.acls import check_upload_acl
 from dws.s3.locks import sent_lock
-from dws.s3.metadata import sent_metadata
+from dws.s3.metadata import Metadata, sent_metadata
 from dws.s3.names import name_of
 from dws.s3.request import S3Request
 from dws.s3.storage import Storage
+from dws.s3.tags import sent_tags
 
 
 async def put_object(storage: Storage, request: S3Request) -> None:
-    name, metadata = name_of(request.bucket, request.key), sent_metadata(request.headers)
+    request.respond(200, await store_object(storage, request))
+
+
+async def store_object(storage: Storage, request: S3Request) -> list[tuple[str, str]]:
+    """Store the request's body as its object, and return the response headers."""
+    name = name_of(request.bucket, request.key)
+    metadata = new_metadata(request).with_tags(sent_tags(request.headers))
     await storage.require_bucket(request.bucket, for_writing=True)
     lock, condition = sent_lock(request), await storage.condition(request, name)
-    request.respond(200, await storage.put_body(request, name, metadata, condition=condition, lock=lock))
+    return await storage.put_body(request, name, metadata, condition=condition, lock=lock)
+
+
+def new_metadata(request: S3Request) -> Metadata:
+    """Return the metadata that a request gives a new object, after checking its ACL headers."""
+    check_upload_acl(request)
+    return sent_metadata(request.headers, is_site=bool(request.settings.is_site))

@@ -16,7 +16,15 @@ from dws.s3.upload_checks import OBJECT_SIZE
 #: In the parameters of an operation: any parameter with a value is ignored, such as a cache buster.
 ANY_WITH_VALUE: Final = "*"
 #: `x-id`, signature parameters, S3's custom log parameters, and headers that SDKs move into presigned URLs.
-_NOT_SUBRESOURCES: Final = ("x-", "if-", "content-", "cache-control", "expires")
+_NOT_SUBRESOURCES: Final = (
+    "x-",
+    "if-",
+    "content-",
+    "cache-control",
+    "expires",
+    "awsaccesskeyid",
+    "signature",
+)
 _CONDITION_PREFIXES: Final = ("if-", "x-amz-if-", "x-amz-copy-source-if-")
 #: These are not named like conditions, but a write that ignores them stores the wrong bytes.
 _CONSTRAINTS: Final = frozenset({OBJECT_SIZE, "content-range", "x-amz-copy-source-range"})

@@ -4,13 +4,20 @@ A grant covers an object or a listing if `/BUCKET/KEY` starts with the grant's p
 slash. This is stricter than over HTTP, where `/shop/a` also names the folder `/shop/a/`: in S3, the key `a`
 is another object than `a/`, and the listing prefix `a` also matches `a-b/`. Deploy grants are below `/_dws/`,
 which is not a valid bucket, so they give no access.
+
+An anonymous sender may read what a bucket's own settings publish. It is not enough that a folder is public by
+default, because nobody has decided that.
 """
+
+from typing import Final, Self
 
 from msgspec import Struct
 
 from dws.s3.errors import S3Error
 from dws.tenancy.config import ClusterConfig, is_public
 from dws.tenancy.records import AccessKey, Bucket, Grant
+
+_NO_GRANT: Final = Grant((), (), 0.0)
 
 
 class Permissions(Struct, frozen=True):
@@ -27,6 +34,11 @@ class Permissions(Struct, frozen=True):
     grant: Grant | None = None
     named_key: AccessKey | None = None
     author: str = "S3 client"
+    is_anonymous: bool = False
+
+    @classmethod
+    def anonymous(cls, config: ClusterConfig) -> Self:
+        return cls(config, _NO_GRANT, is_anonymous=True)
 
     @property
     def is_admin(self) -> bool:
@@ -41,8 +53,15 @@ class Permissions(Struct, frozen=True):
         """Return a bucket's settings, or empty ones if it has none."""
         return self.config.bucket(bucket) or Bucket(bucket)
 
+    def is_published(self, bucket: str, key: str = "") -> bool:
+        """Return True if the bucket's settings let anonymous senders read the keys that start with `key`."""
+        return self.settings_of(bucket).publishes(key) and not self.config.is_kept_private(f"/{bucket}/{key}")
+
     def allows_part_of(self, bucket: str, *, writes: bool = False) -> bool:
         """Return True if the sender may use at least some object keys of the bucket."""
+        if self.is_anonymous:
+            prefixes = ("", *self.settings_of(bucket).public_prefixes)
+            return not writes and any(self.is_published(bucket, prefix) for prefix in prefixes)
         if self.grant is None:
             return is_public(self.config.buckets, bucket)
         folder = f"/{bucket}/"
@@ -52,6 +71,8 @@ class Permissions(Struct, frozen=True):
         """Raise S3Error unless the sender may use at least some object keys of the bucket."""
         if self.allows_part_of(bucket, writes=writes):
             return
+        if self.is_anonymous:
+            raise not_signed()
         if self.grant is None:
             raise S3Error(
                 "AccessDenied",
@@ -62,7 +83,10 @@ class Permissions(Struct, frozen=True):
 
     def check(self, bucket: str, key: str = "", *, writes: bool = False) -> None:
         """Raise S3Error unless the sender may use every object key that starts with `key`."""
-        if self.grant is None:
+        if self.is_anonymous:
+            if writes or not self.is_published(bucket, key):
+                raise not_signed()
+        elif self.grant is None:
             self.check_part_of(bucket)
         elif not f"/{bucket}/{key}".startswith(prefixes := _prefixes(self.grant, writes)):
             self.check_part_of(bucket, writes=writes)
@@ -74,6 +98,15 @@ class Permissions(Struct, frozen=True):
                 f"the access key may not {_verb(writes)} {wanted} the bucket {bucket!r}: the object key or"
                 f" listing prefix must start with {own}",
             )
+
+
+def not_signed() -> S3Error:
+    return S3Error(
+        "AccessDenied",
+        "the request is not signed. Create an access key with `dws access-key create`; a cluster without"
+        " authentication keys accepts any access key. Without a signature, only the objects of a bucket that"
+        " was made public can be read: see `dws bucket set --public`",
+    )
 
 
 def _prefixes(grant: Grant, writes: bool) -> tuple[str, ...]:

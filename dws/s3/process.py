@@ -19,6 +19,8 @@ from dws.errors import ConfigError, DwsError
 from dws.http.auth.csrf import own_hosts
 from dws.http.auth.key_use import KeyUseLog
 from dws.http.content.builtin_pages import RETRY_AFTER
+from dws.http.sites.site_files import SiteFiles
+from dws.http.static.bodies import Bodies
 from dws.httpd.access_log import AccessLog, access_log_of
 from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.exchange import Exchange
@@ -32,20 +34,25 @@ from dws.messages import Ping
 from dws.runtime.endpoints import announce, withdraw
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.runtime.processes import AccessLogSettings
+from dws.s3.anonymous import AnonymousReads
 from dws.s3.authentication import Authenticator
 from dws.s3.bodies import UploadLimits
 from dws.s3.gateway import S3Gateway
 from dws.s3.hosts import HostCheck
+from dws.s3.object_cache import ObjectCache
 from dws.s3.operations import Operations
 from dws.s3.reading import ObjectReader
-from dws.s3.request import READS
+from dws.s3.spans import SpanReader
 from dws.s3.storage import Storage
+from dws.s3.targets import READS
+from dws.s3.virtual_hosts import VirtualHosts
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.page_fetcher import PageFetcher
 
 _log = logging.getLogger(__name__)
 
@@ -73,6 +80,9 @@ class S3GatewaySettings(Struct, frozen=True, kw_only=True):
     cache_bytes: int = CACHE_BYTES
     s3_hosts: tuple[str, ...] = ()
     """All host names by which clients reach this gateway; empty if they are not configured."""
+    s3_domains: tuple[str, ...] = ()
+    """The host names below which each subdomain is a bucket."""
+    s3_region: str = ""
 
 
 class _Application:
@@ -83,28 +93,40 @@ class _Application:
         self._settings = settings
         self._keyring = keyring_of(settings.keys)
         self._limits = UploadLimits()
-        self.https = HttpsFront(
-            settings.name, settings.https, self._keyring, settings.data, settings.s3_hosts, is_first
-        )
+        self._advertise = settings.advertise or settings.bind
+        self._hosts = VirtualHosts(settings.s3_domains, (*settings.s3_hosts, self._advertise))
+        names = (*settings.s3_hosts, *settings.s3_domains)
+        self.https = HttpsFront(settings.name, settings.https, self._keyring, settings.data, names, is_first)
 
     def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
         settings, keyring = self._settings, self._keyring
         secure = keyring.secure if keyring else None
         self._calls = LeaderCalls(loop, settings.balancer, secure, place=settings.place)
         self._runner = LoopRunner(self._calls, key=keyring.key if keyring else None)
-        advertise = settings.advertise or settings.bind
         lookups = LookupBatcher(self._calls, settings.balancer)
         self._lease = LeaseKeeper(self._calls, settings.balancer)
         self._watch = ConfigWatch(self._calls, settings.balancer, lookups)
-        storage = Storage(AsyncClient(self._runner), self._watch)
-        reader = ObjectReader(storage, self._runner, Cache(settings.cache_bytes), self._lease, lookups)
-        operations = Operations(storage, reader, HostCheck(storage, settings.s3_hosts, advertise))
+        cache = Cache(settings.cache_bytes)
+        fetcher = PageFetcher(self._runner, cache)
+        bodies = Bodies(cache, lookups, fetcher)
+        spans = SpanReader(self._runner, fetcher, bodies)
+        storage = Storage(AsyncClient(self._runner), self._watch, spans, settings.s3_region)
+        anonymous = AnonymousReads(cache, self._lease, lookups, SiteFiles(cache, lookups, fetcher))
+        reader = ObjectReader(
+            storage, ObjectCache(cache, self._lease, lookups, storage.client), bodies, anonymous
+        )
+        operations = Operations(
+            storage, reader, HostCheck(storage, self._hosts.own_hosts, bool(settings.s3_hosts))
+        )
         authenticator = Authenticator(keyring, storage.current_config, KeyUseLog(storage.client).note)
-        self._gateway = S3Gateway(operations.handle, authenticator, self._limits, own_hosts(advertise))
+        self._gateway = S3Gateway(
+            operations.handle, authenticator, self._limits, self._hosts, own_hosts(self._advertise)
+        )
         self.https.start(storage.client, self._watch)
 
     async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
-        if exchange.path not in (_LIVE, _READY) or exchange.method not in READS:
+        is_health_check = exchange.path in (_LIVE, _READY) and exchange.method in READS
+        if not is_health_check or self._hosts.bucket_in(exchange.headers.get("host", "")):
             await self._gateway.handle(exchange)
             return
         try:

@@ -1,65 +1,53 @@
 """An authenticated and authorized S3 request.
 
-An S3Request exists only if its signature is valid and its access key may read (GET and HEAD) or write (other
-methods) the object that it names. Anonymous visitors therefore cannot reach private or password-protected
-pages through S3. A request for a bucket needs only some grant in that bucket here: the router checks the
-rest, which depends on the operation.
+An S3Request exists only if its sender may read (GET and HEAD) or write (other methods) the object that it
+names. A request for a bucket needs only some grant in that bucket here: the router checks the rest, which
+depends on the operation.
 """
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import quote
 
 from dws.httpd.exchange import Exchange, Stream
 from dws.httpd.request_fields import HeaderFields
 from dws.s3.authentication import Authenticated
-from dws.s3.bodies import Body, UploadLimits
+from dws.s3.bodies import Body, RawBody
 from dws.s3.checksums import BodyCheck
-from dws.s3.errors import S3Error
+from dws.s3.form_parser import Form
 from dws.s3.signatures import joined
+from dws.s3.targets import READS, Target, headers_in
 from dws.s3.version_ids import parse_id
 from dws.tenancy.records import Bucket
 
-READS: Final = ("GET", "HEAD")
-
-_PARAMETERS_MAX: Final = 200
-#: AWS's JavaScript SDK presigns uploads with the checksum of an empty body, which must be ignored.
-_EMPTY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
-
 _Headers = Sequence[tuple[str, str]]
-
-
-class Target(NamedTuple):
-    """The parts of a request's URL. `bucket` and `key` are percent-decoded, unvalidated, and may be empty."""
-
-    bucket: str
-    key: str
-    query: dict[str, str]
 
 
 class S3Request:
     """A parsed S3 request. The constructor checks the sender's access to the target, or raises S3Error.
 
-    `common` are headers for every response.
+    Args:
+        request_id: The id that the response carries in a header, and in any error document.
+        form: The form of a browser upload. Its fields replace the headers, and its file is the body.
     """
 
     def __init__(
-        self, exchange: Exchange, target: Target, sender: Authenticated, limits: UploadLimits,
-        common: _Headers = (),
+        self, exchange: Exchange, request_id: str, target: Target, sender: Authenticated, raw_body: RawBody,
+        form: Form | None = None,
     ) -> None:  # fmt: skip
         self.exchange = exchange
+        self.id = request_id
         self.method = exchange.method
-        self.bucket, self.key, self.query = target
+        self.bucket, self.key, self.query, self.is_virtual = target
         self.permissions, self._payload, self._chain = sender
+        self.form = form
         writes = self.method not in READS
         if self.key:
             self.permissions.check(self.bucket, self.key, writes=writes)
         elif self.bucket or writes:
             # A PUT may be a CreateBucket of an existing bucket, which changes nothing.
             self.permissions.check_part_of(self.bucket, writes=writes and self.method != "PUT")
-        self.headers = _effective_headers(exchange.headers, self.query)
-        self._limits = limits
-        self._common = common
+        self.headers = _effective_headers(exchange.headers, self.query) if form is None else form.headers()
+        self._raw_body = raw_body
         self._body: Body | None = None
 
     @property
@@ -73,50 +61,33 @@ class S3Request:
         return parse_id(self.query.get("versionId"))
 
     @property
+    def object_url(self) -> str:
+        """The URL of the request's object, in the addressing style of the request."""
+        path = self.key if self.is_virtual else f"{self.bucket}/{self.key}"
+        return f"{self.exchange.scheme}://{self.exchange.headers.get('host', '')}/{quote(path)}"
+
+    @property
     def body(self) -> Body:
         if self._body is None:
             lists_parts = self.method == "POST" and "uploadId" in self.query
-            check = BodyCheck(self.headers, self._payload, self._chain, is_object=not lists_parts)
-            self._body = Body(self.exchange, check, self._limits)
+            check = BodyCheck(
+                self.headers, self._payload, self._chain, is_object=not lists_parts, decoder=self.form
+            )
+            self._body = Body(self._raw_body, check)
         return self._body
 
     def respond(self, status: int, headers: _Headers = (), body: bytes = b"") -> None:
-        self.exchange.response_bytes(status, [*headers, *self._common], body)
+        self.exchange.response_bytes(status, [*headers], body)
 
     def response_stream(self, status: int, headers: _Headers) -> Stream:
-        return self.exchange.response_stream(status, [*headers, *self._common])
-
-    def close(self) -> None:
-        if self._body is not None:
-            self._body.close()
-
-
-def target_of(exchange: Exchange) -> Target:
-    """Parse the URL of an S3 request. Raises S3Error."""
-    try:
-        bucket, _, key = unquote(exchange.raw_path, errors="strict")[1:].partition("/")
-        if not exchange.query_string:
-            return Target(bucket, key, {})
-        pairs = parse_qsl(
-            exchange.query_string, keep_blank_values=True, errors="strict", max_num_fields=_PARAMETERS_MAX
-        )
-    except UnicodeDecodeError:
-        raise S3Error("InvalidURI", "the path or the query is not valid UTF-8") from None
-    except ValueError:
-        raise S3Error("InvalidURI", f"too many query parameters (limit: {_PARAMETERS_MAX})") from None
-    if len(query := dict(pairs)) < len(pairs):
-        raise S3Error("InvalidArgument", "the query string contains a duplicate parameter")
-    return Target(bucket, key, query)
+        return self.exchange.response_stream(status, [*headers])
 
 
 def _effective_headers(fields: HeaderFields, query: dict[str, str]) -> HeaderFields:
     """Return the request headers, plus those in a presigned URL's query, minus the `aws-chunked` encoding."""
     fields = joined(fields)
-    for name, value in query.items():
-        if name.lower().startswith(("x-amz-", "if-", "content-md5")) and (name, value) != _EMPTY_CHECKSUM:
-            if not (name.isascii() and (name + value).isprintable()):
-                raise S3Error("InvalidArgument", f"{name} contains a character not allowed in a header")
-            fields.setdefault(name.lower(), value.encode().decode("latin-1"))
+    for name, value in headers_in(query).items():
+        fields.setdefault(name, value)
     if "aws-chunked" in fields.get("content-encoding", ""):
         codings = map(str.strip, fields.pop("content-encoding").split(","))
         if others := ", ".join(coding for coding in codings if coding not in ("aws-chunked", "")):

@@ -30,8 +30,10 @@ class Result(NamedTuple):
     headers: _Headers = ()
 
 
-def respond_xml(request: S3Request, name: str, *children: str, headers: _Headers = ()) -> None:
-    request.respond(200, [*_HEADERS, *headers], (DECLARATION + root(name, *children)).encode())
+def respond_xml(
+    request: S3Request, name: str, *children: str, headers: _Headers = (), status: int = 200
+) -> None:
+    request.respond(status, [*_HEADERS, *headers], (DECLARATION + root(name, *children)).encode())
 
 
 async def respond_when_done(
@@ -57,9 +59,9 @@ async def respond_when_done(
         try:
             document = root(name, task.result().elements).encode()
         except S3Error as error:
-            document = error.document()
+            document = error.document(request.id, request.exchange.raw_path)
         except DwsError as error:
-            document = s3_error(error).document()
+            document = s3_error(error).document(request.id, request.exchange.raw_path)
         await stream.send_bytes(document)
         stream.end()
     finally:

@@ -1,4 +1,4 @@
-"""AWS Signature Version 4, in the Authorization header or in the query string.
+"""AWS Signature Version 4, in the Authorization header, in the query string or in an upload form.
 
 A valid signature covers the method, path, query, Host and every x-amz-* header, so a presigned upload cannot
 be turned into a copy. Any region is accepted. Errors never reveal the correct signature.
@@ -6,33 +6,49 @@ be turned into a copy. Any region is accepted. Errors never reveal the correct s
 
 import hmac
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import sha256
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from msgspec import Struct
 
+from dws.httpd.exchange import Exchange
 from dws.httpd.request_fields import HeaderFields
 from dws.s3.errors import S3Error
+from dws.s3.targets import Target
 
 UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
 PAYLOAD_FIELD: Final = "x-amz-content-sha256"
+ALGORITHM: Final = "AWS4-HMAC-SHA256"
 
-_ALGORITHM: Final = "AWS4-HMAC-SHA256"
 _EMPTY_SHA256: Final = sha256().hexdigest()
 _SKEW_S: Final = 900
 _PRESIGNED_MAX_S: Final = 7 * 86_400
 _AUTHORIZATION: Final = re.compile(
-    _ALGORITHM + r" +Credential=([^, ]+)[, ]+SignedHeaders=([^, ]+)[, ]+Signature=([^, ]+)"
+    ALGORITHM + r" +Credential=([^, ]+)[, ]+SignedHeaders=([^, ]+)[, ]+Signature=([^, ]+)"
 )
 _CREDENTIAL: Final = re.compile(r"([!-~]+?)/([0-9]{8}/[\w.-]{0,64}/s3/aws4_request)", re.ASCII)
 _NAMES: Final = re.compile(r"[!-~]+")
 _PLAIN_PATH: Final = re.compile(r"[\w/.~-]*", re.ASCII)
 _SPACES: Final = re.compile(r"[ \t]+")
 _CACHE_SIZE: Final = 1024
+
+
+class Unverified(NamedTuple):
+    """A parsed signature of either version.
+
+    Attributes:
+        payload: The body's SHA-256, or a placeholder such as UNSIGNED-PAYLOAD.
+        verify: Raises S3Error unless the signature was made with this secret key. It returns the verifier of
+            the body's chunk signatures, if there can be any.
+    """
+
+    access_key: str
+    payload: str
+    verify: Callable[[str], "SignatureChain | None"]
 
 
 class Signature(Struct, frozen=True):
@@ -67,11 +83,7 @@ class SignatureChain:
             canonical = f"{method}\n{path}\n{rest}\n{first.payload}".encode("latin-1", "replace")
             if self._is_valid("", sha256(canonical).hexdigest(), first.value):
                 return
-        raise S3Error(
-            "SignatureDoesNotMatch",
-            "the secret key is wrong, or the request was changed after it was signed, for example by a proxy"
-            " that rewrites Host or the path",
-        )
+        raise mismatch("A proxy must not rewrite Host or the path")
 
     def check_chunk(self, sha256_hex: str, given: str) -> None:
         self._check_next("-PAYLOAD", f"{_EMPTY_SHA256}\n{sha256_hex}", given)
@@ -86,58 +98,80 @@ class SignatureChain:
 
     def _is_valid(self, kind: str, hashes: str, given: str) -> bool:
         keyed = self._keyed.copy()
-        keyed.update(f"{_ALGORITHM}{kind}\n{self._first.date}\n{self._first.scope}\n{hashes}".encode())
+        keyed.update(f"{ALGORITHM}{kind}\n{self._first.date}\n{self._first.scope}\n{hashes}".encode())
         return given.isascii() and hmac.compare_digest(keyed.hexdigest(), given)
 
 
-def signature_of(query: Mapping[str, str], fields: HeaderFields, now: float) -> Signature:
-    """Parse a request's signature. Raises S3Error if it is missing, malformed, expired or not yet valid."""
-    in_header = fields.get_all("authorization")
-    if len(in_header) + ("X-Amz-Signature" in query) > 1:
-        raise S3Error("InvalidArgument", "the request has more than one signature")
-    if in_header and in_header[0].startswith(_ALGORITHM):
-        return _parse_header(in_header[0], fields, now)
-    if "X-Amz-Signature" in query:
-        return _parse_query(query, fields, now)
-    if in_header or "Signature" in query:
-        # This is AWS's exact wording, which s3cmd recognizes and retries with version 4.
-        text = f"The authorization mechanism you have provided is not supported. Please use {_ALGORITHM}."
-        hint = "" if in_header else ' In boto3 or the aws CLI, set the region to "dws" to get that version.'
-        raise S3Error("InvalidRequest", text + hint)
-    raise S3Error(
-        "AccessDenied",
-        "the request is not signed. Create an access key with `dws access-key create`; a cluster without"
-        " authentication keys accepts any access key. For anonymous reads, use the HTTP gateway",
-    )
+def mismatch(hint: str) -> S3Error:
+    text = "the secret key is wrong, or the request was changed after it was signed"
+    return S3Error("SignatureDoesNotMatch", f"{text}. {hint}")
 
 
-def _parse_header(authorization: str, fields: HeaderFields, now: float) -> Signature:
+def check_skew(signed_at: float, now: float) -> None:
+    """Raise S3Error unless a request with a signature in its header was signed at about the present time."""
+    if (skew_s := abs(now - signed_at)) > _SKEW_S:
+        text = f"the request time differs from the server time by {skew_s:,.0f} s (limit: {_SKEW_S} s)"
+        raise S3Error("RequestTimeTooSkewed", text)
+
+
+def from_header(authorization: str, exchange: Exchange, target: Target, now: float) -> Unverified:
+    """Parse the signature in an Authorization header. Raises S3Error."""
+    fields = exchange.headers
     malformed = "AuthorizationHeaderMalformed"
     if (match := _AUTHORIZATION.fullmatch(authorization)) is None:
         raise S3Error(malformed, "Authorization must contain Credential, SignedHeaders and Signature")
     credential, names, value = match.groups()
     date = fields.get("x-amz-date", "")
-    if abs(skew_s := now - _seconds(date)) > _SKEW_S:
-        text = f"the request time differs from the server time by {abs(skew_s):,.0f} s (limit: {_SKEW_S} s)"
-        raise S3Error("RequestTimeTooSkewed", text)
-    return _signature(malformed, credential, date, names, fields.get(PAYLOAD_FIELD, _EMPTY_SHA256), value)
+    check_skew(_seconds(date), now)
+    signature = _signature(
+        malformed, credential, date, names, fields.get(PAYLOAD_FIELD, _EMPTY_SHA256), value
+    )
+    return Unverified(signature.access_key, signature.payload, partial(_verify, signature, exchange, target))
 
 
-def _parse_query(query: Mapping[str, str], fields: HeaderFields, now: float) -> Signature:
+def from_query(exchange: Exchange, target: Target, now: float) -> Unverified:
+    """Parse the signature of a presigned URL. Raises S3Error."""
+    query, fields = target.query, exchange.headers
     malformed = "AuthorizationQueryParametersError"
     algorithm, credential, date, expires, names, value = (
         query.get(f"X-Amz-{name}", "")
         for name in ("Algorithm", "Credential", "Date", "Expires", "SignedHeaders", "Signature")
     )
-    if algorithm != _ALGORITHM:
-        raise S3Error(malformed, f"X-Amz-Algorithm must be {_ALGORITHM}")
+    if algorithm != ALGORITHM:
+        raise S3Error(malformed, f"X-Amz-Algorithm must be {ALGORITHM}")
     if not (expires.isdecimal() and len(expires) < 10 and int(expires) <= _PRESIGNED_MAX_S):
-        raise S3Error(malformed, f"X-Amz-Expires must be from 0 to {_PRESIGNED_MAX_S} seconds (one week)")
+        text = f"X-Amz-Expires must be from 0 to {_PRESIGNED_MAX_S} seconds (one week)"
+        raise S3Error(malformed, text, status=403)
     age_s = now - _seconds(date)
     if not -_SKEW_S <= age_s <= int(expires):
         raise S3Error("AccessDenied", "Request has expired" if age_s > 0 else "Request is not valid yet")
     payload = fields.get(PAYLOAD_FIELD) if PAYLOAD_FIELD in names else query.get("X-Amz-Content-Sha256")
-    return _signature(malformed, credential, date, names, payload or UNSIGNED_PAYLOAD, value)
+    signature = _signature(malformed, credential, date, names, payload or UNSIGNED_PAYLOAD, value)
+    return Unverified(signature.access_key, signature.payload, partial(_verify, signature, exchange, target))
+
+
+def from_form(fields: Mapping[str, str]) -> Unverified:
+    """Parse the signature of an upload form, which covers the form's policy. Raises S3Error."""
+    match = _CREDENTIAL.fullmatch(fields.get("x-amz-credential", ""))
+    if match is None or fields.get("x-amz-algorithm") != ALGORITHM:
+        credential = "x-amz-credential=ACCESS_KEY/DATE/REGION/s3/aws4_request"
+        raise S3Error(
+            "InvalidArgument", f"the form needs the fields x-amz-algorithm={ALGORITHM} and {credential}"
+        )
+
+    def verify(secret_key: str) -> None:
+        keyed = _keyed(secret_key, match[2]).copy()
+        keyed.update(fields["policy"].encode())
+        if not hmac.compare_digest(keyed.hexdigest().encode(), fields.get("x-amz-signature", "").encode()):
+            raise mismatch("The form's policy must be sent exactly as it was signed")
+
+    return Unverified(match[1], UNSIGNED_PAYLOAD, verify)
+
+
+def _verify(signature: Signature, exchange: Exchange, target: Target, secret_key: str) -> SignatureChain:
+    chain = SignatureChain(signature, secret_key)
+    chain.check_head(exchange.method, exchange.raw_path, target.query, exchange.headers)
+    return chain
 
 
 def _signature(malformed: str, credential: str, date: str, names: str, payload: str, value: str) -> Signature:

@@ -12,11 +12,13 @@ from typing import Final, NamedTuple
 from dws.errors import TryAgain, Unreachable
 from dws.http.content.conditional import http_date
 from dws.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
+from dws.s3.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.s3.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata
 from dws.s3.names import BUCKETS, name_of
 from dws.s3.request import S3Request
+from dws.s3.spans import SpanReader
 from dws.s3.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.results import PutResult
@@ -44,6 +46,10 @@ class StoredObject(NamedTuple):
     def lock(self) -> ObjectLock:
         return (self.revision.lock if self.revision else None) or ObjectLock()
 
+    @property
+    def version_headers(self) -> list[tuple[str, str]]:
+        return [(VERSION_ID, id_of(self.revision))] if self.revision else []
+
 
 class Written(NamedTuple):
     """The modification time of a new page, and the response header with its version id, if it has one."""
@@ -53,8 +59,12 @@ class Written(NamedTuple):
 
 
 class Storage:
-    def __init__(self, client: AsyncClient, watch: ConfigWatch) -> None:
+    """The cluster as the S3 operations use it. `region` is the region that the gateway reports, or ""."""
+
+    def __init__(self, client: AsyncClient, watch: ConfigWatch, spans: SpanReader, region: str = "") -> None:
         self.client = client
+        self.spans = spans
+        self.region = region
         self._watch = watch
         self._marked_until: dict[str, float] = {}
         self._missing_until: dict[str, float] = {}
@@ -193,13 +203,16 @@ class Storage:
         body = request.body
 
         def sums(quote: str = "") -> dict[str, str]:
-            return {ETAG: f"{quote}{body.md5.hex()}{quote}"} | dict([body.checksum] if body.checksum else [])
+            return {ETAG: f"{quote}{body.md5.hex()}{quote}"} | body.checksums
 
         source = await body.source()
         written = await self.put(
             request, name, source, metadata, condition=condition, expires=expires, lock=lock, late_pairs=sums
         )
-        return [*sums('"').items(), *written.headers]
+        checksum_type = (
+            [(CHECKSUM_TYPE, FULL_OBJECT)] if body.checksums and "uploadId" not in request.query else []
+        )
+        return [*sums('"').items(), *checksum_type, *written.headers]
 
     async def revise(self, request: S3Request, steps: Sequence[Step], *, bypass_governance: bool) -> int:
         """Change versions atomically, and return the version of any delete markers that this adds."""

@@ -1,48 +1,55 @@
-"""Responses for S3 features that dws lacks, such as ACLs, policies and tags.
+"""Responses for the S3 features that dws lacks, such as encryption, notifications and replication.
 
 Reading such a setting returns the same response as S3 does when it is unset, so clients can continue.
 Changing it returns NotImplemented, so that nobody relies on it.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from dws.s3.errors import S3Error
 from dws.s3.request import S3Request
-from dws.s3.responses import ACCOUNT, OWNER, respond_xml
+from dws.s3.responses import respond_xml
 from dws.s3.storage import Storage
-from dws.s3.xml import element, fields
+from dws.s3.xml import fields
 
-_GRANT: Final = (
-    '<Grant><Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">'
-    f"{ACCOUNT}</Grantee><Permission>FULL_CONTROL</Permission></Grant>"
-)
-_ACL: Final = ("AccessControlPolicy", OWNER + element("AccessControlList", _GRANT))
-#: Subresource → the root element and content of its default response.
-_OBJECT_DEFAULTS: Final = {"acl": _ACL, "tagging": ("Tagging", element("TagSet"))}
-_BUCKET_DEFAULTS: Final = {
-    "accelerate": ("AccelerateConfiguration", ""),
-    "acl": _ACL,
-    "location": ("LocationConstraint", ""),
-    "logging": ("BucketLoggingStatus", ""),
-    "notification": ("NotificationConfiguration", ""),
-    "requestPayment": ("RequestPaymentConfiguration", fields(Payer="BucketOwner")),
+
+class Feature(NamedTuple):
+    """An S3 feature that dws lacks.
+
+    Attributes:
+        subject: The end of the names of its operations in the S3 API reference.
+        verbs: The starts of those names, separated by spaces.
+        default: The root element and content of the response that means "not configured", if there is one.
+        not_set: The error code that means "not configured", if there is one. A DELETE then succeeds.
+    """
+
+    subject: str
+    verbs: str = "Get Put Delete"
+    default: tuple[str, str] | None = None
+    not_set: str = ""
+
+
+_BUCKET_OWNER_PAYS: Final = ("RequestPaymentConfiguration", fields(Payer="BucketOwner"))
+#: The features by subresource.
+UNSUPPORTED: Final = {
+    "accelerate": Feature("BucketAccelerateConfiguration", "Get Put", ("AccelerateConfiguration", "")),
+    "analytics": Feature("BucketAnalyticsConfiguration"),
+    "encryption": Feature("BucketEncryption", not_set="ServerSideEncryptionConfigurationNotFoundError"),
+    "intelligent-tiering": Feature("BucketIntelligentTieringConfiguration"),
+    "inventory": Feature("BucketInventoryConfiguration"),
+    "logging": Feature("BucketLogging", "Get Put", ("BucketLoggingStatus", "")),
+    "metrics": Feature("BucketMetricsConfiguration"),
+    "notification": Feature("BucketNotificationConfiguration", "Get Put", ("NotificationConfiguration", "")),
+    "ownershipControls": Feature("BucketOwnershipControls", not_set="OwnershipControlsNotFoundError"),
+    "publicAccessBlock": Feature("PublicAccessBlock", not_set="NoSuchPublicAccessBlockConfiguration"),
+    "replication": Feature("BucketReplication", not_set="ReplicationConfigurationNotFoundError"),
+    "requestPayment": Feature("BucketRequestPayment", "Get Put", _BUCKET_OWNER_PAYS),
+    "restore": Feature("Object", "Restore"),
+    "select": Feature("ObjectContent", "Select"),
+    "session": Feature("Session", "Create"),
+    "torrent": Feature("ObjectTorrent", "Get"),
+    "website": Feature("BucketWebsite", not_set="NoSuchWebsiteConfiguration"),
 }
-#: Subresource → the error code that means "not configured".
-_NOT_SET: Final = {
-    "cors": "NoSuchCORSConfiguration",
-    "encryption": "ServerSideEncryptionConfigurationNotFoundError",
-    "ownershipControls": "OwnershipControlsNotFoundError",
-    "policy": "NoSuchBucketPolicy",
-    "policyStatus": "NoSuchBucketPolicy",
-    "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
-    "replication": "ReplicationConfigurationNotFoundError",
-    "tagging": "NoSuchTagSet",
-    "website": "NoSuchWebsiteConfiguration",
-}
-UNSUPPORTED: Final = frozenset({
-    *_BUCKET_DEFAULTS, *_NOT_SET, "analytics", "attributes", "intelligent-tiering", "inventory", "metrics",
-    "restore", "select", "session", "torrent",
-})  # fmt: skip
 
 
 async def respond_unsupported(storage: Storage, request: S3Request, subresource: str) -> None:
@@ -50,13 +57,12 @@ async def respond_unsupported(storage: Storage, request: S3Request, subresource:
         await storage.require_object(request.settings, request.key, request.version)
     else:
         await storage.require_bucket(request.bucket)
-    defaults = _OBJECT_DEFAULTS if request.key else _BUCKET_DEFAULTS
-    text = f"the S3 feature {subresource[:40]!r} is not supported"
-    if request.method == "GET" and subresource in defaults:
-        respond_xml(request, *defaults[subresource])
-    elif request.method == "GET" and subresource in _NOT_SET:
-        raise S3Error(_NOT_SET[subresource], text)
-    elif request.method == "DELETE" and subresource in _NOT_SET:
+    feature, text = UNSUPPORTED[subresource], f"the S3 feature {subresource!r} is not supported"
+    if request.method == "GET" and feature.default and not request.key:
+        respond_xml(request, *feature.default)
+    elif request.method == "GET" and feature.not_set:
+        raise S3Error(feature.not_set, text)
+    elif request.method == "DELETE" and feature.not_set:
         request.respond(204)
     else:
         raise S3Error("NotImplemented", text)

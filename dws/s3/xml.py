@@ -18,6 +18,8 @@ from dws.s3.errors import S3Error
 DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
 #: Enough for 10,000 parts with their checksums, or for 1,000 keys of maximum length.
 XML_MAX_BYTES: Final = 4 * MIB
+#: The size limit of CORS rules, tags and ACLs.
+SETTINGS_MAX_BYTES: Final = 64 * KIB
 ELEMENTS_MAX: Final = 60_000
 _DEPTH_MAX: Final = 8
 #: The limit for the whole document. Clients send no attributes except namespace declarations.

@@ -140,6 +140,12 @@ DECLARATIONS: Final = (
     Setting("serve.s3_hostname", "DWS_S3_HOSTNAME", "--s3-hostname NAME...", parsers.parse_hosts, (),
         "A host name at which clients reach the S3 gateway. Requests for other names are then refused,"
         " because they may contain a bucket.", ("s3", CLUSTER), alias="s3_hosts"),
+    Setting("serve.s3_domain", "DWS_S3_DOMAIN", "--s3-domain NAME...", parsers.parse_hosts, (),
+        "A host name of the S3 gateway below which each subdomain is a bucket, as in photos.s3.example.org.",
+        ("s3", CLUSTER), alias="s3_domains"),
+    Setting("serve.s3_region", "DWS_S3_REGION", "--s3-region NAME", parsers.parse_region, "",
+        "The region that the S3 gateway reports to clients. It accepts signatures for any region.",
+        ("s3", CLUSTER)),
     Setting("sites", "DWS_SITES", "--site HOST=PREFIX...", parsers.parse_sites, {},
         "Serve a domain from the pages below a prefix, such as www.example.org=/www. Requires proxy mode.",
         ("gateway", CLUSTER), cluster_usage=""),

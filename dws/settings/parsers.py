@@ -167,6 +167,12 @@ def parse_hosts(text: str) -> tuple[str, ...]:
     return tuple(_host(name) for name in text.split(",") if name.strip())
 
 
+def parse_region(text: str) -> str:
+    if not re.fullmatch(r"[\w.-]{0,64}", region := text.strip(), re.ASCII):
+        raise ValueError(f"{region!r} is not a region name, such as eu-central-1")
+    return region
+
+
 def parse_origin(url: str) -> str:
     url = url.strip()
     try:

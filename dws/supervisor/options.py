@@ -69,6 +69,8 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     restart_first_s: float = 3.0
     restart_most_s: float = 60.0
     s3_hosts: tuple[str, ...] = ()
+    s3_domains: tuple[str, ...] = ()
+    s3_region: str = ""
     start_timeout_s: float = 120.0
     log_level: str = "info"
     node_settings: dict[str, object] = {}

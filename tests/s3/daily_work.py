@@ -114,7 +114,8 @@ class User:
     def ask(
         self, method: str, url: str, body: bytes | None = None, kind: str = "application/octet-stream"
     ) -> tuple[Message, bytes]:
-        request = Request(url, body, {"Content-Type": kind, "Accept": kind}, method=method)
+        headers = {"Accept": kind} | ({} if body is None else {"Content-Type": kind})
+        request = Request(url, body, headers, method=method)
         trust = ssl.create_default_context(cafile=self.authority)
         with urlopen(request, timeout=WITHIN_S, context=trust) as answer:
             return answer.headers, answer.read()
@@ -221,8 +222,18 @@ def _aws_with_the_bucket_in_host(user: User, *command: str) -> None:
     # The gateway is also the proxy, so the host name needs no DNS.
     run = user.tool(*command, HTTP_PROXY=user.url, AWS_CONFIG_FILE=str(config))
     with pytest.raises(AssertionError, match="path-style"):
-        run("--endpoint-url", "http://s3.localhost", "s3", "sync", f"s3://{user.bucket}", "back", "--delete")
+        run(
+            "--endpoint-url",
+            "http://s3.unknown.test",
+            "s3",
+            "sync",
+            f"s3://{user.bucket}",
+            "back",
+            "--delete",
+        )
+    run("--endpoint-url", "http://s3.localhost", "s3", "sync", f"s3://{user.bucket}", "virtual")
     user.compare("back")
+    user.compare("virtual")
 
 
 def s3cmd(user: User) -> None:
@@ -254,12 +265,52 @@ def minio(user: User) -> None:
     user.compare("back")
 
 
-def javascript(user: User) -> None:
+def javascript(user: User, **variables: str) -> None:
     if not Path(user.environment["NODE_PATH"], "@aws-sdk").is_dir():
         pytest.skip("NODE_PATH has no @aws-sdk (npm: @aws-sdk/client-s3, @aws-sdk/lib-storage)")
     script = PROGRAMS / "with_aws_sdk.cjs"
-    user.tool(program("node"), script, NODE_EXTRA_CA_CERTS=str(user.authority))(user.bucket, *SIZES)
+    user.tool(program("node"), script, NODE_EXTRA_CA_CERTS=str(user.authority), **variables)(
+        user.bucket, *SIZES
+    )
     user.compare("back")
+
+
+def javascript_virtual_hosts(user: User) -> None:
+    """At a host name, the SDK puts the bucket into Host."""
+    javascript(user, AWS_ENDPOINT_URL=user.url.replace("127.0.0.1", "s3.localhost"))
+
+
+def pgbackrest(user: User) -> None:
+    """Its repository commands use the same S3 driver as a backup, and need no PostgreSQL."""
+    if not user.url.startswith("https"):
+        pytest.skip("pgBackRest speaks only HTTPS")
+    _make_bucket(user)
+    options = {
+        "type": "s3", "path": "/repo", "s3-bucket": user.bucket, "s3-endpoint": "s3.localhost",
+        "s3-region": "us-east-1", "s3-key": user.key, "s3-key-secret": user.secret,
+        # The system's resolver may not know *.localhost.
+        "storage-host": "localhost", "storage-port": urlsplit(user.url).port,
+        "storage-ca-file": user.authority,
+    }  # fmt: skip
+    config = user.home / "pgbackrest.conf"
+    config.write_text("[global]\n" + "".join(f"repo1-{name}={value}\n" for name, value in options.items()))
+    command = f"{program('pgbackrest')} --config={config}"
+    shell = user.tool("sh", "-c")
+    shell(f"{command} repo-put wal/large < files/large.bin")
+    assert shell(f"{command} repo-ls wal") == "large\n"
+    shell(f"{command} repo-get wal/large | cmp - files/large.bin")
+    shell(f"{command} repo-rm --recurse wal")
+    assert shell(f"{command} repo-ls wal") == ""
+
+
+def presigned_links(user: User) -> None:
+    """Without a region, boto3 and s3fs make links with Signature Version 2."""
+    del user.environment["AWS_DEFAULT_REGION"]
+    run = user.tool(python_with("s3fs"), PROGRAMS / "with_links.py", AWS_CA_BUNDLE=str(user.authority))
+    links = run(user.bucket, ODD).split()
+    assert len(links) == 2 and all("AWSAccessKeyId=" in link for link in links)
+    for link in links:
+        user.compare_at(link, ODD)
 
 
 def _make_bucket(user: User) -> None:

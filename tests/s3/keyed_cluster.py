@@ -87,6 +87,7 @@ class KeyedCluster(NamedTuple):
     admin: dws.Client
     address: str
     keys: ClusterKeys
+    nodes: Supervisor
 
     def bucket(self, **settings: Any) -> str:
         return self.admin.create_bucket(new_name(), **settings).name
@@ -101,12 +102,13 @@ class KeyedCluster(NamedTuple):
 
 
 @contextmanager
-def keyed_cluster(data: Path) -> Iterator[KeyedCluster]:
+def keyed_cluster(data: Path, **more: Any) -> Iterator[KeyedCluster]:
     options = ClusterOptions(
-        data=data, port=0, webservers=2, s3_port=0, keys=data / "keys", node_settings={"workers": 2}
+        data=data, port=0, webservers=2, s3_port=0, keys=data / "keys", node_settings={"workers": 2}, **more
     )
     with Supervisor(options) as nodes, nodes.client(timeout_s=WITHIN_S) as admin:
         gateway = next(node for node in nodes.nodes if node.role == "s3")
-        yield KeyedCluster(admin, gateway.endpoint.removeprefix("http://"), ClusterKeys.load(data / "keys"))
+        address = gateway.endpoint.removeprefix("http://")
+        yield KeyedCluster(admin, address, ClusterKeys.load(data / "keys"), nodes)
     [log] = data.rglob("s3.log")
     assert "Traceback" not in log.read_text("utf-8")

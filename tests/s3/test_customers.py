@@ -9,7 +9,7 @@ import pytest
 
 from dws.limits import KIB, MIB
 from dws.names import KEY_USE_PREFIX
-from dws.s3.operations import _OPERATIONS
+from dws.s3.operations import OPERATIONS
 from dws.s3.unsupported import UNSUPPORTED
 from tests.s3.keyed_cluster import (
     KeyedCluster,
@@ -27,14 +27,23 @@ Route = tuple[str, str, str]
 READS = ("GET", "HEAD")
 #: Every (method, target, subresource) that the router serves, apart from ListBuckets.
 ROUTES: list[Route] = [
-    *(route for route in _OPERATIONS if route[1] != "service"),
-    *product(READS, ["object"], [""]),
+    *(route for route in OPERATIONS if route[1] not in ("service", "form")),
     *product((*READS, "PUT", "POST", "DELETE"), ("bucket", "object"), sorted(UNSUPPORTED)),
 ]
 #: CreateBucket of an existing bucket, HeadBucket and GetBucketLocation need only some grant in the bucket.
 FOR_ANY_GRANT = {("PUT", "bucket", ""), ("HEAD", "bucket", ""), ("GET", "bucket", "location")}
-BUCKET_SETTINGS = ("versioning", "object-lock", "lifecycle")
-OBJECT_LOCKS = ("retention", "legal-hold")
+BUCKET_SETTINGS = (
+    "versioning",
+    "object-lock",
+    "lifecycle",
+    "acl",
+    "policy",
+    "policyStatus",
+    "cors",
+    "tagging",
+)
+#: These operations fail without a document or a header that `Data.send` does not have.
+OBJECT_SETTINGS = ("retention", "legal-hold", "acl", "tagging", "attributes")
 COPY = "x-amz-copy-source"
 
 
@@ -62,7 +71,7 @@ class Data:
             body = parts_xml(self.etag) if method == "POST" else b""
         else:
             query = {subresource: ""} if subresource else {}
-            if route in _OPERATIONS and "prefix" in _OPERATIONS[route].parameters:
+            if route in OPERATIONS and "prefix" in OPERATIONS[route].parameters:
                 query["prefix"] = self.key
             url += f"?{urlencode(query)}"
             body = deletions_xml(self.key) if subresource == "delete" else b""
@@ -106,6 +115,16 @@ def test_no_route_reaches_beyond_a_grant(
     assert set(sender("GET /").texts("Name")) == ({own, bucket} if allowed else {own})
 
 
+def test_no_route_but_a_read_of_an_object_is_open_to_anonymous_senders(cluster: KeyedCluster) -> None:
+    bucket = cluster.bucket(public=True)
+    owner = cluster.named(write=[bucket])
+    data, before = Data(owner, bucket, "x"), stored(cluster)
+    allowed = {route for route in ROUTES if not is_denied(data.send(owner.unsigned, route, data.path))}
+    assert allowed == {("GET", "object", ""), ("HEAD", "object", ""), ("GET", "bucket", "location")}
+    assert owner.unsigned("GET /").code == owner.unsigned("GET /?location").code == "AccessDenied"
+    assert stored(cluster) == before
+
+
 def test_a_prefix_grant_allows_every_operation_within_it(cluster: KeyedCluster) -> None:
     bucket = cluster.bucket()
     Data(cluster.named(admin=True), bucket, "uploads-b/hidden")
@@ -114,7 +133,7 @@ def test_a_prefix_grant_allows_every_operation_within_it(cluster: KeyedCluster) 
     for route in ROUTES:
         if route[1] == "bucket" and route[2] in BUCKET_SETTINGS:
             assert sender(f"{route[0]} /{bucket}?{route[2]}").code == "AccessDenied"
-        elif route[2] in OBJECT_LOCKS:
+        elif route[2] in OBJECT_SETTINGS:
             assert not is_denied(Data(sender, bucket, "uploads/x").send(sender, route, source)), route
         elif route[2] not in UNSUPPORTED and route != ("DELETE", "bucket", ""):
             response = Data(sender, bucket, "uploads/x").send(sender, route, source)

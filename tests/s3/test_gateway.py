@@ -1,6 +1,5 @@
 """Who is let in, and which bodies: requests that botocore has signed, as bytes, to a door with no cluster."""
 
-import asyncio
 import hashlib
 import re
 import time
@@ -8,39 +7,33 @@ from base64 import b64encode
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
 from xml.etree import ElementTree
 
 import pytest
-from botocore.auth import S3SigV4Auth, S3SigV4QueryAuth
-from botocore.awsrequest import AWSRequest
-from botocore.credentials import Credentials
 
 from dws import errors
-from dws.auth.keys import ClusterKeys
 from dws.auth.sealing import seal
-from dws.httpd.parser import RequestParser
 from dws.limits import MIB
 from dws.s3.access_keys import issue
-from dws.s3.authentication import Authenticator
 from dws.s3.bodies import UploadLimits
 from dws.s3.errors import S3Error, s3_error
-from dws.s3.gateway import S3Gateway
-from dws.s3.request import S3Request
-from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, Grant
+from tests.s3.visits import (
+    CHUNKS,
+    DATA,
+    GRANT,
+    KEY,
+    KEYS,
+    TRAILER,
+    UNSIGNED,
+    Visit,
+    presigned,
+    sha256,
+    signed,
+)
 
-KEYS = ClusterKeys.new(datetime.now(UTC))
-GRANT = Grant(("/own/",), ("/seen/",), time.time() + 86_400)
-KEY = issue(GRANT, KEYS.secrets[0])
-READ_BYTES = MIB // 4
-UNSIGNED = "UNSIGNED-PAYLOAD"
-TRAILER = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
-CHUNKS = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
-#: What catalogues of CRCs give their check values for.
-DATA = b"123456789"
+#: What catalogues of CRCs give as the check values of DATA.
 CHECKSUMS = {
     "x-amz-checksum-crc32": bytes.fromhex("cbf43926"),
     "x-amz-checksum-crc32c": bytes.fromhex("e3069283"),
@@ -50,98 +43,6 @@ CHECKSUMS = {
     "content-md5": hashlib.md5(DATA).digest(),
 }
 CRC32 = "x-amz-checksum-crc32:y/Q5Jg=="
-
-
-def sha256(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()
-
-
-def on_wire(request: AWSRequest, body: bytes) -> bytes:
-    line = f"{request.method} {request.url.removeprefix('http://localhost')} HTTP/1.1\r\nhost: localhost\r\n"
-    fields = "".join(f"{name}: {value}\r\n" for name, value in request.headers.items())
-    return f"{line}{fields}content-length: {len(body)}\r\n\r\n".encode() + body
-
-
-def signed(
-    line: str = "PUT /own/a", fields: dict[str, str] | None = None, body: bytes = DATA, *, payload: str = "",
-    key: tuple[str, str] = KEY, trailer: str = "",
-) -> bytes:  # fmt: skip
-    method, target = line.split()
-    request = AWSRequest(method, f"http://localhost{target}", fields)
-    is_framed = payload.startswith("STREAMING")
-    if is_framed and "x-amz-decoded-content-length" not in request.headers:
-        request.headers["x-amz-decoded-content-length"] = str(len(body))
-    if trailer:
-        request.headers["x-amz-trailer"] = trailer.partition(":")[0]
-    auth = S3SigV4Auth(Credentials(*key), "s3", "dws")
-    auth.payload = lambda _: payload or sha256(body)
-    auth.add_auth(request)
-    chain = [request.headers["authorization"][-64:]]
-
-    def sign(kind: str, *hashes: str) -> str:
-        first = f"AWS4-HMAC-SHA256-{kind}", request.context["timestamp"], auth.credential_scope(request)
-        chain.append(auth.signature("\n".join([*first, chain[-1], *hashes]), request))
-        return chain[-1]
-
-    if not is_framed:
-        return on_wire(request, body)
-    framed = b""
-    for chunk in (body[:5], body[5:], b""):
-        more = "" if payload == TRAILER else f";chunk-signature={sign('PAYLOAD', sha256(b''), sha256(chunk))}"
-        framed += f"{len(chunk):x}{more}\r\n".encode() + (chunk and chunk + b"\r\n")
-    if trailer and payload != TRAILER:
-        trailer += "\n\r\nx-amz-trailer-signature:" + sign("TRAILER", sha256(f"{trailer}\n".encode()))
-    return on_wire(request, framed + f"{trailer}\r\n\r\n".encode())
-
-
-def presigned(target: str = "/own/a", lasts_s: int = 3600, key: tuple[str, str] = KEY) -> bytes:
-    request = AWSRequest("PUT", f"http://localhost{target}")
-    S3SigV4QueryAuth(Credentials(*key), "s3", "dws", lasts_s).add_auth(request)
-    return on_wire(request, DATA)
-
-
-class Visit:
-    """One request. code: the error's, or "". got: what its operation was given."""
-
-    def __init__(
-        self, wire: bytes, secrets: Any = KEYS.secrets, limits: UploadLimits | None = None,
-        named: AccessKey | None = None,
-    ) -> None:  # fmt: skip
-        self.got, self.answer = bytearray(), bytearray()
-        self.used_keys: list[AccessKey] = []
-        keyring: Any = secrets and SimpleNamespace(secrets=lambda: secrets, identity=KEYS.identity)
-        config = ClusterConfig()
-        config.keys = {named.id: named} if named else {}
-        authenticator = Authenticator(keyring, AsyncMock(return_value=config), self.used_keys.append)
-        asyncio.run(self._play(S3Gateway(self._operate, authenticator, limits or UploadLimits()), wire))
-        document = self.answer.rpartition(b"\r\n\r\n")[2]
-        self.code = ElementTree.fromstring(document).findtext("Code") if document else ""
-
-    async def _play(self, door: S3Gateway, wire: bytes) -> None:
-        service = SimpleNamespace(end_of_head=lambda: b"\r\n", access_log=None)
-        channel: Any = SimpleNamespace(service=service, write=self.answer.extend, wake=lambda: None)
-        parser = RequestParser(channel)
-        head, end, body = wire.partition(b"\r\n\r\n")
-        parser.feed(head + end)
-        task = asyncio.create_task(door.handle(exchange := parser.requests[0]))
-        for at in range(0, len(body), READ_BYTES):
-            await asyncio.sleep(0)
-            # As a connection reads no more while bytes wait for their reader.
-            while exchange.unread and not task.done():
-                await asyncio.wait([task], timeout=0.001)
-            parser.feed(body[at : at + READ_BYTES])
-        parser.end()
-        await task
-
-    async def _operate(self, request: S3Request) -> None:
-        self.request = request
-        source: Any = await (request.body.whole(9) if request.method == "POST" else request.body.source())
-        if isinstance(source, bytes):
-            self.got += source
-        else:
-            async for block in source.stream:
-                self.got += block
-        request.respond(200)
 
 
 in_chunks = partial(signed, payload=CHUNKS)
@@ -212,7 +113,8 @@ def test_names_and_fields_are_what_the_client_meant() -> None:
         (signed, "Date: 20", "Date: 21", "RequestTimeTooSkewed"),
         (signed, "/s3/", "/ec2/", "AuthorizationHeaderMalformed"),
         (signed, "Signature=", "", "AuthorizationHeaderMalformed"),
-        (signed, "AWS4-HMAC-SHA256", "AWS", "InvalidRequest"),
+        (signed, "AWS4-HMAC-SHA256", "AWS", "InvalidArgument"),
+        (signed, "AWS4-HMAC-SHA256", "Bearer", "InvalidRequest"),
         (signed, "=DWS", "=", "InvalidAccessKeyId"),
         (signed, "=DWS", "=DWS1", "InvalidAccessKeyId"),
         (signed, "/own/a", "/own/%FF", "InvalidURI"),
@@ -311,7 +213,7 @@ def test_without_keys_any_key_will_do_and_visitors_get_nothing() -> None:
 
 
 def test_errors_are_xml_and_what_passes_is_tried_again() -> None:
-    document = S3Error("NoSuchKey", "<a>&\0\udc80").document()
+    document = S3Error("NoSuchKey", "<a>&\0\udc80").document("ID", "/a")
     assert ElementTree.fromstring(document).findtext("Message") == r"<a>&\x00\udc80"
     passing = (errors.TryAgain, errors.Unreachable, errors.OutcomeUnknown, errors.TooFewServers)
     assert {s3_error(kind()).status for kind in passing} == {503}

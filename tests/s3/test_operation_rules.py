@@ -195,8 +195,9 @@ def test_the_checksum_of_an_object_follows_from_its_parts(algorithm: str) -> Non
         right += [(checksum(b"".join(bodies)), kind) for kind in ("", "FULL_OBJECT")]
     for value, kind in right:
         headers = {name: value, "x-amz-checksum-type": kind}
-        check_object(headers, parts)
-        assert code_of(check_object, headers, parts[::-1]) == "BadDigest"
+        stored = f"{composite}-4" if value.startswith(composite) else value
+        assert check_object(headers, parts, {}) == {name: stored}
+        assert code_of(check_object, headers, parts[::-1], {}) == "BadDigest"
 
 
 def test_an_address_adds_no_line_to_an_answer() -> None:
@@ -229,7 +230,11 @@ class WaitingClient:
 )
 def test_a_client_gets_white_space_until_long_work_ends(error: Exception | None, told: str) -> None:
     client: Any = WaitingClient()
-    client.settings = Bucket("bucket")
+    client.settings, client.id, client.exchange = (
+        Bucket("bucket"),
+        "ID",
+        SimpleNamespace(raw_path="/bucket/a"),
+    )
 
     async def work() -> Result:
         await client.has_waited.wait()

@@ -249,7 +249,7 @@ def test_what_dws_has_not_changes_nothing(s3: Any, bucket: str, at: dict[str, st
     with refused("NoSuchBucketPolicy"):
         s3.get_bucket_policy(Bucket=bucket)
     with refused("NotImplemented"):
-        s3.put_object_acl(**at, ACL="private")
+        s3.put_object_acl(**at, ACL="public-read-write")
     with refused("NotImplemented"):
         s3.rename_object(**at, RenameSource="other")
     with refused("NoSuchVersion"):
@@ -370,7 +370,7 @@ def sending(s3: Any, *headers: tuple[str, str], query: str = "", path: str = "")
         s3.meta.events.unregister("before-sign.s3", change)
 
 
-def test_a_bucket_in_host_is_refused(s3: Any, bucket: str) -> None:
+def test_a_bucket_in_an_unknown_host_is_refused(s3: Any, bucket: str) -> None:
     s3.create_bucket(Bucket=(other := f"{bucket}-other"))
     s3.put_object(Bucket=other, Key="x", Body=b"kept")
     with sending(s3, ("Host", f"{bucket}.s3.example.org")), refused("InvalidRequest"):

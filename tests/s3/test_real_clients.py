@@ -42,6 +42,9 @@ CALM = [
     (daily_work.minio, "https"),
     (daily_work.registry, "http"),
     (daily_work.javascript, "http"),
+    (daily_work.javascript_virtual_hosts, "https"),
+    (daily_work.pgbackrest, "https"),
+    (daily_work.presigned_links, "http"),
 ]
 KILLED = [(daily_work.rclone, "https")]
 #: These clients sign with a key from `dws token --s3`, and the others with a named access key.
@@ -61,7 +64,7 @@ class Cluster:
         self.nodes = stack.enter_context(Supervisor(options))
         _output(
             program("openssl"), "req", "-x509", "-nodes", "-subj", "/CN=door", "-newkey", "rsa:2048",
-            "-addext", "subjectAltName=IP:127.0.0.1",
+            "-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost,DNS:*.s3.localhost",
             "-out", self._certificate, "-keyout", directory / "door.key",
         )  # fmt: skip
         self._doors: dict[str, NodeProcess] = {}

@@ -2,7 +2,7 @@
 
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
@@ -11,15 +11,14 @@ from math import inf
 from typing import Any
 
 import pytest
-from botocore.config import Config
-from botocore.exceptions import ClientError
 
 from dws.errors import Conflict
 from dws.limits import MIB
 from dws.names import format_version
 from dws.s3.names import PARTS
 from dws.tenancy.records import LifecycleRule, LockSettings
-from tests.s3.keyed_cluster import KeyedCluster, Sender, keyed_cluster, new_name
+from tests.s3.boto import Api, code, connect, failure
+from tests.s3.keyed_cluster import KeyedCluster, keyed_cluster, new_name
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -32,41 +31,6 @@ ENABLED = {"Status": "Enabled"}
 INVALID = "InvalidArgument"
 
 
-class Api:
-    """A boto3 client whose calls all go to one bucket."""
-
-    def __init__(self, client: Any, bucket: str) -> None:
-        self.client, self.bucket = client, bucket
-
-    def __getattr__(self, operation: str) -> Callable[..., Any]:
-        return partial(getattr(self.client, operation), Bucket=self.bucket)
-
-    def put(self, key: str, body: bytes = b"", **options: Any) -> Any:
-        return self.put_object(Key=key, Body=body, **options).get("VersionId")
-
-    def read(self, key: str, **options: Any) -> Any:
-        return self.get_object(Key=key, **options)["Body"].read()
-
-    def versions(self) -> list[str]:
-        listing = self.list_object_versions()
-        return [it["VersionId"] for it in listing.get("Versions", []) + listing.get("DeleteMarkers", [])]
-
-    def set_default(self, **retention: Any) -> None:
-        rule = {"Rule": {"DefaultRetention": retention}} if retention else {}
-        self.put_object_lock_configuration(ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", **rule})
-
-
-def failure(call: Callable[..., Any], *args: Any, **options: Any) -> dict[str, str]:
-    """Return the error code, the message and the headers of a call that must fail."""
-    with pytest.raises(ClientError) as caught:
-        call(*args, **options)
-    return caught.value.response["Error"] | caught.value.response["ResponseMetadata"]["HTTPHeaders"]
-
-
-def code(call: Callable[..., Any], *args: Any, **options: Any) -> str:
-    return failure(call, *args, **options)["Code"]
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
     with keyed_cluster(tmp_path_factory.mktemp("versioning")) as cluster:
@@ -75,16 +39,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KeyedCluster]:
 
 @pytest.fixture(scope="module")
 def clients(cluster: KeyedCluster) -> Iterator[dict[str, Any]]:
-    import boto3  # not installed where the fast tests are collected
-
-    def connect(sender: Sender) -> Any:
-        return boto3.client(
-            "s3", endpoint_url=f"http://{sender.address}", region_name="dws",
-            aws_access_key_id=sender.credentials.access_key,
-            aws_secret_access_key=sender.credentials.secret_key,
-            config=Config(proxies={}, signature_version="s3v4", retries={"total_max_attempts": 1}),
-        )  # fmt: skip
-
     senders = {
         "writer": cluster.named(write=["/"]),
         "admin": cluster.named(admin=True),

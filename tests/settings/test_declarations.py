@@ -33,6 +33,7 @@ SHARED = {
     "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"),
     "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"), "access_log_site": True,
     "public_urls": ("https://a.test", "https://b.test"), "s3_hosts": ("s3.a.test", "s3.b.test"),
+    "s3_domains": ("s3.a.test",), "s3_region": "eu-1",
     "sites": {"a.test": "/a,b", "b.test": ""}, "cache_bytes": 2**30, "dashboard": "[::1]:8080",
     "acme": "ann@a.test", "acme_directory": "https://ca.test/dir", "acme_ca": Path("ca.pem"),
     "is_https": True, "redirect_port": -1,

@@ -1,11 +1,16 @@
 // BUCKET NAME...: from files/ into a new bucket, copied there, and into back/. Then the bucket is removed.
+const dns = require("node:dns");
 const fs = require("node:fs");
 const path = require("node:path");
 const { S3 } = require("@aws-sdk/client-s3");
 const { Upload } = require("@aws-sdk/lib-storage");
 
+// The system's resolver may not know *.localhost.
+const lookup = dns.lookup;
+dns.lookup = (host, ...rest) => lookup(host.endsWith(".localhost") ? "127.0.0.1" : host, ...rest);
+
 async function main(Bucket, ...names) {
-  const s3 = new S3({ endpoint: process.env.AWS_ENDPOINT_URL, region: "dws", forcePathStyle: true });
+  const s3 = new S3({ endpoint: process.env.AWS_ENDPOINT_URL, region: "dws" });
   const keys = async (Prefix) => (await s3.listObjectsV2({ Bucket, Prefix })).Contents.map(({ Key }) => ({ Key }));
 
   await s3.createBucket({ Bucket });

@@ -1,0 +1,36 @@
+"""Generates the table of operations in docs/reference/s3.md: `python -P tests/s3/compatibility_table.py`."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from dws.s3.operations import OPERATIONS
+from dws.s3.unsupported import UNSUPPORTED
+
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "s3.md"
+_TABLE = re.compile(r"(<!-- generated: operations -->\n)(?:\|.*\n)*")
+
+
+def rows() -> Iterator[tuple[str, str, str]]:
+    """Yield the name of each operation, whether it is supported, and a note."""
+    for operation in OPERATIONS.values():
+        anonymous = "Needs no signature in a public bucket." if operation.allows_anonymous else ""
+        yield from (
+            (name, "Yes", f"{operation.note} {anonymous}".strip()) for name in operation.names.split()
+        )
+    for feature in UNSUPPORTED.values():
+        notes = {
+            "Get": "Reports that nothing is configured." if feature.default or feature.not_set else "",
+            "Delete": "Succeeds, because nothing is configured." if feature.not_set else "",
+        }
+        yield from ((verb + feature.subject, "No", notes.get(verb, "")) for verb in feature.verbs.split())
+
+
+def filled(text: str) -> str:
+    ordered = sorted(rows(), key=lambda row: (row[1] != "Yes", row[0]))
+    lines = [("Operation", "Supported", "Notes"), ("---",) * 3, *ordered]
+    return _TABLE.sub(lambda match: match[1] + "".join(f"| {' | '.join(line)} |\n" for line in lines), text)
+
+
+if __name__ == "__main__":
+    PAGE.write_text(filled(PAGE.read_text("utf-8")), "utf-8")

@@ -1,0 +1,72 @@
+"""Which bucket policies are accepted, and what they open."""
+
+import pytest
+
+from dws.s3.errors import S3Error
+from dws.s3.permissions import Permissions
+from dws.s3.policies import public_prefixes
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import Bucket
+from tests.tenancy.test_config import stored
+
+ARN = "arn:aws:s3:::b"
+READ = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": f"{ARN}/*"}
+
+
+@pytest.mark.parametrize(
+    ("change", "result"),
+    [
+        ({}, [""]),
+        ({"Sid": "x", "Principal": {"AWS": ["*"]}, "Action": ["S3:getobject"]}, [""]),
+        ({"Resource": [ARN, f"{ARN}/media/*", f"{ARN}/$a*", f"{ARN}/media/*"]}, ["media/", "$a"]),
+        ({"Effect": "Deny"}, "NotImplemented"),
+        ({"Principal": {"AWS": "arn:aws:iam::1:root"}}, "NotImplemented"),
+        ({"Action": ["s3:GetObject", "s3:ListBucket"]}, "NotImplemented"),
+        ({"Action": "s3:*"}, "NotImplemented"),
+        ({"Condition": {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}}, "NotImplemented"),
+        ({"NotResource": f"{ARN}/secret/*"}, "NotImplemented"),
+        ({"Resource": f"{ARN}/*.jpg"}, "NotImplemented"),
+        ({"Resource": f"{ARN}/a.jpg"}, "NotImplemented"),
+        ({"Resource": f"{ARN}/?/*"}, "NotImplemented"),
+        ({"Resource": f"{ARN}/${{aws:username}}/*"}, "NotImplemented"),
+        ({"Resource": f"{ARN}-other/*"}, "MalformedPolicy"),
+        ({"Resource": f"{ARN}/\ud800*"}, "MalformedPolicy"),
+        ({"Resource": ARN}, "MalformedPolicy"),
+        ({"Resource": [[f"{ARN}/*"]]}, "MalformedPolicy"),
+        ({"Action": []}, "MalformedPolicy"),
+    ],
+    ids=ascii,
+)
+def test_statements(change: dict, result: list[str] | str) -> None:
+    for statement in (READ | change, [READ | change]):
+        try:
+            assert public_prefixes({"Version": "2012-10-17", "Statement": statement}, "b") == result
+        except S3Error as error:
+            assert error.code == result
+
+
+@pytest.mark.parametrize(
+    "policy", [{}, {"Statement": []}, {"Statement": [1]}, {"Statement": READ, "Other": ""}]
+)
+def test_a_policy_without_the_right_shape(policy: dict) -> None:
+    with pytest.raises(S3Error) as caught:
+        public_prefixes(policy, "b")
+    assert caught.value.code == "MalformedPolicy"
+
+
+@pytest.mark.parametrize(
+    ("settings", "key", "over_s3", "over_http"),
+    [
+        ({}, "a", False, True),
+        ({"public": True}, "a", True, True),
+        ({"public": True}, "closed/a", False, False),
+        ({"public": False}, "a", False, False),
+        ({"public": False, "public_prefixes": ("media/",)}, "media/a", True, True),
+        ({"public": False, "public_prefixes": ("media/",)}, "media", False, False),
+        ({"public": False, "public_prefixes": ("c",)}, "closed/a", False, False),
+    ],
+)
+def test_who_may_read_without_credentials(settings: dict, key: str, over_s3: bool, over_http: bool) -> None:
+    config = ClusterConfig([stored(Bucket("b", **settings))], private=["/b/closed/"])
+    assert Permissions.anonymous(config).is_published("b", key) == over_s3
+    assert config.needs_token(f"/b/{key}") != over_http
