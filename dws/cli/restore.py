@@ -40,7 +40,7 @@ from dws.cli.restore_versions import SavedPage, initial_lock, is_same, saved_pag
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.deploy.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
-from dws.extras import pack_extra
+from dws.extras import TAGS, pack_extra
 from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
 from dws.messages import ABSENT, Record, Span
 from dws.names import TENANCY_PREFIXES, epoch_of, is_below, site_of
@@ -94,8 +94,8 @@ def restore(
     Pages that were put with --keep get their original expiry. Pages that have already expired are skipped.
 
     With --overwrite, each site returns to the release that was active in the backup, and keeps its later
-    releases. Pages with unchanged content also get back their expiry, number of copies and content type,
-    which can be lost when the balancer is started with --rebuild.
+    releases. Pages with unchanged content also get back their expiry, number of copies, content type and
+    tags, which can be lost when the balancer is started with --rebuild.
 
     A backup does not include history, except for older versions that were locked. Each version is restored
     with its own lock, and only into a bucket with Object Lock. With --overwrite, versions that the cluster
@@ -146,8 +146,8 @@ def restore(
         output.say(history_text(end))
     if restorer.other_settings:
         output.say(
-            f"the expiry, number of copies or type of {output.pages_text(restorer.other_settings)} differs"
-            " from the backup; --overwrite restores it"
+            f"the expiry, number of copies, type or tags of {output.pages_text(restorer.other_settings)}"
+            " differ from the backup; --overwrite restores them"
         )
     is_partial = any(counts[action] for action in (DIFFERS, DAMAGED, REFUSED, WITHHELD, WEAKER, UNLOCKABLE))
     return exits.CONFLICT if is_partial or incomplete else exits.OK
@@ -207,7 +207,7 @@ class _Restorer:
         self.sites: list[str] = []
         """The prefixes of the deployed sites seen in the backup so far."""
         self.other_settings = 0
-        """The number of pages left with an expiry, copy count or content type that differs from the backup.
+        """The number of pages left with an expiry, copy count, type or tags that differ from the backup.
         """
 
     def run(
@@ -272,9 +272,9 @@ class _Restorer:
 
     def _plan_settings(self, entry: BackupEntry, record: Record) -> PlannedRestore:
         """Plan the restore of a page whose content matches the backup: leave it alone or, with --overwrite,
-        give it back the expiry, copy count and content type that it has in the backup."""
-        settings = (record.expires, record.copies, record.content_type)
-        if settings == (entry.expires, entry.copies, entry.content_type):
+        give it back the expiry, copy count, content type and tags that it has in the backup."""
+        settings = (record.expires, record.copies, record.content_type, record.extra.get(TAGS))
+        if settings == (entry.expires, entry.copies, entry.content_type, entry.extra.get(TAGS)):
             return PlannedRestore(entry, SAME)
         # An expiry in the past deletes the page. That is right only if a rebuild made the page permanent.
         is_expired = 0 < entry.expires <= time.time()

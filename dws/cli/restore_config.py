@@ -21,6 +21,7 @@ from dws.cli.session import Session
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
 from dws.extras import pack_extra
+from dws.http.auth.basic_auth import headers_files_for
 from dws.messages import ABSENT, Record
 from dws.names import (
     AUDIT_PREFIX,
@@ -29,6 +30,7 @@ from dws.names import (
     RESERVED_PREFIX,
     S3_BUCKETS,
     UNLISTED_PREFIXES,
+    is_in_releases,
 )
 from dws.roles import WRITE
 from dws.sdk.audited import OLD_BALANCER, put_audited
@@ -119,12 +121,14 @@ class ConfigRestore:
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per bucket, if a page that was private would be public here."""
         if is_headers_file(name):  # it is never served, and its passwords may protect pages of other buckets
-            if is_in_site(self._saved, name) and not is_in_site(self._buckets, name):
-                self._warn_once(
-                    f"the bucket {top_folder(name)!r} was a site in the backup but is none here, so its"
-                    " _headers files and their passwords have no effect; see `dws bucket set --site`"
-                )
             return False
+        if self._loses_passwords(name):
+            self._warn_once(
+                f"the pages of the bucket {top_folder(name)!r} are not restored, because it is not a site"
+                " here and would ignore the passwords in its _headers files; run `dws bucket set` with"
+                " --site, or use --allow-public to restore them anyway"
+            )
+            return True
         folders = [self._folder_of(name)]
         if name.startswith(RELEASES_FOLDER):  # a site at `/` can have files in every bucket
             folders += self._saved.keys() - self._buckets.keys()
@@ -136,6 +140,16 @@ class ConfigRestore:
                 )
                 return True
         return False
+
+    def _loses_passwords(self, name: str) -> bool:
+        """Return True if the backup has a `_headers` file above a page, and it would have no effect here."""
+        if is_in_site(self._buckets, name) or not is_in_site(self._saved, name) or is_in_releases(name):
+            return False
+        return any(it in self._headers_files and it.count("/") > 1 for it in headers_files_for(name))
+
+    @cached_property
+    def _headers_files(self) -> set[str]:
+        return {it.name for it in self._archive.entries(self._backup) if is_headers_file(it.name)}
 
     def after_pages(self) -> Iterator[PlannedRestore]:
         """Put the quotas in force, and store all other records that are missing."""

@@ -44,7 +44,7 @@ class PlannedRestore(Struct):
     Attributes:
         version: The version that the page must have in the cluster to be replaced.
         state: Only for a page that holds a site's release list: the list to store instead of the backup's.
-        has_other_settings: The cluster has the same content with another expiry, copy count or content type.
+        has_other_settings: The cluster has the same content with another expiry, copy count, type or tags.
     """
 
     entry: BackupEntry

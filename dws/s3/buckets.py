@@ -69,7 +69,8 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
     tag_set = None if document is None else document.find("Tags")
     tags = () if tag_set is None else parse_tag_set(tag_set, BUCKET_TAGS_MAX)
     bucket, permissions, wants_public = request.bucket, request.permissions, asks_for_public(request)
-    is_new = False
+    # A removed bucket keeps some of its settings.
+    before, is_new = permissions.config.buckets.get(bucket) or Bucket(bucket), False
     if permissions.named_key is None:
         permissions.check(bucket, writes=True)
     if permissions.config.bucket(bucket) is None and not await storage.is_marked(bucket):
@@ -87,7 +88,7 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
             await _create_private(storage, bucket, lock, permissions.author)
     if is_new and tags:
         await replace_bucket_tags(storage, request, tags)
-    if is_new and wants_public and may_change(permissions, Bucket(bucket)):
+    if is_new and wants_public and may_change(permissions, before):
         await publish(storage, request, [""])
     settings = (await storage.current_config()).bucket(bucket) or Bucket(bucket)
     if lock is not None and settings.object_lock is None:

@@ -12,7 +12,6 @@ from dws.s3.errors import S3Error
 from dws.s3.permissions import Permissions
 from dws.s3.request import S3Request
 from dws.s3.storage import Storage
-from dws.tenancy.config import is_public
 from dws.tenancy.records import Bucket
 
 
@@ -62,7 +61,7 @@ def may_change(permissions: Permissions, settings: Bucket) -> bool:
     """
     if permissions.named_key is not None or permissions.is_admin:
         return True
-    return not settings.is_managed and is_public(permissions.config.buckets, settings.name)
+    return not settings.is_managed and not permissions.config.needs_token(f"/{settings.name}/")
 
 
 def _check_may_change(permissions: Permissions, settings: Bucket) -> None:

@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from dws.cli import backup as backup_command
 from dws.cli.program import program
 from dws.errors import Full, TimedOut
+from dws.extras import TAGS
+from dws.messages import Action, Step
 from dws.names import AUDIT_PREFIX, CONFIG_PREFIX, KEY_USE_PREFIX, S3_BUCKETS
 from dws.roles import ADMIN, READ, WRITE
 from dws.sdk.client import Client
@@ -177,6 +179,27 @@ def test_private_pages_are_withheld_if_they_would_be_public(
     assert dws_json(running, "restore", tmp_path, "--allow-public", role=role)[1]["stored"] == 2
 
 
+def test_pages_are_withheld_from_a_bucket_that_would_ignore_their_passwords(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.put({"/blog/staff/_headers": b"/*\n  Basic-Auth: user:password\n", "/blog/staff/a": b"secret"})
+    back_up(running, tmp_path)
+    wipe(client)
+    client.create_bucket("blog", public=True)
+    code, result = dws_json(running, "restore", tmp_path, "/blog/")
+    assert (code, result["withheld"], names(client, "/blog/")) == (5, 1, ["/blog/a", "/blog/staff/_headers"])
+    assert dws_json(running, "bucket", "set", "blog", "--site")[1]["site"]
+    assert dws_json(running, "restore", tmp_path, "/blog/")[1]["stored"] == 1
+
+
+def test_overwrite_brings_back_the_tags(running: ClusterUnderTest, client: Client, tmp_path: Path) -> None:
+    client.revise([Step(Action.TAG, "/blog/a", tags="k=saved")])
+    back_up(running, tmp_path)
+    client.revise([Step(Action.TAG, "/blog/a")])
+    assert dws_json(running, "restore", tmp_path, "--overwrite")[1]["stored"] == 1
+    assert client.stat(["/blog/a"])[0].record.extra == {TAGS: "k=saved"}
+
+
 def test_passwords_are_never_withheld(running: ClusterUnderTest, client: Client, tmp_path: Path) -> None:
     client.put({"/_headers": b"/blog/*\n  Basic-Auth: user:password\n", "/index.html": b"private"})
     client.set_bucket("/", public=False)
@@ -298,3 +321,17 @@ def test_the_prefix_of_a_domain_is_a_site_root(
     client.add_domain("blog.example", to="/blog")
     assert "no effect" not in dws(running, "put", tmp_path, "--to", "/blog").stderr
     assert "rules-misplaced" not in dws(running, "doctor", "--json").stdout
+
+
+def test_rule_files_in_a_new_bucket_are_reported_until_it_is_a_site(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    (tmp_path / "_headers").write_text("/*\n  Basic-Auth: user:password\n")
+    assert not dws_json(running, "bucket", "create", "media")[1]["site"]
+    assert "its Basic-Auth protects nothing" in dws(running, "put", tmp_path, "--to", "/media").stderr
+    assert "rules-ignored" in dws(running, "doctor", "--json").stdout
+    client.add_domain("media.example", to="/media")
+    assert "rules-" not in dws(running, "doctor", "--json").stdout
+    client.add_domain("new.example", to="/new")
+    assert client.create_bucket("new").is_site and client.create_bucket("blog").is_site
+    assert "always a site" in dws(running, "bucket", "set", "/", "--no-site").stderr

@@ -62,13 +62,12 @@ class VariantSelector:
             record = replace(record, content_type=content_type(target.name))
         kind = page_type(record)
         own, removed = _site_headers(key, target, kind)
-        is_encoded_by_rule = "content-encoding" in own
-        own = _stored_headers(target, record, removed) | own
         if "content-encoding" in own and await self._bodies.is_utf8(source, kind):
             # UTF-8 text is not compressed data, even if a rule sets Content-Encoding for its whole folder.
             del own["content-encoding"]
-        elif is_encoded_by_rule and kind == content_type(target.name):
+        if "content-encoding" in own and kind == content_type(target.name):
             own.setdefault("content-type", content_type(uncompressed(target.name)))
+        own = _stored_headers(target, record, removed) | own
         representation, compression = representation_of(record), ""
         may_compress = representation.varies and record.size <= TEXT_MAX
         if encodings and "content-encoding" not in own and is_compressible(kind):
