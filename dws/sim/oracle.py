@@ -200,6 +200,10 @@ class Oracle(SimObserver):
             text = f"{name} was at version {truth.get(name, 0)} at commit, but the write required {expected}"
             require(truth.get(name, 0) == expected, "condition", text)
         for record in decision.puts:
+            if call.kind == REVISE:
+                text = f"a change of the tags of {record.name} made another version current"
+                require(truth.get(record.name) == record.version, "acknowledged", text)
+                continue
             key = record.name, decision.version
             same = blake3(call.pages[record.name]).digest() == record.digest
             require(same, "bytes", f"{record.name} was committed with content that differs from the put")

@@ -796,6 +796,15 @@ PLANTED = [
         said=HISTORY,
     ),
     Planted(
+        name="new-tags-reach-only-the-disk",
+        breaks="a kept version has the same tags in memory as in the durable catalog",
+        module="dws/balancer/metadata/catalog.py",
+        old="            if change.retagged:",
+        new="            if False:",
+        found_by={"same-history"},
+        said=HISTORY,
+    ),
+    Planted(
         name="a-deletion-ignores-the-lock",
         breaks="a locked version cannot be deleted",
         module="dws/balancer/history/editor.py",
