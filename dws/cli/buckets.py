@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from dws.tenancy.records import AccessKey
 
 _SITE_TEXTS: Final = {
-    True: "yes: its _headers and _redirects files take effect",
-    None: "not until it has a domain: its _headers and _redirects files are ignored",
-    False: "no: its _headers and _redirects files are ignored",
+    True: "yes: passwords in _headers apply everywhere, and other rules on its domains",
+    None: "not until it has a domain: _headers and _redirects files are ignored",
+    False: "no: _headers and _redirects files are ignored, with any passwords",
 }
 
 
@@ -98,7 +98,7 @@ def create(
         made = client.create_bucket(
             name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site
         )
-        _print_settings(session, client, made.name)
+        _print_settings(session, client, made.name, shows_site=is_site is not None)
         if holders := _keys_granted(client, made.name):
             output.warn(f"these existing access keys already have access to it: {holders}")
     return exits.OK
@@ -168,7 +168,7 @@ def set_(
             versioning=change.versioning, object_lock=change.object_lock, lifecycle=change.lifecycle,
             is_site=is_site,
         )  # fmt: skip
-        _print_settings(session, client, changed.name)
+        _print_settings(session, client, changed.name, shows_site=is_site is not None)
     return exits.OK
 
 
@@ -266,7 +266,7 @@ def _visibility(public: bool, private: bool) -> bool | None:
     return public if public or private else None
 
 
-def _print_settings(session: Session, client: "Client", name: str) -> None:
+def _print_settings(session: Session, client: "Client", name: str, shows_site: bool) -> None:
     info = client.bucket(name)
     if session.json:
         output.emit_json(_document(info, _valid_keys(client)))
@@ -280,8 +280,8 @@ def _print_settings(session: Session, client: "Client", name: str) -> None:
     output.say(f"it keeps {period or f'{text} of history'}")
     for label, text in bucket_retention.s3_settings(info):
         output.say(f"{label}: {output.printable(text)}")
-    if _settings_of(info).is_site is False:
-        output.say("it is not a site, so its _headers and _redirects files are ignored, with any passwords")
+    if shows_site:
+        output.say(f"site: {_SITE_TEXTS[_settings_of(info).is_site]}")
     if not info.public and _settings_of(info).public:
         output.warn("it stays private until you remove it from the balancer's `private` setting")
     if 0 < info.quota_bytes < info.size_bytes:

@@ -144,7 +144,8 @@ def _report(session: Session, site: str, result: DeployResult, urls: SiteUrls) -
         output.data(output.printable(url))
     if result.is_new and (old := state.release(previous)) and not old.manifest:
         pages = output.pages_text(old.files)
-        output.say(f"the {pages} stored there by `dws put` became release {old.number}: kept, but not served")
+        fate = "kept, but not served after the grace period"
+        output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
 
 
 def _report_side_effects(result: DeployResult, message: str) -> None:

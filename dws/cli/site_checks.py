@@ -142,7 +142,7 @@ def _ignored(name: str, where: str, has_password: bool) -> Finding:
     """Return the finding for a rule file in a bucket that is not a site. Any user may have uploaded it."""
     bucket = top_folder(name)
     effect = "its Basic-Auth protects nothing" if has_password else "it is ignored"
-    advice = f"if the file should take effect, run: dws bucket set {shlex.quote(bucket)} --site"
+    advice = f"if it is one, give it a domain, or run: dws bucket set {shlex.quote(bucket)} --site"
     return Finding(
         "notice", "rules-ignored", where, f"the bucket {bucket} is not a site, so {effect}", advice
     )

@@ -50,14 +50,15 @@ async def put_object_acl(storage: Storage, request: S3Request) -> None:
     is_public = await _is_public_acl(request)
     await storage.require_object(request.settings, request.key, request.version)
     if is_public:
-        _check_is_published(request)
+        # s3cmd copies the source's ACL after each copy, and continues only after this error code.
+        _check_is_published(request, "NotImplemented")
     request.respond(200)
 
 
 def check_upload_acl(request: S3Request) -> None:
     """Raise S3Error if the ACL headers of a new object ask for a right that the object will not have."""
     if request.permissions.named_key is not None and asks_for_public(request):
-        _check_is_published(request)
+        _check_is_published(request, "AccessControlListNotSupported")
 
 
 def asks_for_public(request: S3Request) -> bool:
@@ -71,10 +72,10 @@ def asks_for_public(request: S3Request) -> bool:
     return bool(_parse_headers(request.headers))
 
 
-def _check_is_published(request: S3Request) -> None:
+def _check_is_published(request: S3Request, code: str) -> None:
     if not request.permissions.is_published(request.bucket, request.key):
         raise S3Error(
-            "AccessControlListNotSupported",
+            code,
             f"an object ACL cannot make {request.key[:80]!r} public. Send no ACL, or first open its bucket or"
             " prefix with `dws bucket set --public` or a bucket policy",
         )

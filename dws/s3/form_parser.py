@@ -159,6 +159,10 @@ class Form:
         ):
             raise _too_much()
         for name, value in self._values.items():
+            if not filename and name == "key" and _FILENAME.encode() in value:
+                raise S3Error(
+                    "InvalidArgument", f"the key contains {_FILENAME}, but the form's file has no name"
+                )
             try:
                 self.fields[name] = value.decode().replace(_FILENAME, filename)
             except UnicodeDecodeError:

@@ -62,9 +62,10 @@ class S3Gateway:
         if exchange.is_received:
             # Without this, after an empty body botocore reuses this response's status for the next one.
             exchange.send_continue()
-        request_id, bucket = os.urandom(8).hex().upper(), ""
+        request_id = os.urandom(8).hex().upper()
+        bucket = self._virtual_hosts.bucket_in(exchange.headers.get("host", ""))
         try:
-            target = target_of(exchange, self._virtual_hosts.bucket_in(exchange.headers.get("host", "")))
+            target = target_of(exchange, bucket)
             bucket = target.bucket
             if exchange.method == "OPTIONS":
                 await self._preflight(exchange, request_id, bucket)

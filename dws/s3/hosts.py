@@ -18,7 +18,7 @@ from dws.tenancy.validation import is_dns_bucket
 
 USE_PATH_STYLE: Final = (
     "virtual-hosted-style requests are not supported at this host name: configure the client for path-style"
-    " addressing, or start the gateway with --s3-domain"
+    " addressing, or add the part after the bucket to --s3-domain"
 )
 
 

@@ -95,17 +95,17 @@ class Permissions(Struct, frozen=True):
             wanted = f"{key[:80]!r} in" if key else "all of"
             raise S3Error(
                 "AccessDenied",
-                f"the access key may not {_verb(writes)} {wanted} the bucket {bucket!r}: the object key or"
-                f" listing prefix must start with {own}",
+                f"the access key may not {_verb(writes)} {wanted} the bucket {bucket!r}: its grants cover"
+                f" only the object keys and listing prefixes that start with {own}",
             )
 
 
 def not_signed() -> S3Error:
     return S3Error(
         "AccessDenied",
-        "the request is not signed. Create an access key with `dws access-key create`; a cluster without"
-        " authentication keys accepts any access key. Without a signature, only the objects of a bucket that"
-        " was made public can be read: see `dws bucket set --public`",
+        "the request is not signed. A listing or a write always needs a signature, and so does a read unless"
+        " the object was made public with `dws bucket set --public` or a bucket policy. Create an access key"
+        " with `dws access-key create`; a cluster without authentication keys accepts any access key",
     )
 
 

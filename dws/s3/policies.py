@@ -63,7 +63,9 @@ def public_prefixes(policy: dict[str, object], bucket: str) -> list[str]:
         or not all(type(it) is str for it in labels)
     ):
         raise S3Error(_MALFORMED, "a policy must have a Statement, and may have a Version and an Id")
-    prefixes = (each for it in _as_list(policy["Statement"]) for each in _prefixes_of(it, bucket))
+    prefixes = [each for it in _as_list(policy["Statement"]) for each in _prefixes_of(it, bucket)]
+    if not prefixes:
+        raise _unsupported("s3:GetBucketLocation without s3:GetObject")
     return list(dict.fromkeys(prefixes))
 
 
@@ -75,19 +77,21 @@ def _prefixes_of(statement: object, bucket: str) -> list[str]:
     if missing := [name for name in _REQUIRED if not statement.get(name)]:
         raise S3Error(_MALFORMED, f"a Statement has no {missing[0]}")
     if statement["Effect"] != "Allow":
-        raise _unsupported("an Effect other than Allow")
+        raise _unsupported(f"the Effect {statement['Effect']!r:.40}, which is not exactly 'Allow',")
     if statement["Principal"] not in _EVERYONE:
         raise _unsupported('a Principal other than "*"')
-    for action in _texts(statement, "Action"):
+    # Anyone may ask for the location of a bucket that has public objects.
+    actions = [each for each in _texts(statement, "Action") if each.lower() != "s3:getbucketlocation"]
+    for action in actions:
         if action.lower() != "s3:getobject":
             raise _unsupported(f"the action {action[:80]!r}")
     # The bucket's own ARN is often listed too. It names no object, so it has no effect.
     resources = [each for each in _texts(statement, "Resource") if each != _ARN + bucket]
-    if not resources:
+    if actions and not resources:
         raise S3Error(
             _MALFORMED, f"s3:GetObject needs a Resource that names objects, such as {_ARN}{bucket}/*"
         )
-    return [_prefix_in(each, f"{_ARN}{bucket}/") for each in resources]
+    return [_prefix_in(each, f"{_ARN}{bucket}/") for each in resources] if actions else []
 
 
 def _prefix_in(resource: str, start: str) -> str:

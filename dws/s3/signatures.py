@@ -83,7 +83,7 @@ class SignatureChain:
             canonical = f"{method}\n{path}\n{rest}\n{first.payload}".encode("latin-1", "replace")
             if self._is_valid("", sha256(canonical).hexdigest(), first.value):
                 return
-        raise mismatch("A proxy must not rewrite Host or the path")
+        raise mismatch("Send every signed header unchanged. A proxy must not rewrite Host or the path")
 
     def check_chunk(self, sha256_hex: str, given: str) -> None:
         self._check_next("-PAYLOAD", f"{_EMPTY_SHA256}\n{sha256_hex}", given)

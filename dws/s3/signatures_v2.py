@@ -27,6 +27,10 @@ SIGNED_PARAMETERS: Final = frozenset({
     "tagging", "torrent", "uploadId", "uploads", "versionId", "versioning", "versions", "website",
 })  # fmt: skip
 
+#: botocore does not sign these. That is accepted only for a GET with an Authorization header, whose sender
+#: has the secret key. A presigned URL is given to others, who must not change its operation.
+_UNSIGNED_BY_BOTOCORE: Final = frozenset({"attributes", "legal-hold", "policyStatus", "retention"})
+
 _AUTHORIZATION: Final = re.compile(r"AWS +([^: ]+):(\S+)")
 _EXPIRES: Final = re.compile(r"-?[0-9]{1,19}")
 
@@ -40,7 +44,8 @@ def from_header(authorization: str, exchange: Exchange, target: Target, now: flo
         raise S3Error("AccessDenied", "Signature Version 2 requires a valid Date or x-amz-date header")
     check_skew(signed_at.timestamp(), now)
     date = "" if "x-amz-date" in fields else fields["date"]
-    return _unverified(match[1], match[2], date, exchange, target)
+    optional = _UNSIGNED_BY_BOTOCORE if exchange.method == "GET" else frozenset()
+    return _unverified(match[1], match[2], date, exchange, target, optional)
 
 
 def from_query(exchange: Exchange, target: Target, now: float) -> Unverified:
@@ -63,19 +68,27 @@ def from_form(fields: Mapping[str, str]) -> Unverified:
     return Unverified(fields["awsaccesskeyid"], UNSIGNED_PAYLOAD, verify)
 
 
-def _unverified(access_key: str, value: str, date: str, exchange: Exchange, target: Target) -> Unverified:
+def _unverified(
+    access_key: str, value: str, date: str, exchange: Exchange, target: Target,
+    optional: frozenset[str] = frozenset(),
+) -> Unverified:  # fmt: skip
+    """Prepare the check of the signature `value`, which may leave out the `optional` query parameters."""
     # Headers in the query take effect like real ones, so they must be signed too.
     fields = headers_in(target.query) | joined(exchange.headers)
     lines = [exchange.method, fields.get("content-md5", ""), fields.get("content-type", ""), date]
     lines += [f"{name}:{fields[name]}" for name in sorted(fields) if name.startswith("x-amz-")]
     head = "".join(f"{line}\n" for line in lines).encode("latin-1")
-    signed = sorted(item for item in target.query.items() if item[0] in SIGNED_PARAMETERS)
-    query = "&".join(f"{name}={text}" if text else name for name, text in signed)
+    queries = {_resource_query(target.query, SIGNED_PARAMETERS - each) for each in (frozenset(), optional)}
     path = f"/{target.bucket}{exchange.raw_path}" if target.is_virtual else exchange.raw_path
     # For a bucket, some clients sign a trailing slash that they do not send.
     paths = [path, f"{path}/"] if target.bucket and not path.endswith("/") and not target.key else [path]
-    texts = [head + (f"{each}?{query}" if query else each).encode() for each in paths]
+    texts = [head + (each + query).encode() for each in paths for query in queries]
     return Unverified(access_key, fields.get(PAYLOAD_FIELD, UNSIGNED_PAYLOAD), partial(_verify, texts, value))
+
+
+def _resource_query(query: Mapping[str, str], names: frozenset[str]) -> str:
+    pairs = [f"{name}={query[name]}" if query[name] else name for name in sorted(query.keys() & names)]
+    return f"?{'&'.join(pairs)}" if pairs else ""
 
 
 def _verify(texts: Iterable[bytes], given: str, secret_key: str) -> None:

@@ -28,8 +28,8 @@ async def publish(storage: Storage, request: S3Request, prefixes: Sequence[str],
             wanted = replace(settings.with_visibility(True), policy=policy)
         else:
             # Only a named access key can still use a private bucket. For others, the default of `/` returns.
-            withdrawn = False if permissions.named_key else None
-            public = withdrawn if settings.public else settings.public
+            closed = False if permissions.named_key else None
+            public = closed if settings.public or prefixes else settings.public
             wanted = replace(settings, public=public, public_prefixes=tuple(prefixes), policy=policy)
         if wanted != settings:
             _check_may_change(permissions, settings)

@@ -211,6 +211,8 @@ def _host(text: str) -> str:
         name = name if name.isascii() else name.encode("idna").decode()
     except UnicodeError:
         name = ""
+    if name.startswith("*."):
+        raise ValueError(f"{text.strip()!r} is not a host name: leave out the *.")
     if len(name) > 253 or not _HOST.fullmatch(name):
         raise ValueError(f"{text.strip()!r} is not a host name, such as www.example.org")
     return name

@@ -165,7 +165,7 @@ def test_a_rebuild_keeps_copies_and_a_restore_brings_back_expiry(
     until(lambda: settings("/blog/_dws-releases/turn") == [None], "the deploy lock has expired")
     deploy(client, b"2")
 
-    assert "--overwrite restores it" in dws("restore saved /small").stderr
+    assert "--overwrite restores them" in dws("restore saved /small").stderr
     report = json.loads(dws("restore saved /small /past --overwrite --json").stdout)
     assert (report["stored"], report["expire"]) == (1, 1)
     until(lambda: settings("/small", "/past") == [(1, end), None], "the expiry is back")

@@ -97,6 +97,7 @@ REFUSED = {
     "no signature": (lambda: posted({"key": "up/a", "policy": "e30="}), "InvalidArgument"),
     "no policy": (lambda: posted({"key": "up/a", "x-amz-signature": "0"}), "InvalidArgument"),
     "no key": (lambda: posted(signed_fields() | {"key": ""}), "InvalidArgument"),
+    "no file name": (lambda: posted(signed_fields(), filename=""), "InvalidArgument"),
     "a field twice": (lambda: posted(signed_fields() | {"KEY": "up/b"}), "InvalidArgument"),
     "a line break": (lambda: posted(signed_fields(expires="0\r\nset-cookie: a")), "InvalidArgument"),
     "too large": (lambda: posted(signed_fields(SIZES), bytes(11)), "EntityTooLarge"),

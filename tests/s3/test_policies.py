@@ -19,6 +19,8 @@ READ = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource
         ({}, [""]),
         ({"Sid": "x", "Principal": {"AWS": ["*"]}, "Action": ["S3:getobject"]}, [""]),
         ({"Resource": [ARN, f"{ARN}/media/*", f"{ARN}/$a*", f"{ARN}/media/*"]}, ["media/", "$a"]),
+        ({"Action": ["s3:GetBucketLocation", "s3:GetObject"], "Resource": [ARN, f"{ARN}/*"]}, [""]),
+        ({"Action": "s3:GetBucketLocation"}, "NotImplemented"),
         ({"Effect": "Deny"}, "NotImplemented"),
         ({"Principal": {"AWS": "arn:aws:iam::1:root"}}, "NotImplemented"),
         ({"Action": ["s3:GetObject", "s3:ListBucket"]}, "NotImplemented"),

@@ -70,6 +70,20 @@ def test_a_changed_request_is_refused(make, pattern: str, instead: str, code: st
     assert (visit.code, visit.got) == (code, b"")
 
 
+@pytest.mark.parametrize(
+    ("method", "signer", "code"),
+    [
+        ("GET", HmacV1Auth, ""),
+        ("PUT", HmacV1Auth, "SignatureDoesNotMatch"),
+        ("GET", HmacV1QueryAuth, "SignatureDoesNotMatch"),
+    ],
+)
+def test_a_subresource_that_botocore_does_not_sign(method: str, signer, code: str) -> None:
+    request = AWSRequest(method, "http://localhost/own/a?retention")
+    signer(Credentials(*KEY)).add_auth(request)
+    assert Visit(on_wire(request, b"")).code == code
+
+
 def test_every_supported_subresource_is_signed() -> None:
     assert {""} == SUPPORTED - SIGNED_PARAMETERS
 

@@ -127,11 +127,20 @@ def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Keyed
     assert views(s3) == (False, True)
     assert [len(s3.get_object_acl(Key=key)["Grants"]) for key in ("media/b", "secret")] == [2, 1]
     assert code(s3.put, "secret", ACL="public-read") == "AccessControlListNotSupported"
-    assert code(s3.put_object_acl, Key="secret", ACL="public-read") == "AccessControlListNotSupported"
+    assert code(s3.put_object_acl, Key="secret", ACL="public-read") == "NotImplemented"
     assert code(s3.create_multipart_upload, Key="media/c", ACL="public-read-write") == "NotImplemented"
     assert code(s3.put, "media/c", GrantRead="id=other") == "NotImplemented"
     assert code(s3.put_bucket_policy, Policy="{" * 30_000) == "MaxMessageLengthExceeded"
     assert json.loads(s3.get_bucket_policy()["Policy"]) == json.loads(policy(s3.bucket, "media/"))
+
+
+def test_a_policy_for_a_prefix_closes_the_rest_of_a_folder(cluster: KeyedCluster, client: Any) -> None:
+    s3 = Api(client, new_name())
+    cluster.admin.put({f"/{s3.bucket}/a": b""})
+    s3.delete_bucket_policy()
+    assert statuses(cluster, f"{s3.bucket}/a") == (403, 200)
+    s3.put_bucket_policy(Policy=policy(s3.bucket, "media/"))
+    assert statuses(cluster, f"{s3.bucket}/a") == (403, 401)
 
 
 def test_who_may_publish(cluster: KeyedCluster, client: Any, s3: Api) -> None:
