@@ -207,8 +207,7 @@ class _Restorer:
         self.sites: list[str] = []
         """The prefixes of the deployed sites seen in the backup so far."""
         self.other_settings = 0
-        """The number of pages left with an expiry, copy count, type or tags that differ from the backup.
-        """
+        """The number of pages left with an expiry, copy count, type or tags that differ from the backup."""
 
     def run(
         self, saved: Iterator[SavedPage], pages: int, bar: output.ProgressBar

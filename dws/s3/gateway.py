@@ -6,7 +6,7 @@ no signatures, so it refuses writes from other web sites unless a CORS rule allo
 
 import logging
 import math
-import os
+import random
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing
@@ -62,7 +62,7 @@ class S3Gateway:
         if exchange.is_received:
             # Without this, after an empty body botocore reuses this response's status for the next one.
             exchange.send_continue()
-        request_id = os.urandom(8).hex().upper()
+        request_id = f"{random.getrandbits(64):016X}"
         bucket = self._virtual_hosts.bucket_in(exchange.headers.get("host", ""))
         try:
             target = target_of(exchange, bucket)

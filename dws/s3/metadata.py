@@ -27,6 +27,7 @@ METADATA_MAX_BYTES: Final = 2_560
 a multipart upload must also store the object key there."""
 
 _USER_PREFIX: Final = "x-amz-meta-"
+_RETURNED: Final = frozenset({*STORED_HEADERS, DECLARED_TYPE})
 OVERRIDES: Final = {f"response-{name}": name for name in (*STORED_HEADERS, "content-type")}
 #: The content type that curl and urllib send for any data.
 _FORM_TYPE: Final = "application/x-www-form-urlencoded"
@@ -90,8 +91,7 @@ def stored_metadata(record: Record) -> Metadata:
     pairs = {
         name: value
         for name, value in record.extra.items()
-        if (name.startswith(_USER_PREFIX) or name in (*STORED_HEADERS, DECLARED_TYPE))
-        and is_header(name, value)
+        if (name.startswith(_USER_PREFIX) or name in _RETURNED) and is_header(name, value)
     }
     return Metadata(record.content_type, pairs)
 

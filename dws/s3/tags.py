@@ -27,7 +27,8 @@ def encoded(tags: Tags) -> str:
 
 
 def stored_tags(record: Record) -> Tags:
-    return tuple(parse_qsl(record.extra.get(TAGS, ""), keep_blank_values=True))
+    text = record.extra.get(TAGS)
+    return tuple(parse_qsl(text, keep_blank_values=True)) if text else ()
 
 
 def sent_tags(headers: Mapping[str, str]) -> Tags:
