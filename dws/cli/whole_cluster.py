@@ -144,9 +144,10 @@ def run(
         say=lambda line: print(line, flush=True),
     )
     if site is not None:
-        from dws.cli import exposure  # imported late, because it is slow to load
+        from dws.cli import exposure, site_checks  # imported late, because they are slow to load
 
-        supervisor.review_site = partial(exposure.review, to="/", sites=settings.get("sites"), may_ask=False)
+        sites = site_checks.local_sites(settings.get("sites"))
+        supervisor.review_site = partial(exposure.review, to="/", sites=sites, may_ask=False)
     with interrupts.noted():
         try:
             supervisor.start()
