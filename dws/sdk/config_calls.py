@@ -385,16 +385,20 @@ class ConfigCalls(VersionCalls):
         """
         domain, version = await self._planned_domain(host, to, redirect_to)
         if version is not None:
-            # The site's passwords must be in force before the domain is, and must outlast it.
-            await self._make_site(top_folder(domain.prefix), by)
-            await self._change(domain, version, by, "domain add", domain.host, domain.target)
+            # In the same write, so that the domain never serves the site without its passwords.
+            changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
+            await self._change_all(
+                changes, AuditEntry(time.time(), by, "domain add", domain.host, domain.target)
+            )
         return domain
 
-    async def _make_site(self, folder: str, by: str) -> None:
+    async def _as_site(self, folder: str) -> list[tuple[Setting, int]]:
+        """Return the change that makes a bucket a site, unless that has been decided already."""
         if validation.is_bucket(folder):
             bucket, version = await self._setting(records.bucket_page(folder), Bucket)
             if bucket is not None and bucket.is_site is None:
-                await self._change(replace(bucket, is_site=True), version, by, "bucket set", folder, "site")
+                return [(replace(bucket, is_site=True), version)]
+        return []
 
     async def check_domain(self, host: str, *, to: str = "", redirect_to: str = "") -> Domain:
         """Return the domain that `add_domain` would add, or raise its error. This changes nothing."""
@@ -462,9 +466,13 @@ class ConfigCalls(VersionCalls):
         self, setting: Setting, version: int, by: str, action: str, target: str, detail: str = ""
     ) -> None:
         """Store a record with its audit entry, provided that its page still has `version`."""
-        page = records.page_of(setting)
-        entry, extras = AuditEntry(time.time(), by, action, target, detail), {page: records.extra_of(setting)}
-        await put_audited(self, {page: b""}, entry, conditions={page: version}, extras=extras)
+        await self._change_all([(setting, version)], AuditEntry(time.time(), by, action, target, detail))
+
+    async def _change_all(self, changes: Sequence[tuple[Setting, int]], entry: AuditEntry) -> None:
+        """Store records atomically with an audit entry, provided that their pages have these versions."""
+        conditions = {records.page_of(setting): version for setting, version in changes}
+        extras = {records.page_of(setting): records.extra_of(setting) for setting, _ in changes}
+        await put_audited(self, dict.fromkeys(extras, b""), entry, conditions=conditions, extras=extras)
 
     async def _setting(self, page: str, kind: type[_Setting]) -> tuple[_Setting | None, int]:
         """Return the record in a page, if any, and the page's version."""

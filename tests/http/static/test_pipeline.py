@@ -297,7 +297,7 @@ def test_a_rewrite_needs_the_password_that_was_stored_with_its_target(
 
 def test_a_password_applies_as_soon_as_its_bucket_becomes_public(play: Any) -> None:
     async def story(bench: Bench) -> None:
-        await bench.client.create_bucket("opening")
+        await bench.client.create_bucket("opening", is_site=True)
         await bench.client.put({"/opening/x": b"secret", "/opening/_headers": PASSWORD})
         get = bench.gateway(max_stale_s=3600.0)
         assert "token" in (await get("/opening/x")).body.decode()
