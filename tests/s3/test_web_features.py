@@ -221,6 +221,16 @@ def test_the_http_gateway_sends_the_stored_headers(cluster: KeyedCluster, s3: Ap
         assert (headers["content-type"], headers["content-disposition"]) == (served, disposition)
 
 
+def test_only_in_a_site_does_a_compressed_file_stand_in_for_its_neighbour(
+    cluster: KeyedCluster, s3: Api
+) -> None:
+    s3.put("a.txt", b"mine")
+    s3.put("a.txt.gz", gzip.compress(b"other"))
+    for is_site, content in ((False, b"mine"), (True, b"other")):
+        cluster.admin.set_bucket(s3.bucket, public=True, is_site=is_site)
+        assert visit(cluster, f"{s3.bucket}/a.txt", headers={"accept-encoding": "gzip"}).content == content
+
+
 def test_a_private_page_is_never_cached_whatever_it_stores(cluster: KeyedCluster, s3: Api) -> None:
     s3.put("a", CacheControl="public, max-age=60")
     token = cluster.admin.create_access_key(new_name(), read=[s3.bucket]).token

@@ -35,6 +35,7 @@ from dws.messages import Record
 from dws.sdk.content_types import bare_type, content_type
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.tenancy.config import is_in_site
 
 #: Headers that describe the requested page, and are therefore omitted from error pages such as 404.html.
 _VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
@@ -88,19 +89,21 @@ class VariantSelector:
     ) -> dict[str, LocatedPage]:
         """Return a page's precompressed files, such as `app.js.br`, by encoding.
 
-        Files that are older than the page, or that have different access rules, are ignored.
+        Files that are older than the page, or that have different access rules, are ignored. So are the
+        stored files of a bucket that is not a site, where one user's upload must not replace another's.
         """
         blobs = target.released.precompressed if target.released else None
         own = target.name
         names = {encoding: own + end for encoding, end in SUFFIXES.items() if not page_name_error(own + end)}
-        if target.is_exact or not names:
+        config = self._watch.config
+        if target.is_exact or not names or (blobs is None and not is_in_site(config.buckets, own)):
             return {}
         if blobs is not None:
             located = await self._files.locate_blobs(list(blobs.values()))
             pages: Pages = {own + SUFFIXES[encoding]: located[blob] for encoding, blob in blobs.items()}
         else:
             pages = await self._locate_beside(route, target, list(names.values()))
-        files, config = {}, self._watch.config
+        files = {}
         for encoding, name in names.items():
             page = pages.get(name)
             if page is None or not page.holders or (may_compress and page.size > max(record.size, PAGE_MAX)):
