@@ -64,7 +64,7 @@ def cluster_sites(client: "Client", setting: Mapping[str, str]) -> Sites:
 
 
 def check_files(plan: Iterable[PlannedFile], sites: Sites) -> Iterator[Finding]:
-    """Check the `_headers` and `_redirects` files to upload."""
+    """Yield the problems found in the `_headers` and `_redirects` files of an upload plan."""
     for name, path, size in plan:
         if is_rules_file(name):
             yield from _check(name, str(path), path.read_bytes() if size <= FILE_MAX_BYTES else None, sites)

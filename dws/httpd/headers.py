@@ -11,7 +11,8 @@ from urllib.parse import quote
 
 from msgspec import Struct
 
-_TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+#: An HTTP token (RFC 9110), such as a header name.
+TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
 #: Header names that most responses have, and that are known to be valid.
 _USUAL_NAMES: Final = frozenset(
@@ -57,12 +58,17 @@ class ResponseHead(Struct, frozen=True, gc=False):
     length: int | None
 
 
+def is_header(name: str, value: str) -> bool:
+    """Return True if HTTP allows this header name and value."""
+    return bool(TOKEN.fullmatch(name) and _VALUE.fullmatch(value))
+
+
 def response_head(status: int, headers: Sequence[tuple[str, str]], length: int | None) -> ResponseHead:
     """Serialize a response head. `length` overrides Content-Length. Raises ValueError for a bad header."""
     lines = [f"HTTP/1.1 {status} {_PHRASES.get(status, '')}\r\n"]
     for name, value in headers:
         if name not in _USUAL_NAMES:
-            if not _TOKEN.fullmatch(name):
+            if not TOKEN.fullmatch(name):
                 raise ValueError(f"the header name {name!a} has a character that HTTP does not allow")
             if (lower := name.lower()) in ("content-length", "date"):
                 length = int(value) if length is None and lower != "date" else length

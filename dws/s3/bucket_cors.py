@@ -1,4 +1,4 @@
-"""GetBucketCors, PutBucketCors and DeleteBucketCors."""
+"""The S3 operations on a bucket's CORS rules: GetBucketCors, PutBucketCors and DeleteBucketCors."""
 
 import re
 from typing import Final
@@ -6,7 +6,7 @@ from xml.etree.ElementTree import Element
 
 from msgspec.structs import replace
 
-from dws.http.content.stored_headers import TOKEN
+from dws.httpd.headers import TOKEN
 from dws.s3.arguments import parse_uint
 from dws.s3.bucket_settings import read_settings, store_settings
 from dws.s3.cors import METHODS

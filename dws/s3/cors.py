@@ -7,14 +7,14 @@ because browsers never sign a request by themselves. A cluster without keys allo
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from dws.http.content.stored_headers import TOKEN
-from dws.httpd.headers import ANY_ORIGIN, Headers
+from dws.httpd.headers import ANY_ORIGIN, TOKEN, Headers
 from dws.s3.errors import S3Error
 from dws.tenancy.records import CorsRule
 
 METHODS: Final = ("GET", "HEAD", "PUT", "POST", "DELETE")
 
-#: Sent even without an Origin header: a browser may give a script the cached response of an <img>.
+#: The headers that allow every origin. They are sent even if the request has no Origin header, because a
+#: browser may cache the response to an <img> request and later reuse it for a cross-origin fetch.
 _OPEN: Final = (ANY_ORIGIN, ("access-control-expose-headers", "*"))
 _OPEN_PREFLIGHT: Final = (
     ANY_ORIGIN,

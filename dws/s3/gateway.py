@@ -82,7 +82,7 @@ class S3Gateway:
         except Exception:
             _log.exception("request %s: %s %s", request_id, exchange.method, ascii(exchange.path[:200]))
             error = S3Error("InternalError", "internal error; see the S3 gateway's log")
-        # A script can read an error only if that has the CORS headers too.
+        # Error responses need CORS headers too, or the browser hides them from the calling script.
         self._set_common_headers(exchange, request_id, _rules_of(self._authenticator.last_config, bucket))
         self._send_error(exchange, request_id, error)
 

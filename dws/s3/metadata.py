@@ -11,7 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from dws.extras import TAGS
-from dws.http.content.stored_headers import DECLARED_TYPE, STORED_HEADERS, is_header
+from dws.http.content.stored_headers import DECLARED_TYPE, STORED_HEADERS
+from dws.httpd.headers import is_header
 from dws.httpd.request_fields import HeaderFields
 from dws.limits import CONTENT_TYPE_MAX
 from dws.messages import Record
@@ -31,7 +32,7 @@ _RETURNED: Final = frozenset({*STORED_HEADERS, DECLARED_TYPE})
 OVERRIDES: Final = {f"response-{name}": name for name in (*STORED_HEADERS, "content-type")}
 #: The content type that curl and urllib send for any data.
 _FORM_TYPE: Final = "application/x-www-form-urlencoded"
-#: The content type that S3 clients send for binary data, but also if they do not know the real type.
+#: Some S3 clients send this content type by default, so it may mean either "binary" or "unknown".
 _BINARY_TYPE: Final = "binary/octet-stream"
 #: To ignore these would let a client believe that its object is encrypted or appended to.
 _UNSUPPORTED: Final = ("x-amz-server-side-encryption", "x-amz-write-offset-bytes")

@@ -191,8 +191,8 @@ async def _concatenate(
     metadata = stored_metadata(upload).with_tags(stored_tags(upload)).plus(marks | checksums)
     metadata = metadata.plus(layout_pairs(records, next(iter(checksums), ""), metadata.pairs))
     condition = await storage.condition(request, name)
+    spans = [whole(record) for record in records]
     try:
-        spans = [whole(record) for record in records]
         written = await storage.put(request, name, spans, metadata, condition=condition, lock=lock)
     except SourceChanged:
         raise S3Error("SlowDown", "a part changed while completing the upload; retry the request") from None

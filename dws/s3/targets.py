@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from dws.http.content.stored_headers import is_header
 from dws.httpd.exchange import Exchange
+from dws.httpd.headers import is_header
 from dws.s3.errors import S3Error
 
 READS: Final = ("GET", "HEAD")

@@ -35,7 +35,7 @@ _COMBINE: Final = {
 
 
 def declared_checksum(headers: Mapping[str, str]) -> dict[str, str]:
-    """Return the checksum algorithm and type of a new multipart upload, as headers. Raises S3Error."""
+    """Return the headers that declare a multipart upload's checksum algorithm and type. Raises S3Error."""
     name, checksum_type = asked_checksum(headers), _type_in(headers)
     if not name:
         if checksum_type:

@@ -3,9 +3,9 @@
 They are kept in the page's user metadata. That may contain anything, so only valid headers are returned.
 """
 
-import re
 from typing import Final
 
+from dws.httpd.headers import is_header
 from dws.messages import Record
 
 STORED_HEADERS: Final = (
@@ -14,14 +14,6 @@ STORED_HEADERS: Final = (
 #: The metadata key that marks application/octet-stream as a page's declared type. Without the mark, that type
 #: only means "unknown", and the page's name decides.
 DECLARED_TYPE: Final = "content-type"
-
-TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
-_VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
-
-
-def is_header(name: str, value: str) -> bool:
-    """Return True if HTTP allows this header name and value."""
-    return bool(TOKEN.fullmatch(name) and _VALUE.fullmatch(value))
 
 
 def stored_headers(record: Record) -> dict[str, str]:
