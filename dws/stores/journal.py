@@ -3,15 +3,8 @@
 An append is durable on return and costs one sync of a preallocated file. After a crash, `read` returns all
 appended records in order, plus at most one record whose append never returned.
 
-Records are numbered from 1 in each file. The numbering continues when the file is rewound.
-
-| record field | bytes |
-| --- | --- |
-| BLAKE3 of the file's key, the record number and the payload | 16 |
-| payload length | 4 |
-| payload | |
-
-Because of this digest, data left from before a rewind or from another file is never mistaken for a record.
+Records have the format of checked_records.py, and are numbered from 1 in each file. The numbering continues
+when the file is rewound, so data left from before is never mistaken for a record.
 """
 
 import errno
@@ -20,15 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from blake3 import blake3
-
 from dws.limits import MIB
+from dws.stores.checked_records import checked_record, read_checked
 from dws.stores.store_directory import sync_directory, sync_file
 
 #: The fixed file size. When the journal is full, the store applies its records and rewinds it.
 JOURNAL_BYTES: Final = MIB
-_DIGEST_BYTES: Final = 16
-_HEAD_BYTES: Final = _DIGEST_BYTES + 4
 
 
 class Journal:
@@ -54,7 +44,7 @@ class Journal:
     def append(self, payload: bytes) -> bool:
         """Durably append a record, or return False if it does not fit. Raises SyncFailed or OSError, in which
         case the record may or may not have been written."""
-        record = _framed(self._key, self.number + 1, payload)
+        record = checked_record(self._key, self.number + 1, payload)
         if self._end + len(record) > JOURNAL_BYTES:
             return False
         self._write(record, self._end)
@@ -79,20 +69,4 @@ class Journal:
 def read(path: Path, key: bytes, after: int) -> Iterator[bytes]:
     """Yield the payloads in a crashed writer's journal, if the file exists. The file's first record must have
     the number `after` + 1; the caller has already saved the earlier records elsewhere."""
-    try:
-        data = path.read_bytes()
-    except FileNotFoundError:
-        return
-    begin, number = 0, after + 1
-    while begin + _HEAD_BYTES <= len(data):
-        payload_begin = begin + _HEAD_BYTES
-        end = payload_begin + int.from_bytes(data[begin + _DIGEST_BYTES : payload_begin])
-        if _framed(key, number, data[payload_begin:end]) != data[begin:end]:
-            return
-        yield data[payload_begin:end]
-        begin, number = end, number + 1
-
-
-def _framed(key: bytes, number: int, payload: bytes) -> bytes:
-    digest = blake3(key + number.to_bytes(8) + payload).digest(_DIGEST_BYTES)
-    return digest + len(payload).to_bytes(4) + payload
+    return (payload for payload, _ in read_checked(path, key, after))
