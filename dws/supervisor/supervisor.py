@@ -35,6 +35,7 @@ from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, restart
 from dws.sdk.file_scan import PlannedFile, scan_tree
 from dws.stores.atomic_files import write_atomic
 from dws.stores.etcd import NO_PEERS
+from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor import etcd_members
 from dws.supervisor.options import (
     BALANCERS_APART,
@@ -72,6 +73,8 @@ _STOP_ORDER: Final = (S3, GATEWAY, BALANCER, WEBSERVER)
 _POLL_S: Final = 0.05
 #: The timeout of one request that checks whether a balancer has become the leader.
 _LEADER_CHECK_S: Final = 2.0
+#: The slowest expected rate at which a balancer without a saved replica map finds the pages of its catalog.
+_CATALOG_BYTES_S: Final = 2_000_000
 _STILL_WAITING_S: Final = 5.0
 _STOP_WITHIN_S: Final = 10.0
 _SITES_FILE: Final = "sites.json"
@@ -128,7 +131,7 @@ class Supervisor:
             self._start_balancers()
             self._start_fronts()
             self._start_webservers()
-            self.wait_until_alive(self.options.start_timeout_s, starting=True)
+            self.wait_until_alive(self._start_timeout_s, starting=True)
             for node in self._balancers:
                 node.arguments = [each for each in node.arguments if each != _REBUILD]
             # Write the file again, because a node may have been killed and restarted in the meantime.
@@ -141,6 +144,13 @@ class Supervisor:
             self.stop()
             raise
         return self
+
+    @property
+    def _start_timeout_s(self) -> float:
+        """The time limit for each step of a start, which grows with the catalog."""
+        catalog = self.options.data / balancer_name(1) / CATALOG_NAME
+        size_bytes = catalog.stat().st_size if catalog.exists() else 0
+        return self.options.start_timeout_s + size_bytes // _CATALOG_BYTES_S
 
     def _check_ports(self) -> None:
         options = self.options
@@ -230,7 +240,7 @@ class Supervisor:
         balancer with an empty catalog must not win the first election."""
         self._await_announced(node)
         self.endpoint = self._address(node)
-        deadline = time.monotonic() + self.options.start_timeout_s
+        deadline = time.monotonic() + self._start_timeout_s
         while True:
             self._check_starting()
             try:
@@ -320,11 +330,11 @@ class Supervisor:
         return node
 
     def _await_announced(self, node: NodeProcess) -> None:
-        deadline = time.monotonic() + self.options.start_timeout_s
+        deadline = time.monotonic() + self._start_timeout_s
         while not node.announced():
             self._check_starting()
             if time.monotonic() > deadline:
-                raise TimedOut(_failure(node, f"did not start in {self.options.start_timeout_s:g} s"))
+                raise TimedOut(_failure(node, f"did not start in {self._start_timeout_s:g} s"))
             time.sleep(_POLL_S)
 
     def _check_starting(self) -> None:
