@@ -30,7 +30,6 @@ from dws.balancer.core.events import (
 )
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.core.versions import VersionCounter
-from dws.balancer.ha.standby import WarmState
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.history.lifecycle import Lifecycle
 from dws.balancer.history.planner import HistoryPlanner
@@ -44,6 +43,7 @@ from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
+from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import Demand, HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
@@ -72,6 +72,7 @@ from dws.messages import (
     AppStatus,
     Await,
     BalancerStatus,
+    Change,
     ChangesAre,
     CopyFailed,
     Drain,
@@ -114,7 +115,7 @@ class Balancer:
 
     Args:
         head: The on-disk catalog's metadata, such as the cluster id and the known servers.
-        records: The catalog's pages, or the in-memory state of a standby that has become the leader.
+        records: The entries of the on-disk catalog, or an in-memory catalog that is already loaded.
         outcome_of: Looks up a committed write by its batch id.
         knows_start: Returns True if the catalog recorded this earlier start of a balancer.
     """
@@ -122,7 +123,7 @@ class Balancer:
     def __init__(
         self,
         head: CatalogHead,
-        records: Iterable[CatalogEntry] | WarmState,
+        records: Iterable[CatalogEntry] | Catalog,
         outcome_of: Callable[[bytes], RememberedBatch | None],
         knows_start: Callable[[int, int], bool],
         config: Config,
@@ -142,12 +143,11 @@ class Balancer:
         """Returns the status of each balancer and any problem with their etcd log, for status reports."""
         self.apps: Callable[[float], list[AppStatus]] = lambda now: []
         """Returns the status of all app processes, for status reports."""
-        warm = records if isinstance(records, WarmState) else WarmState(Catalog(records), {})
-        self.catalog = warm.catalog
+        self.catalog = records if isinstance(records, Catalog) else load_catalog(head, records, (), now)[0]
         self.loads = LoadTracker(config)
         self.members = Members(head, config, now)
         self.dispatcher = JobDispatcher(head, config)
-        self.sync = AntiEntropy(self.catalog, config, warm.shown)
+        self.sync = AntiEntropy(self.catalog, config)
         self.decisions = CommitQueue(head)
         self.leases = Leases(head, config.lease_s, self.counters)
         self.inherits_leases = head.epoch > 1 and config.lease_s > 0
@@ -285,13 +285,7 @@ class Balancer:
             return [Answer(event.token, Error(Refused.code, "server is not registered: send Hello first"))]
         if isinstance(message, Stored):
             applied, fresh = self.sync.stored(server.number, message.incarnation, message.changes, now)
-            effects: Effects = [Answer(event.token, applied)]
-            for change in fresh:
-                effects += self._holds(server.number, change.added, now)
-                if change.dropped:
-                    self.batches.dropped(server.number, change.dropped)
-                    self._drops(server.number)
-            return effects
+            return [Answer(event.token, applied), *self._applied(server.number, fresh, now)]
         assert isinstance(message, CopyFailed)
         text = f"{server.name}: {message.text}"
         silence = self.partitions.silent(server.number, message.source, now) if message.silent else []
@@ -403,9 +397,8 @@ class Balancer:
                 effects += self._holds(server.number, answer.records, now)
                 return self._compared(server, effects, now)
             case Catching() if isinstance(answer, ChangesAre):
-                effects = self.sync.caught_up(server.number, purpose.comparison, answer, now)
-                added = [record for change in answer.changes for record in change.added]
-                return effects + self._holds(server.number, added, now)
+                effects, fresh = self.sync.caught_up(server.number, purpose.comparison, answer, now)
+                return self._compared(server, effects + self._applied(server.number, fresh, now), now)
             case Summing() | Reading() | Catching():
                 self.sync.unanswered(server.number, purpose.comparison, now)
                 return []
@@ -440,6 +433,16 @@ class Balancer:
         if self.sync.is_live(server.number):
             self._drops(server.number)
             effects += self._changed([server], now)
+        return effects
+
+    def _applied(self, number: int, changes: list[Change], now: float) -> Effects:
+        """Pass the changes of a web server's store to the writes and jobs that wait for them."""
+        effects: Effects = []
+        for change in changes:
+            effects += self._holds(number, change.added, now)
+            if change.dropped:
+                self.batches.dropped(number, change.dropped)
+                self._drops(number)
         return effects
 
     def _holds(self, number: int, records: list[Record], now: float) -> Effects:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dws.balancer.rebuild import Rebuild
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, MakeLog, make_balancer
 from dws.nodes.decision_log import LocalLog
+from dws.nodes.map_writer import MapWriter
 from dws.runtime.endpoints import (
     advertised,
     withdraw,
@@ -45,15 +46,19 @@ def serve(settings: BalancerSettings) -> int:
 
 def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
     head = store.head
-    now = time.monotonic()
-    machine, recorder = make_balancer(settings, store, now)
+    locked_at = time.monotonic()
+    # A recording must not depend on the saved replica map, which `dws sim replay` does not have.
+    map_writer = MapWriter(settings.data, store) if settings.record is None else None
+    machine, recorder = make_balancer(settings, store, map_writer.catalog if map_writer else None)
 
     def commit(decisions: Sequence[Decision]) -> list[int]:
         store.commit(decisions, head.epoch)
         return [decision.number for decision in decisions]
 
     log = local_log(commit, store.rest)
-    node = BalancerNode(settings, machine, host, head.cluster, log, recorder)
+    node = BalancerNode(
+        settings, machine, host, head.cluster, log, recorder, map_writer=map_writer, locked_at=locked_at
+    )
     machine.counted_elsewhere = node.counters
     pages = machine.catalog.page_count
     text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} pages"

@@ -24,6 +24,7 @@ from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
 from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
 from dws.nodes.decision_log import Handle, Used
+from dws.nodes.map_writer import MapWriter
 from dws.nodes.shared_log import SharedLog, lease_clock
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.etcd import Etcd, parse_etcd_address
@@ -88,8 +89,11 @@ class _Incarnation:
         self._left: EndRun | None = None
         self._store = store = SharedLmdbCatalogStore(settings.data)
         try:
-            self._standby = Standby(store.head, store.load(), settings.config, time.monotonic())
-            self._node = BalancerNode(settings, self._standby, host, _realm(store), self._make_log)
+            loaded = MapWriter(settings.data, store)
+            self._standby = Standby(store.head, loaded.catalog, settings.config, time.monotonic())
+            self._node = BalancerNode(
+                settings, self._standby, host, _realm(store), self._make_log, map_writer=loaded
+            )
         except BaseException:
             store.close()
             raise
@@ -146,7 +150,7 @@ class _Incarnation:
 
     def _lead(self) -> None:
         head = self._store.head
-        machine, recorder = make_balancer(self._settings, self._store, time.monotonic(), self._standby.warm())
+        machine, recorder = make_balancer(self._settings, self._store, self._standby.catalog)
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
         self._node.front.forget_balancer = lambda name: self._election.forget(name, lease_clock())

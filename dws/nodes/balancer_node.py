@@ -27,7 +27,8 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.ha.standby import Standby, WarmState
+from dws.balancer.ha.standby import Standby
+from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.config import Config
 from dws.effects import Answer, Log
@@ -37,6 +38,7 @@ from dws.messages import (
 )
 from dws.nodes.bad_frames import refuse
 from dws.nodes.decision_log import DecisionLog, Handle, Used
+from dws.nodes.map_writer import MapWriter
 from dws.nodes.process_stats import ProcessStats
 from dws.runtime.endpoints import (
     SERVERS_OFFSET,
@@ -80,20 +82,19 @@ class BalancerSettings(Struct):
 
 
 def make_balancer(
-    settings: BalancerSettings, store: CatalogStore, now: float, warm: WarmState | None = None
+    settings: BalancerSettings, store: CatalogStore, loaded: Catalog | None
 ) -> "tuple[Balancer, Recorder | None]":
     """Create the balancer's state machine, and its event recorder if `--record` is set."""
+    now = time.monotonic()
     if settings.record is not None:
         from dws.nodes.recording import recorded_balancer
 
-        # Ignore the standby's in-memory state (`warm`) and load the catalog, as `dws sim replay` will.
+        # Ignore the catalog that is already loaded, and start without replicas, as `dws sim replay` will.
         recorded = recorded_balancer(settings.record, store, settings.config, now)
         if recorded is not None:
             return recorded
-    rng = random.Random()
-    records = warm or store.load()
-    machine = Balancer(store.head, records, store.outcome, store.knows_start, settings.config, rng, now)
-    return machine, None
+    records, rng = loaded or store.load(), random.Random()
+    return Balancer(store.head, records, store.outcome, store.knows_start, settings.config, rng, now), None
 
 
 class _Link:
@@ -121,6 +122,9 @@ class BalancerNode:
         machine: The state machine to drive: an active balancer, a standby, or a catalog rebuild.
         cluster: The cluster id, which every message header carries.
         recorder: If given, all events pass through this recorder on their way to the state machine.
+        map_writer: If given, it saves the replica map of the state machine's catalog.
+        locked_at: When this process locked its data directory, if that was long ago. No earlier balancer has
+            granted a lease since then.
     """
 
     def __init__(
@@ -131,10 +135,14 @@ class BalancerNode:
         cluster: bytes,
         make_log: MakeLog,
         recorder: "Recorder | None" = None,
+        *,
+        map_writer: MapWriter | None = None,
+        locked_at: float | None = None,
     ) -> None:
         config = settings.config
         repliers: list[Replier[bytes]] = [Replier(cluster), Replier(cluster)]
-        self.front = RequestRouter(machine, repliers, random.getrandbits(62) + 1, time.monotonic())
+        began = time.monotonic() if locked_at is None else locked_at
+        self.front = RequestRouter(machine, repliers, random.getrandbits(62) + 1, began)
         self._set_machine(machine, recorder)
         self.rebuilt: Rebuilt | None = None
         self._settings = settings
@@ -190,6 +198,9 @@ class BalancerNode:
         self._reactor.add(self._beats, self._drain_beats, config.round_beats, is_told=True)
         self._reactor.add(servers, self._services[SERVERS].drain, config.round_servers, is_told=True)
         self._log.attend(self._reactor)
+        self._map_writer = map_writer
+        if map_writer is not None:
+            map_writer.attend(self._context, self._reactor)
         self._reactor.add(clients, self._services[CLIENTS].drain, config.round_clients, is_told=True)
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             ClientAsked: self.handle,
@@ -246,6 +257,8 @@ class BalancerNode:
         try:
             self._log.close()
         finally:
+            if self._map_writer is not None:
+                self._map_writer.close()
             for number in list(self._links):
                 self._unlink(number)
             self._calls.close()
@@ -325,14 +338,14 @@ class BalancerNode:
             self._reactor.used(self._beats)
             for step in self.front.poll(now):
                 self._perform_by[type(step)](step)
-            is_ordering = isinstance(self.machine, Balancer) and self.machine.listings.is_ordering
             self.handle(Tick(time.time()))
-            if is_ordering:
-                # Otherwise the garbage collector would scan up to a million newly indexed names at once.
-                gc.freeze()
+        if self._map_writer is not None:
+            self._map_writer.on_round(now)
 
     def _wake_at(self) -> float:
         wake_at = self.machine.wake_at()
+        if self._map_writer is not None:
+            wake_at = min(wake_at, self._map_writer.wake_at())
         others = self._calls.requester.wake_at(), self._log.wake_at()
         return min([wake_at, *(each for each in others if each is not None)])
 

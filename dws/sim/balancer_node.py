@@ -1,6 +1,6 @@
 """A simulated balancer process: it runs the production state machine on a simulated network and disk."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any
 
@@ -16,6 +16,7 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
+from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.request_router import Forward, Machine, RequestRouter, SendReply
 from dws.effects import Answer, Log
@@ -32,8 +33,9 @@ from dws.sim.nodes import (
     NodeEnvironment,
     SimService,
 )
+from dws.sim.saved_map import SavedMap
 from dws.sim.wall_clock import WallClock
-from dws.stores.interface import Decision
+from dws.stores.interface import CatalogEntry, CatalogHead, Decision
 from patterns.address import Address
 from patterns.jobs import HEADER_BYTES
 from patterns.request_reply import NO_REALM
@@ -63,6 +65,7 @@ class SimBalancerNode(Node):
             Address(name, port).endpoint for port in ports
         )
         self.wall_clock = WallClock()
+        self.saved_map = SavedMap(Random(f"saved map of {name} {world.seed}"))
         self.rebuilds = False
         """If True, the next start rebuilds the catalog from the web servers, as --rebuild does."""
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
@@ -99,19 +102,26 @@ class SimBalancerNode(Node):
         if self.rebuilds:
             cluster = NO_REALM
             new_cluster = rng.randbytes(16)
+            self.saved_map.remove()
             self.machine = Rebuild(store.epoch, store.servers, world.config, new_cluster, self.now)
         else:
             head = store.open()
             cluster = head.cluster
             world.opened()
+            catalog = self.load_catalog(head, store.load())
             self.machine = Balancer(
-                head, store.load(), store.outcome, store.knows_start, world.config, rng, self.now
+                head, catalog, store.outcome, store.knows_start, world.config, rng, self.now
             )
         self.open_sockets(cluster)
         classes = {"decisions": (1, _QUEUE_DECISIONS)}
         self.writer: DiskWriter[Decision, None] = DiskWriter(
             self, classes, _BATCH_DECISIONS, self._write, self._sync, self._persisted
         )
+
+    def load_catalog(self, head: CatalogHead, records: Iterable[CatalogEntry]) -> Catalog:
+        if damage := self.saved_map.damage():
+            self.world.note(self.name, "", f"starts on a saved replica map that is {damage}")
+        return self.saved_map.load(head, records, self.now)
 
     def open_sockets(self, cluster: bytes) -> None:
         self._cluster = cluster
@@ -152,6 +162,7 @@ class SimBalancerNode(Node):
             for step in self.front.poll(self.now):
                 self._perform_by[type(step)](step)
             self.handle(Tick(self.wall_clock.read(self.now) if self.world.has_wall_clock else 0.0))
+            self.saved_map.poll(self.now)
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by

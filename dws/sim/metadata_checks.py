@@ -158,8 +158,8 @@ class MetadataChecks:
             is_distinct = len(set(entry.holders)) == len(entry.holders)
             require(is_distinct, "twice", f"the replica list of {name} repeats a server: {entry.holders}")
             for number in entry.holders:
-                if self._world.shared is not None and machine.sync.applied(number) < 0:
-                    continue  # data from the balancer's time as a standby does not count yet
+                if not members[number].compared:
+                    continue  # what the balancer knows from its saved map or its time as a standby
                 disk, key = disks[members[number].id], (name, entry.version)
                 if key in disk.held:
                     continue

@@ -35,6 +35,7 @@ Result = TypeVar("Result")
 class NodeEnvironment(Protocol):
     """The part of the simulated cluster that a node may use. `Cluster` documents each member."""
 
+    seed: int
     clock: Clock
     network: Network
     topology: Topology

@@ -46,7 +46,7 @@ class PeerNode(SimBalancerNode):
         world, disk = self.world, self.disk
         head = disk.head
         self.epoch = 0
-        self.machine = Standby(head, disk.load(), world.config, self.now)
+        self.machine = Standby(head, self.load_catalog(head, disk.load()), world.config, self.now)
         self.open_sockets(head.cluster or NO_REALM)
         rng = Random(world.rng_nodes.getrandbits(63))
         me = FollowerStatus(rng.randbytes(16), self.name, self.clients_endpoint, disk.position.number)
@@ -123,12 +123,14 @@ class PeerNode(SimBalancerNode):
         standby, world, disk = self.machine, self.world, self.disk
         assert isinstance(standby, Standby)
         rng = Random(world.rng_nodes.getrandbits(63))
-        warm, held = standby.warm(), standby.held()
+        catalog, held = standby.catalog, standby.held()
         for number in list(self._links):
             self._unlink(number)
         self.epoch = disk.head.epoch
         self.wall_clock.restart()
-        self.machine = Balancer(disk.head, warm, disk.outcome, disk.knows_start, world.config, rng, self.now)
+        self.machine = Balancer(
+            disk.head, catalog, disk.outcome, disk.knows_start, world.config, rng, self.now
+        )
         self.front.take(self.machine)
         self.front.forget_balancer = lambda name: self.election.forget(name, self.now)
         world.note(self.name, "", f"becomes the leader in epoch {self.epoch}")

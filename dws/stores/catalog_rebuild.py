@@ -30,6 +30,7 @@ from dws.stores.catalog_tables import (
     write_start,
 )
 from dws.stores.interface import KnownServer, StoredRevision
+from dws.stores.replica_map_file import ReplicaMapFile
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 from dws.temporary_pages import expiry_after_rebuild
 
@@ -85,6 +86,8 @@ def write_rebuilt(
             raise Full(f"{path}: not enough space to rebuild the catalog: {error}") from error
         finally:
             environment.close()
+        # The servers may have other numbers in the new catalog.
+        ReplicaMapFile(path).remove()
         return _swap(path)
 
 

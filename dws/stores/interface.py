@@ -402,3 +402,24 @@ class SharedCatalogStore(CatalogStore, Protocol):
         Raises Refused if the first entry does not follow the last applied one. Afterwards `head.epoch` is the
         leadership term of the last entry.
         """
+
+
+# -- the saved replica map ------------------------------------------------------------------
+
+
+class MapWrite(Struct):
+    """An update of a balancer's saved replica map, which is a sequence of encoded entries.
+
+    While the map is rewritten, a new file grows beside the current one, which it replaces when complete.
+
+    Attributes:
+        changes: An entry to append to the current file, or b"".
+        rewritten: Entries to append to the new file.
+        begins: Create the new file first.
+        ends: Finally replace the current file with the new one.
+    """
+
+    changes: bytes = b""
+    rewritten: list[bytes] = []
+    begins: bool = False
+    ends: bool = False

@@ -298,6 +298,8 @@ class Desk:
                 return Pong(figure.name, 0, 1, figure.incarnation)
             case Sums():
                 return SumsAre(figure.number, figure.sums())
+            case messages.Changes():
+                return messages.ChangesAre(figure.number, [])  # it keeps no log of changes
             case Manifest(_, bucket):
                 return ManifestPage(bucket, figure.manifest(bucket), b"")
             case NodeStats():

@@ -10,6 +10,7 @@ import pytest
 
 from dws.errors import NotFound, TimedOut
 from dws.limits import MIB
+from dws.stores.replica_map_file import MAP_NAME
 from tests.cluster.conftest import ClusterUnderTest, Wire, until
 
 Make = Callable[..., ClusterUnderTest]
@@ -116,6 +117,26 @@ def test_everything_killed_at_once_serves_what_was_acknowledged(cluster: Make) -
         assert all(stat is not None and len(stat.holders) >= 2 for stat in stats)
     for name in random.Random(3).sample(sorted(acknowledged), 5):
         running.check_stored(name, acknowledged[name])
+
+
+@pytest.mark.slow
+def test_a_killed_balancer_knows_the_copies_of_servers_that_are_down(cluster: Make) -> None:
+    running = cluster(webservers=2, **PATIENT)
+    saved = running.directory / "balancer" / MAP_NAME
+    with running.client() as client:
+        client.put({"/saved": b"saved"})
+    until(lambda: saved.exists() and b"/saved" in saved.read_bytes(), "the replica map is saved")
+    running.kill(*running.nodes)
+    running.start("balancer")
+    with running.client() as client:
+        assert {holder.state for holder in client.stat(["/saved"])[0].holders} == {"joining"}
+    running.kill("balancer")
+    # A map that cannot be read or written costs only time.
+    saved.unlink()
+    saved.mkdir()
+    running.start(*running.nodes)
+    running.wait_alive()
+    running.check_stored("/saved", b"saved")
 
 
 @pytest.mark.slow

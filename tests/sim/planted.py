@@ -198,12 +198,12 @@ PLANTED = [
         name="a-manifest-revives-what-was-removed",
         breaks="a record that the catalog does not name is not shown again when it turns up",
         module="dws/balancer/members/anti_entropy.py",
-        old="        self._catalog.hold_all(number, records, now)\n        if mine",
+        old="        self._catalog.hold_all(number, records, now)\n        if not session.cursor",
         new="        self._catalog.hold_all(number, records, now)\n"
         "        for record in records:\n"
         "            if record.name not in self._catalog.pages:\n"
         "                self._catalog.show(record, [number], now)\n"
-        "        if mine",
+        "        if not session.cursor",
         found_by={"conflict", "located", "revived"},
         said={"faults": ("crash",), "fault_s": 0.4},
     ),
@@ -613,10 +613,19 @@ PLANTED = [
         breaks="what a balancer has heard while it stood by counts when the server's changes since are known",
         module="dws/balancer/members/anti_entropy.py",
         old="        if session.awaited is None:\n"
-        "            return [self._ask(number, session, Sums(session.incarnation))]\n",
-        new="        session.follower.compare(answer.number + 1, [])\n        return []\n",
+        "            return [self._ask(number, session, Sums(session.incarnation))], changes\n",
+        new="        session.follower.compare(answer.number + 1, [])\n        return [], changes\n",
         found_by={"presence", "picture", RESTLESS, "lost"},
         said=SEVERAL,
+    ),
+    Planted(
+        name="saved-map-is-trusted",
+        breaks="a saved replica map counts only after the server's checksums have matched",
+        module="dws/balancer/members/anti_entropy.py",
+        old="            return [self._ask(number, session, Sums(session.incarnation))], changes",
+        new="            session.awaited = SumsAre(answer.number, self._catalog.inventories[number].sums)",
+        found_by={"picture", "presence"},
+        said={"faults": ("crash",), "fault_s": 0.5},
     ),
     Planted(
         name="the-host-is-no-place",

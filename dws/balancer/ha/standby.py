@@ -6,10 +6,8 @@ leader. The page lists may lag, so a new leader fetches recent changes before it
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
-
-from msgspec import Struct
 
 from dws.balancer.core.effects import Ask, Connect
 from dws.balancer.core.events import (
@@ -22,7 +20,7 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.members.anti_entropy import AntiEntropy, Reading, Summing
+from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.config import Config
@@ -30,7 +28,7 @@ from dws.effects import Answer, Effects, Purpose
 from dws.errors import TryAgain
 from dws.limits import SERVERS_MAX
 from dws.messages import Changes, ChangesAre, Error, Hello, Locate, ManifestPage, SumsAre
-from dws.stores.interface import CatalogEntry, CatalogHead, Decision, KnownServer
+from dws.stores.interface import CatalogHead, Decision, KnownServer
 
 _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 2.0
@@ -40,14 +38,6 @@ _HEARD_S: Final = 1.0
 _FORGET_PAGES: Final = 10_000
 
 
-class WarmState(Struct):
-    """The in-memory catalog that a standby balancer keeps when it becomes the leader. `shown` maps each web
-    server to (the id of its current run, the sequence number of its last write or deletion in `catalog`)."""
-
-    catalog: Catalog
-    shown: dict[int, tuple[int, int]]
-
-
 class RecentChanges(Purpose, frozen=True):
     """Identifies a request for the pages that a web server has recently stored or deleted."""
 
@@ -55,14 +45,13 @@ class RecentChanges(Purpose, frozen=True):
 
 
 class Standby:
-    """The state machine of a standby balancer, initialized from its on-disk catalog's metadata and pages."""
+    """The state machine of a standby balancer. When it becomes the leader, a Balancer takes over `catalog`.
+    """
 
-    def __init__(
-        self, head: CatalogHead, records: Iterable[CatalogEntry], config: Config, now: float
-    ) -> None:
+    def __init__(self, head: CatalogHead, catalog: Catalog, config: Config, now: float) -> None:
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
-        self.catalog = Catalog(records)
+        self.catalog = catalog
         self._sync = AntiEntropy(self.catalog, config)
         self._by_id: dict[bytes, Server] = {}
         self._by_number: dict[int, Server] = {}
@@ -93,18 +82,6 @@ class Standby:
 
     def locate(self, request: Locate, now: float) -> Error:
         return not_leading()
-
-    def warm(self) -> WarmState:
-        """Return this standby's in-memory catalog and sync progress, to reuse when it becomes the leader."""
-        numbers = {number: self._sync.applied(number) for number in self._by_number}
-        return WarmState(
-            self.catalog,
-            {
-                each: (self._by_number[each].incarnation, shown)
-                for each, shown in numbers.items()
-                if shown >= 0
-            },
-        )
 
     def held(self) -> list[ServerAsked]:
         """Pop the web server registrations that a standby answers only once it leads. The caller must reply.
@@ -188,6 +165,8 @@ class Standby:
                 return self._ask_newer(server, answer.number)
             case RecentChanges():
                 return []  # if the server no longer has the changes, its heartbeats trigger a full comparison
+            case Catching() if isinstance(answer, ChangesAre):
+                return self._sync.caught_up(server.number, purpose.comparison, answer, now)[0]
             case Summing() if isinstance(answer, SumsAre):
                 return self._sync.sums(server.number, purpose.comparison, answer)
             case Reading() if isinstance(answer, ManifestPage):

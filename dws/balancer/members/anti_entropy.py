@@ -3,18 +3,17 @@
 The server's own list (its manifest) is divided into buckets. Their checksums are compared first, and only
 buckets that differ are read, one part at a time. The first parts of a few buckets are prefetched, because a
 round trip takes longer than processing a part. A record that the manifest lacks is removed only at the end of
-its bucket, so a bad reply in the middle removes nothing. If the inventory is known to be correct up to some
-change number, only the later changes are fetched before the checksums are compared.
+its bucket, so a bad reply in the middle removes nothing. If the inventory has a change number, from an
+earlier sync or from the saved replica map, the later changes are fetched before the checksums are compared.
 """
 
-from collections.abc import Mapping
 from typing import Any, Final
 
 from msgspec import Struct
 
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.catalog import Catalog, HeldRecords
 from dws.config import Config
 from dws.effects import Effects, Purpose
 from dws.limits import MANIFEST_MAX_RECORDS
@@ -65,7 +64,8 @@ class _Session(Struct):
     to_ask: list[int] = []  # differing buckets not yet requested, the next one last
     ahead: dict[int, ManifestPage] = {}  # prefetched first pages of later buckets
     cursor: bytes = b""
-    mine: dict[int, set[tuple[str, int]]] = {}
+    mine: dict[int, HeldRecords] = {}  # what the inventory lists in each differing bucket not yet read
+    unseen: set[tuple[str, int]] = set()  # the part of that which the current bucket has not listed so far
     retry_at: float | None = None
     shown: int = -1  # the last change applied to the inventory while catching up
     awaited: SumsAre | None = None  # checksums to compare once the inventory has reached their change number
@@ -75,12 +75,8 @@ class _Session(Struct):
 class AntiEntropy:
     """Keeps the balancer's list of the pages on each web server in sync with that server's disk."""
 
-    def __init__(
-        self, catalog: Catalog, config: Config, shown: Mapping[int, tuple[int, int]] | None = None
-    ) -> None:
+    def __init__(self, catalog: Catalog, config: Config) -> None:
         self._catalog = catalog
-        # Server → (its process start id, change number) up to which a former standby already knows its pages.
-        self._preloaded = dict(shown or {})
         self._config = config
         self._sessions: dict[int, _Session] = {}
 
@@ -100,8 +96,9 @@ class AntiEntropy:
         follower = self._sessions[number].follower
         return follower.applied if follower.state == LIVE else -1
 
-    def begin(self, server: Server) -> Effects:
-        """Start syncing a web server's page list, after it registers, comes back or its checksum differs."""
+    def begin(self, server: Server, *, catch_up: bool = True) -> Effects:
+        """Start syncing a web server's page list, after it registers, comes back or its checksum differs.
+        Without `catch_up`, compare the checksums at once instead of first asking for recent changes."""
         session = self._sessions[server.number]
         session.incarnation = server.incarnation
         session.follower.begin()
@@ -111,11 +108,10 @@ class AntiEntropy:
         session.to_ask = []
         session.ahead = {}
         session.asked += 1
-        session.shown, session.awaited = -1, None
-        incarnation, number = self._preloaded.pop(server.number, (0, 0))
-        if incarnation == server.incarnation:
-            session.shown = number
-            return [self._ask(server.number, session, Changes(incarnation, number))]
+        session.shown = self._catalog.inventories[server.number].change_number if catch_up else -1
+        session.awaited = None
+        if session.shown >= 0:
+            return [self._ask(server.number, session, Changes(session.incarnation, session.shown))]
         return [self._ask(server.number, session, Sums(session.incarnation))]
 
     def stop(self, number: int) -> None:
@@ -125,11 +121,14 @@ class AntiEntropy:
         session.asked += 1
         session.retry_at = None
 
-    def caught_up(self, number: int, asked: int, answer: ChangesAre, now: float) -> Effects:
-        """Apply a web server's recent writes and deletions to the balancer's list of its pages."""
+    def caught_up(
+        self, number: int, asked: int, answer: ChangesAre, now: float
+    ) -> tuple[Effects, list[Change]]:
+        """Apply a web server's recent writes and deletions to the balancer's list of its pages. Return the
+        next request, and the changes that were applied."""
         session = self._sessions[number]
         if asked != session.asked or session.follower.state != COMPARING:
-            return []
+            return [], []
         # If the server's checksums have already arrived, stop at the change that they describe.
         until = session.awaited.number if session.awaited is not None else answer.number
         changes = [change for change in answer.changes if session.shown < change.number <= until]
@@ -137,11 +136,11 @@ class AntiEntropy:
             self._apply(number, change, now)
             session.shown = change.number
         if changes and session.shown < until:
-            return [self._ask(number, session, Changes(session.incarnation, session.shown))]
+            return [self._ask(number, session, Changes(session.incarnation, session.shown))], changes
         if session.awaited is None:
-            return [self._ask(number, session, Sums(session.incarnation))]
+            return [self._ask(number, session, Sums(session.incarnation))], changes
         session.shown = -1
-        return self.sums(number, asked, session.awaited)
+        return self.sums(number, asked, session.awaited), changes
 
     def sums(self, number: int, asked: int, answer: SumsAre) -> Effects:
         session = self._sessions[number]
@@ -158,6 +157,7 @@ class AntiEntropy:
         session.follower.compare(answer.number, differing)
         session.cursor = b""
         session.to_ask = differing[::-1]
+        self._note_progress(number)
         return [effect for _ in range(_AHEAD) for effect in self._ask_ahead(number, session)]
 
     def page(self, number: int, asked: int, answer: ManifestPage, now: float) -> tuple[Effects, str]:
@@ -192,15 +192,22 @@ class AntiEntropy:
     ) -> Effects:
         """Merge one part of a web server's page list into the balancer's copy. Return the next request."""
         self._catalog.hold_all(number, records, now)
-        if mine := session.mine[page.bucket]:
-            mine.difference_update((record.name, record.version) for record in records)
+        if not session.cursor:
+            session.unseen = session.mine.pop(page.bucket).pairs()
+        if session.unseen:
+            session.unseen.difference_update((record.name, record.version) for record in records)
         session.cursor = page.after
         if page.after:
             request = Manifest(session.incarnation, page.bucket, page.after, MANIFEST_MAX_RECORDS)
             return [self._ask(number, session, request)]
-        self._catalog.release_all(number, session.mine.pop(page.bucket))
+        self._catalog.release_all(number, session.unseen)
+        session.unseen = set()
         session.follower.loaded()
+        self._note_progress(number)
         return self._ask_ahead(number, session)
+
+    def _note_progress(self, number: int) -> None:
+        self._catalog.inventories[number].change_number = self.applied(number)
 
     def unanswered(self, number: int, asked: int, now: float) -> None:
         session = self._sessions[number]
@@ -211,7 +218,8 @@ class AntiEntropy:
         session = self._sessions[server.number]
         if session.retry_at is None or now < session.retry_at:
             return []
-        return self.begin(server)
+        # Servers of the first release reject a request for changes, so it must not be repeated for ever.
+        return self.begin(server, catch_up=False)
 
     def _ask_ahead(self, number: int, session: _Session) -> Effects:
         """Start reading the next section (bucket) of a web server's page list whose checksum differs."""
@@ -245,6 +253,7 @@ class AntiEntropy:
     def _apply(self, number: int, change: Change, now: float) -> None:
         self._catalog.release_all(number, [(each.name, each.version) for each in change.dropped])
         self._catalog.hold_all(number, change.added, now)
+        self._catalog.inventories[number].change_number = change.number
 
     def beat(self, server: Server, number: int, digest: int, now: float) -> Effects:
         """Resync a web server's page list if the checksum in its heartbeat differs from the balancer's."""
@@ -257,7 +266,7 @@ class AntiEntropy:
                 session.digest = (number, sums_digest(self._catalog.inventories[server.number].sums))
             agrees = session.digest[1] == digest
         if session.follower.seen(number, agrees, now):
-            return self.begin(server)
+            return self.begin(server, catch_up=False)
         return []
 
     def check(self) -> None:

@@ -11,9 +11,12 @@ server's own at any time. Pages are grouped by their servers, so the pages affec
 are found without a full scan.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import islice
+from array import array
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import filterfalse, islice
+from typing import ClassVar
 
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dws.balancer.metadata.entries import (
@@ -44,26 +47,56 @@ _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
 _Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
 
 
+class SavedCopy(Struct, array_like=True, gc=False):
+    """A page version on a server, as the saved replica map lists it. It has no digest to compare."""
+
+    name: str
+    version: int
+    digest: ClassVar[None] = None
+
+
+class HeldRecords(Struct):
+    """Page versions in columns. A server may have millions, and pairs would take ten times the memory."""
+
+    names: list[str] = []
+    versions: "array[int]" = field(default_factory=lambda: array("Q"))
+
+    def pairs(self) -> set[tuple[str, int]]:
+        return set(zip(self.names, self.versions, strict=True))
+
+
 class Inventory:
     """The balancer's view of one web server's disk: checksums, a record count, and any unusable records.
 
-    `strays` holds the stored page versions that are not valid replicas, as (name, version) → time found,
-    oldest first. They are not current, have the wrong digest, or are in `disowned`. `disowned` holds the
-    replicas that are about to be deleted. They never count as replicas, even if reported again.
+    Attributes:
+        strays: The stored page versions that are not valid replicas, as (name, version) → time found, oldest
+            first. They are not current, have the wrong digest, or are in `disowned`.
+        disowned: The replicas that are about to be deleted. They never count, even if reported again.
+        change_number: The last change of the server's store that this view includes, or -1. It only says
+            where catching up should begin. The checksums decide whether the view is correct.
+        unsaved: The changes that the saved replica map lacks, as (name, version) → True if stored.
     """
 
-    __slots__ = ("count", "disowned", "strays", "sums")
+    __slots__ = ("change_number", "count", "disowned", "strays", "sums", "unsaved")
 
     def __init__(self) -> None:
         self.sums = [0] * MANIFEST_BUCKETS
         self.count = 0
         self.strays: dict[tuple[str, int], float] = {}
         self.disowned: set[tuple[str, int]] = set()
+        self.change_number = -1
+        self.unsaved: dict[tuple[str, int], bool] = {}
 
-    def account(self, name: str, version: int) -> None:
+    def account(self, name: str, version: int, sign: int = 1) -> None:
+        """Add a record to the checksums and the count, or subtract it if `sign` is -1."""
         sums, bucket = self.sums, bucket_of(version)
-        sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & _MASK_64
-        self.count += 1
+        sums[bucket] = (sums[bucket] + sign * record_hash(page_key(name), version)) & _MASK_64
+        self.count += sign
+
+    def account_many(self, sums: list[int], count: int) -> None:
+        """Add `count` records whose hashes add up to `sums`, by bucket."""
+        self.sums = [(own + added) & _MASK_64 for own, added in zip(self.sums, sums, strict=True)]
+        self.count += count
 
 
 class _BulkMove:
@@ -120,15 +153,27 @@ class Catalog:
         self.bytes_visible = 0
         self.kept_versions = 0
         self.kept_bytes = 0
+        self.is_saved = False
+        """True while a MapSaver collects the `unsaved` changes of the inventories."""
         self._order: NameIndex | None = None
+        self.load(entries, lambda key, record: False)
+
+    def load(self, entries: Iterable[CatalogEntry], fill: Callable[[str, Record], bool]) -> None:
+        """Add the entries of the on-disk catalog to this catalog, which must have none yet.
+
+        Args:
+            fill: Called with each key and record first. Returns True if it has put them into `packed`.
+        """
         for entry in entries:
             if isinstance(entry, Record):
-                self._insert(entry.name, entry, ())
+                if not fill(entry.name, entry):
+                    self._enter(entry.name, entry, ())
+                self._count_visible(entry.name, entry)
                 continue
             self.history.add(entry.name, entry.revision)
             if (record := entry.record) is not None:
-                key, group = kept_key(record.name, record.version), self.groups.of(record.copies, ())
-                self.packed[key] = pack(record, group.number, self.groups.add(key, record.size, group))
+                if not fill(key := kept_key(record.name, record.version), record):
+                    self._enter(key, record, ())
                 self._count_kept(record.name, record.size, 1)
         self.history.finish_loading()
 
@@ -200,16 +245,22 @@ class Catalog:
 
     def _insert(self, name: str, record: Record, holders: tuple[int, ...]) -> None:
         is_new = name not in self.packed
+        self._enter(name, record, holders)
+        self._count_visible(name, record)
+        if self._order is not None and is_new:
+            self._order.note(name, True)
+
+    def _enter(self, key: str, record: Record, holders: tuple[int, ...]) -> None:
         group = self.groups.of(record.copies, holders)
-        self.packed[name] = pack(record, group.number, self.groups.add(name, record.size, group))
+        self.packed[key] = pack(record, group.number, self.groups.add(key, record.size, group))
+
+    def _count_visible(self, name: str, record: Record) -> None:
         self.bytes_visible += record.size
         self.tenants.add(record)
         if name.startswith(RESERVATIONS_PREFIX):
             self.reservations.add(name)
         if record.expires:
             self.expiries.note(name, record.expires)
-        if self._order is not None and (is_new or not self._order.is_complete):
-            self._order.note(name, is_new)
 
     def _retire(self, name: str, now: float, keep: bool) -> str | None:
         """Keep a page's current version, or else mark its replicas as garbage. Return the page's name, or
@@ -289,12 +340,13 @@ class Catalog:
         count as a replica if its digest is wrong or it is about to be deleted."""
         return self.hold_all(server, [record], now) == 1
 
-    def hold_all(self, server: int, records: Iterable[Record], now: float) -> int:
+    def hold_all(self, server: int, records: Iterable[Record | SavedCopy], now: float) -> int:
         """Record that a server stores these records, and return how many of them were new. This is a bulk
         operation because a balancer loads millions of records when it starts."""
         inventory, pages = self.inventories[server], self.packed
         strays, disowned, sums = inventory.strays, inventory.disowned, inventory.sums
         known = inventory.count
+        unsaved = inventory.unsaved if self.is_saved else {}
         moves = _BulkMove(self.groups, server)
         move, past = moves.take, self.history.past
         for record in records:
@@ -306,7 +358,8 @@ class Catalog:
             visible, size, digest, _, number, known_hash, slot = (
                 unpack_page(packed) if packed is not None else _NO_PAGE
             )
-            if packed is None or visible != version or digest != record.digest or (name, version) in disowned:
+            is_wrong = visible == version and record.digest not in (digest, None)
+            if packed is None or visible != version or is_wrong or (name, version) in disowned:
                 strays[name, version] = now
                 known_hash = record_hash(page_key(name), version)
             else:
@@ -315,6 +368,9 @@ class Catalog:
                     continue
                 known_hash = known_hash or record_hash(page_key(name), version)
                 pages[key] = regroup(packed, joined, known_hash)
+            # The saved map has no digests, so a copy with the wrong one would be loaded as a valid replica.
+            if not is_wrong:
+                unsaved[name, version] = True
             inventory.count += 1
             bucket = bucket_of(version)
             sums[bucket] = (sums[bucket] + known_hash) & _MASK_64
@@ -330,12 +386,14 @@ class Catalog:
         inventory = self.inventories[server]
         strays, sums = inventory.strays, inventory.sums
         known = inventory.count
+        unsaved = inventory.unsaved if self.is_saved else {}
         for name, version in copies:
             # Most are deleted garbage. A record is never both a stray and a replica.
             if strays.pop((name, version), None) is None:
                 if (key := self._replica_key(server, name, version)) is None:
                     continue
                 self._take_from(server, key)
+            unsaved[name, version] = False
             inventory.count -= 1
             bucket = bucket_of(version)
             sums[bucket] = (sums[bucket] - record_hash(page_key(name), version)) & _MASK_64
@@ -379,15 +437,15 @@ class Catalog:
                 return False
         return True
 
-    def held_in(self, server: int, buckets: set[int]) -> dict[int, set[tuple[str, int]]]:
-        """Return the (name, version) pairs that the server is known to store, for each given hash bucket.
+    def held_in(self, server: int, buckets: set[int]) -> dict[int, HeldRecords]:
+        """Return the page versions that the server is known to store, for each given hash bucket.
         This scans the whole catalog, but is needed only in the rare case of a checksum mismatch."""
-        held: dict[int, set[tuple[str, int]]] = {bucket: set() for bucket in buckets}
+        held = {bucket: HeldRecords() for bucket in buckets}
         if buckets and self.inventories[server].count:
             for name, version in self._records_of(server):
-                bucket = bucket_of(version)
-                if bucket in held:
-                    held[bucket].add((name, version))
+                if (records := held.get(bucket_of(version))) is not None:
+                    records.names.append(name)
+                    records.versions.append(version)
         return held
 
     def _records_of(self, server: int) -> Iterator[tuple[str, int]]:
@@ -406,9 +464,13 @@ class Catalog:
         self.groups.move([slot], size, old, new)
 
     def order_names(self) -> bool:
-        """Do one step of sorting the page names for listings. Return True if the index is up to date."""
+        """Do one step of sorting the page names for listings. Return True if the index is up to date.
+
+        The first call sorts all names. That is quick for those that were loaded from a saved replica map.
+        """
         if self._order is None:
-            self._order = NameIndex(self.packed, self.groups)
+            names = filterfalse(is_kept, self.packed) if self.kept_versions else self.packed
+            self._order = NameIndex(self.packed, sorted(names))
         return self._order.work()
 
     def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:

@@ -20,21 +20,6 @@ _SLACK: Final = 4
 _Dropped = tuple[float, str, int]
 
 
-class _Snapshot:
-    """The names that a mapping had at one moment, minus those that it has lost since."""
-
-    def __init__(self, names: Mapping[str, object]) -> None:
-        self._current = names
-        self._names = list(names)
-        self.slots = len(names)
-
-    def names_at(self, start: int, end: int) -> list[str]:
-        names = [name for name in self._names[start:end] if name in self._current]
-        if end >= self.slots:
-            self._names = []
-        return names
-
-
 class HistoryIndex:
     def __init__(self) -> None:
         self.current: dict[str, Revision] = {}
@@ -122,7 +107,7 @@ class HistoryIndex:
     def order_names(self) -> bool:
         """Do one step of sorting the names in `past`. Return True if `names_from` may be called."""
         if self._order is None:
-            self._order = NameIndex(self.past, _Snapshot(self.past))
+            self._order = NameIndex(self.past, sorted(self.past))
         return self._order.work()
 
     def names_from(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:

@@ -36,14 +36,12 @@ class Listings:
         self._listed = 0
         """The number of names listed since the last step."""
         self.due = inf
-        self.is_ordering = False
 
     def asked(self, token: int, message: List, now: float) -> Effects:
         listing = Listing([], False, [], message.delimiter)
 
         def step() -> Listing | None:
-            is_ordered = self._order(self._catalog.order_names())
-            return listing if is_ordered and self._fill(listing, message) else None
+            return listing if self._catalog.order_names() and self._fill(listing, message) else None
 
         return self._serve(token, step, now)
 
@@ -52,7 +50,7 @@ class Listings:
             return [Answer(token, list_versions(self._catalog, message, wall))]
 
         def step() -> VersionList | None:
-            if not self._order(order_names(self._catalog)):
+            if not order_names(self._catalog):
                 return None
             self._listed += LIST_MAX_ENTRIES
             return list_versions(self._catalog, message, wall)
@@ -73,11 +71,6 @@ class Listings:
             effects.append(Answer(self._waiting.popleft()[0], reply))
         self.due = now if self._waiting else inf
         return effects
-
-    def _order(self, is_done: bool) -> bool:
-        """Note whether a step of sorting has finished the index, and return that."""
-        self.is_ordering = not is_done
-        return is_done
 
     def _fill(self, listing: Listing, message: List) -> bool:
         """Add the next page names to a list reply. Return True if the reply is complete."""

@@ -3,8 +3,7 @@
 Names are kept in sorted blocks, which are found by binary search. Python sorts strings by code point, which
 matches UTF-8 byte order. An added or removed name goes into its block's buffer, and the block is rebuilt when
 the buffer reaches half the block's size. A step therefore takes the same time for any number of names. A
-buffered name only marks a change: the catalog says whether it exists. The index is created by the first
-listing, so writes cost nothing extra until then.
+buffered name only marks a change: the catalog says whether it exists.
 
 Blocks are tuples and the buffer lists are reused, because Python's garbage collector repeatedly scans every
 item of a list unless the list already existed at `gc.freeze()`.
@@ -12,10 +11,9 @@ item of a list unless the list already existed at `gc.freeze()`.
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Container
-from typing import Final, Protocol
+from collections.abc import Container, Sequence
+from typing import Final
 
-from dws.balancer.metadata.entries import is_kept
 from dws.limits import NAME_MAX_BYTES
 
 #: The page names indexed per step, if no sorted block of names is rebuilt. Lookups are served between steps.
@@ -31,35 +29,28 @@ _RENEWALS: Final = 4
 AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
 
 
-class NameSource(Protocol):
-    """The names that exist when an index is created, in numbered slots that can be read in chunks."""
-
-    @property
-    def slots(self) -> int: ...
-
-    def names_at(self, start: int, end: int) -> list[str]:
-        """Return the names that a range of slots holds now."""
-
-
 class NameIndex:
-    """A sorted index of the catalog's page names, built in small steps and used for listings."""
+    """A sorted index of page names, used for listings.
 
-    def __init__(self, pages: Container[str], source: NameSource) -> None:
+    Args:
+        pages: The names that exist at any time.
+        names: The names that exist now, sorted.
+    """
+
+    def __init__(self, pages: Container[str], names: Sequence[str]) -> None:
         self._pages = pages
-        self._source = source
-        self._blocks: list[tuple[str, ...]] = [()]
-        self._buffers: list[list[str]] = [[]]
-        self._firsts = [""]
+        size = _MANY // 2
+        # Only the first block may be short, so it gets the remainder.
+        starts = range(len(names) % size, len(names), size)
+        self._blocks = [tuple(names[: starts.start]), *(tuple(names[at : at + size]) for at in starts)]
+        self._buffers: list[list[str]] = [[] for _ in self._blocks]
+        self._firsts = ["", *(names[at] for at in starts)]
         """The lower bound of each sorted block of names. All names in the previous block sort before it."""
-        self._needs_check = [False]
+        self._needs_check = [False] * len(self._blocks)
         """For each block of names, True if its pending changes may include removals or duplicates."""
         self._noted: deque[str] = deque()
         self._are_new: deque[bool] = deque()
         """For each queued name, True if the page is new. Queueing pairs instead would trigger Python's GC."""
-        self._seen = 0
-        self.is_complete = False
-        """True after the index's initial scan of all pages. Until then, overwritten pages must be queued for
-        indexing too, because they may have moved to a position that was already scanned."""
 
     def note(self, name: str, is_new: bool) -> None:
         """Queue an added or removed page for indexing. Pass the catalog's `str` object to avoid a copy."""
@@ -71,23 +62,11 @@ class NameIndex:
     def work(self) -> bool:
         """Do one step of indexing. Return True if the index is up to date with the catalog."""
         left = STEP
-        while self._noted or self._scan_more():
+        while self._noted:
             if left <= 0:
                 return False
             left -= self._buffer(self._noted.popleft(), self._are_new.popleft())
         return True
-
-    def _scan_more(self) -> bool:
-        """Queue more names from the initial scan of the catalog. Return False if none are left."""
-        while not self._noted and not self.is_complete:
-            names = [
-                name for name in self._source.names_at(self._seen, self._seen + STEP) if not is_kept(name)
-            ]
-            self._noted.extend(names)
-            self._are_new.extend([True] * len(names))
-            self._seen += STEP
-            self.is_complete = self._seen >= self._source.slots
-        return bool(self._noted)
 
     def _buffer(self, name: str, is_new: bool) -> int:
         """Buffer a name for its sorted block, and merge a full buffer. Return the cost (1 without a merge).

@@ -78,6 +78,17 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         group.size_bytes += size
         return slot
 
+    def extend(self, names: Sequence[str], group: PlacementGroup) -> range:
+        """Add one or more new pages of size 0 to a group in bulk, and return their slots."""
+        slots, ring = range(len(self._names), len(self._names) + len(names)), group.number
+        last = self._previous[ring]
+        self._names += names
+        self._next.extend([*slots[1:], ring])
+        self._previous.extend([last, *slots[:-1]])
+        self._next[last], self._previous[ring] = slots[0], slots[-1]
+        group.pages += len(names)
+        return slots
+
     def remove(self, slot: int, size: int, group: PlacementGroup) -> str:
         """Remove the page in `slot` from its group of pages on the same servers, and return its name."""
         before, after = self._previous[slot], self._next[slot]
@@ -124,14 +135,6 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
             slot = self._next[slot]
             yield self._names[slot]
         assert self._next[slot] == group.number, "pages moved during iteration"
-
-    @property
-    def slots(self) -> int:
-        return len(self._names)
-
-    def names_at(self, start: int, end: int) -> list[str]:
-        """Return the page names in a range of array indexes, so that all pages can be scanned in chunks."""
-        return [name for name in self._names[start:end] if name]
 
     def _end_if_empty(self, group: PlacementGroup) -> None:
         if group.pages == 0:

@@ -16,6 +16,7 @@ from dws.balancer.core.events import (
     Unanswered,
 )
 from dws.balancer.ha.standby import Standby
+from dws.balancer.metadata.catalog import Catalog
 from dws.effects import Answer, Effects
 from dws.messages import (
     Change,
@@ -51,7 +52,7 @@ class Scene:
 
     def __init__(self) -> None:
         self.web = Figure("web-1", b"a" * 16, 5)
-        self.standby = Standby(HEAD, [], HASTY, 0.0)
+        self.standby = Standby(HEAD, Catalog(), HASTY, 0.0)
         self.log: list[Change] = []
 
     def store(self, *records: Record, dropped: tuple[Dropped, ...] = ()) -> None:
@@ -127,7 +128,7 @@ def test_whoever_follows_it_asks_for_what_is_new_alone() -> None:
     scene.store(record("/0", 2), dropped=(Dropped("/1", 1),))
     head = CatalogHead(HEAD.cluster, 2, 22, 1, HEAD.servers, False, 1)
     balancer = Balancer(
-        head, scene.standby.warm(), lambda batch: None, lambda epoch, nonce: True, HASTY, Random(1), 2.0
+        head, scene.standby.catalog, lambda batch: None, lambda epoch, nonce: True, HASTY, Random(1), 2.0
     )
     (held,) = scene.standby.held()
     welcome = only(balancer.handle(held, 2.0), Answer).message
@@ -165,15 +166,15 @@ def test_a_forgotten_server_is_forgotten() -> None:
     scene.standby.handle(decided(2, server=KnownServer(2, b"b" * 16, "web-2")), 1.4)
     scene.standby.handle(decided(3, forget=1), 1.5)
     assert scene.standby.catalog.pages["/a"].holders == ()
-    assert scene.beat(1.6) == [] and scene.standby.warm().shown == {}
+    assert scene.beat(1.6) == [] and scene.standby.catalog.inventories[1].change_number == -1
     scene.standby.check()
 
 
 def test_a_page_that_gets_another_end_keeps_its_holders() -> None:
-    standby, renewed = Standby(HEAD, [record("/a", 1)], HASTY, 0.0), record("/a", 1)
+    standby, renewed = Standby(HEAD, Catalog([record("/a", 1)]), HASTY, 0.0), record("/a", 1)
     standby.catalog.hold(1, record("/a", 1), 0.0)
     renewed.expires = 99
     standby.handle(decided(2, renewed), 0.0)
-    entry = standby.warm().catalog.pages["/a"]
+    entry = standby.catalog.pages["/a"]
     assert (entry.expires, entry.holders) == (99, (1,))
     standby.catalog.check()

@@ -68,7 +68,7 @@ class Bench:
         self.server = Server(1, self.disk.id, "web-1", self.disk.incarnation)
 
     def begin(self) -> Ask:
-        return one(self.sync.begin(self.server))
+        return one(self.sync.begin(self.server, catch_up=False))
 
     def answered(self, ask: Ask, answer: Any = None) -> Effects:
         """The answer to a question comes: what is asked next."""
@@ -85,7 +85,7 @@ class Bench:
 
     def load(self) -> None:
         """From a comparison to its end."""
-        self.go_on(self.sync.begin(self.server))
+        self.go_on([self.begin()])
         assert self.sync.is_live(1)
 
     def go_on(self, effects: Effects, choose: Callable[[int], int] = lambda count: 0) -> None:
@@ -105,7 +105,7 @@ class Bench:
         return self.sync.beat(self.server, figures["number"], figures["digest"], self.now)
 
     def picture(self) -> set[tuple[str, int]]:
-        return set().union(*self.catalog.held_in(1, set(range(256))).values())
+        return set().union(*(it.pairs() for it in self.catalog.held_in(1, set(range(256))).values()))
 
 
 def one(effects: Effects) -> Ask:
@@ -382,7 +382,7 @@ def test_whatever_happens_before_and_during_a_load_the_picture_comes_to_agree(
 
     for each in before:
         change(*each)
-    effects = bench.sync.begin(bench.server)
+    effects = [bench.begin()]
     steps = iter(during)
     while effects:
         for each in islice(steps, 1):

@@ -268,6 +268,8 @@ def test_a_hello_during_a_comparison_does_not_begin_it_anew(desk: Desk) -> None:
     figure.held = {(f"/{number}", 1): record(f"/{number}", 1) for number in range(20)}
     figure.restart()
     desk.hello(figure)
+    changes = desk.asks.pop()
+    desk.happen(Answered(changes.tag, desk.answer_of(figure, changes.message)))
     sums = desk.asks.pop()
     assert isinstance(sums.message, Sums) and not desk.asks
     desk.hello(figure)

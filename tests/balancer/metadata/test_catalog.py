@@ -12,7 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.catalog import Catalog, HeldRecords
 from dws.messages import Record
 from dws.names import bucket_of, page_key, record_hash
 from dws.sim.disks import MASK_64
@@ -145,7 +145,9 @@ class CatalogBesideAModel(RuleBasedStateMachine):
                 sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & MASK_64
             assert self.catalog.inventories[server].sums == sums
             buckets = set(range(256))
-            assert set().union(*self.catalog.held_in(server, buckets).values()) == set(held)
+            assert set().union(*(it.pairs() for it in self.catalog.held_in(server, buckets).values())) == set(
+                held
+            )
 
 
 TestCatalogBesideAModel: Any = CatalogBesideAModel.TestCase
@@ -189,8 +191,8 @@ def test_held_in_looks_at_the_buckets_it_was_asked_for() -> None:
     catalog.add_server(1)
     catalog.hold(1, record("/a", 1), 0.0)
     bucket = bucket_of(1)
-    assert catalog.held_in(1, {bucket}) == {bucket: {("/a", 1)}}
-    assert catalog.held_in(1, {(bucket + 1) % 256}) == {(bucket + 1) % 256: set()}
+    assert {at: it.pairs() for at, it in catalog.held_in(1, {bucket}).items()} == {bucket: {("/a", 1)}}
+    assert catalog.held_in(1, {(bucket + 1) % 256}) == {(bucket + 1) % 256: HeldRecords()}
     assert catalog.held_in(1, set()) == {}
 
 

@@ -14,7 +14,6 @@ from dws.balancer.metadata import name_index
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
 from dws.balancer.metadata.name_index import STEP, NameIndex
-from dws.balancer.metadata.placement_groups import PlacementGroups
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List
 from tests.balancer.desk import Desk, record
@@ -120,15 +119,12 @@ class Counted(str):
 
 
 def longest_step(count: int) -> int:
-    """Comparisons of the longest step while so many names are listed first, and most go again."""
+    """Comparisons of the longest step while so many names are added, and most go again."""
     rng = Random(count)
     names = [Counted(f"/{rng.getrandbits(64):016x}") for _ in range(count)]
     in_order = sorted(names)
-    groups, pages = PlacementGroups(), dict.fromkeys(names, b"")
-    group = groups.of(0, ())
-    for name in names:
-        groups.add(name, 0, group)
-    tried = NameIndex(pages, groups)
+    pages: dict[str, bytes] = {}
+    tried = NameIndex(pages, [])
     steps = []
 
     def counted(step: Callable[..., Any], *arguments: Any) -> Any:
@@ -137,6 +133,9 @@ def longest_step(count: int) -> int:
         steps.append(Counted.compared)
         return result
 
+    for name in names:
+        pages[name] = b""
+        counted(tried.note, name, True)
     while not counted(tried.work):
         pass
     for name in in_order[count // 10 :]:
@@ -156,12 +155,13 @@ def test_a_step_takes_no_longer_among_many_names() -> None:
     assert longest_step(48_000) < 1.5 * longest_step(12_000)
 
 
-def test_a_listing_that_takes_several_steps_lets_others_go_first() -> None:
+def test_listings_take_turns_with_other_requests() -> None:
     desk = Desk()
     for number in range(3 * STEP):
         desk.balancer.catalog.show(record(f"/{number:05}", number + 1), [], desk.now)
+    ahead = [desk.ask(List("", "", 3 * STEP)) for _ in range(4)]
     asked = desk.ask(List("", "", 2))
-    assert asked not in desk.answers
+    assert ahead[0] in desk.answers and asked not in desk.answers
     steps = 0
     while asked not in desk.answers:
         assert desk.balancer.wake_at() <= desk.now

@@ -1,0 +1,195 @@
+"""Keeps the saved replica map up to date. It does no I/O, and returns the writes for the caller to perform.
+
+Changes are appended several times a second, because a web server remembers only its latest changes. When they
+add up to a large share of the map, the map is rewritten in small steps between requests. Changes during a
+rewrite go to both files, so the balancer can be killed at any time.
+"""
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from dws.balancer.metadata.catalog import Catalog, SavedCopy
+from dws.balancer.metadata.entries import kept_key, name_in, unpack_page
+from dws.balancer.metadata.version_listing import names_from, order_names
+from dws.balancer.replica_map.entries import Kind, MapEntry, MapSize, Replicas
+from dws.messages import encode
+from dws.names import page_key, record_hash
+from dws.stores.interface import MapWrite
+
+
+class SaveSettings(Struct, frozen=True):
+    """The pace and the limits of saving the replica map.
+
+    Attributes:
+        append_s: The interval between two appends of recent changes.
+        step_s: The interval between two steps of a rewrite.
+        step_pages: The number of pages that a step saves. Lookups wait for that long.
+        rewrite_share: A rewrite begins when the changes exceed this share of the snapshot, plus
+            `rewrite_min`. A smaller share makes starts quicker and writes slower.
+        unsaved_max: The number of changes that may wait for a slow disk. Beyond it, they are discarded.
+        settle_s: The delay before a rewrite, after records have been read from a server's page list.
+        retry_s: The delay before the rewrite that follows a failed write or discarded changes.
+    """
+
+    append_s: float = 0.25
+    step_s: float = 0.01
+    step_pages: int = 1_000
+    rewrite_share: float = 0.2
+    rewrite_min: int = 20_000
+    unsaved_max: int = 500_000
+    settle_s: float = 2.0
+    retry_s: float = 30.0
+
+
+class MapSaver:
+    """Decides what to write to the saved replica map. At most one write is in progress at a time.
+
+    Args:
+        size: The size of the saved map from which `catalog` was loaded.
+    """
+
+    def __init__(self, catalog: Catalog, size: MapSize, settings: SaveSettings, now: float) -> None:
+        catalog.is_saved = True
+        self._catalog = catalog
+        self._settings = settings
+        # The size of the current file, or None if it lacks changes and must be rewritten.
+        self._size: MapSize | None = size
+        self._saved_numbers = self._change_numbers()
+        self._snapshot: Iterator[MapEntry] | None = None
+        self._new_size = MapSize()
+        self._is_writing = False
+        self._append_at = self._step_at = now
+
+    def wake_at(self) -> float:
+        is_stepping = self._snapshot is not None and not self._is_writing
+        return min(self._append_at, self._step_at) if is_stepping else self._append_at
+
+    def poll(self, now: float) -> MapWrite | None:
+        """Return the next write, if one is due. Call `written` or `failed` when it has ended."""
+        if now < self.wake_at():
+            return None
+        is_append_due = now >= self._append_at
+        if is_append_due:
+            self._append_at = now + self._settings.append_s
+        if self._is_writing:
+            if sum(len(it.unsaved) for it in self._catalog.inventories.values()) > self._settings.unsaved_max:
+                self._give_up(now)
+            return None
+        write = MapWrite()
+        if is_append_due:
+            if any(it.unsaved and it.change_number < 0 for it in self._catalog.inventories.values()):
+                # A server's page list is being read, and a rewrite would be outdated as soon as it ends.
+                self._step_at = max(self._step_at, now + self._settings.settle_s)
+            self._append_changes(write)
+        if now >= self._step_at:
+            self._rewrite(write, now)
+        self._is_writing = write != MapWrite()
+        return write if self._is_writing else None
+
+    def last_write(self) -> MapWrite:
+        """Return the changes that remain to be saved when the balancer stops."""
+        self._append_changes(write := MapWrite())
+        return MapWrite(write.changes)
+
+    def written(self) -> None:
+        self._is_writing = False
+
+    def failed(self, now: float) -> None:
+        """Handle a failed write. Nothing more is appended until the map has been rewritten."""
+        self._is_writing = False
+        self._give_up(now)
+
+    def _give_up(self, now: float) -> None:
+        self._size = self._snapshot = None
+        self._step_at = now + self._settings.retry_s
+        for inventory in self._catalog.inventories.values():
+            inventory.unsaved = {}
+
+    def _change_numbers(self) -> dict[int, int]:
+        return {number: it.change_number for number, it in self._catalog.inventories.items()}
+
+    def _append_changes(self, write: MapWrite) -> None:
+        entry = MapEntry(Kind.CHANGES, change_numbers=self._change_numbers())
+        for number, inventory in self._catalog.inventories.items():
+            if inventory.unsaved:
+                changes, inventory.unsaved = inventory.unsaved, {}
+                entry.held[number] = [SavedCopy(*copy) for copy, is_stored in changes.items() if is_stored]
+                entry.released[number] = [copy for copy, is_stored in changes.items() if not is_stored]
+        if not entry.held and entry.change_numbers == self._saved_numbers:
+            return
+        self._saved_numbers, encoded = entry.change_numbers, encode(entry)
+        if self._size is not None:
+            self._size.add(entry)
+            write.changes = encoded
+        if self._snapshot is not None:
+            self._new_size.add(entry)
+            write.rewritten.append(encoded)
+
+    def _needs_rewrite(self) -> bool:
+        size, settings = self._size, self._settings
+        return size is None or size.changes > settings.rewrite_min + settings.rewrite_share * size.snapshot
+
+    def _rewrite(self, write: MapWrite, now: float) -> None:
+        """Do one step of the rewrite that is in progress, or begin one if it is due."""
+        if self._snapshot is None:
+            if not self._needs_rewrite():
+                return
+            self._snapshot, self._new_size, write.begins = self._entries(), MapSize(), True
+        self._step_at = now + self._settings.step_s
+        entry = next(self._snapshot)
+        self._new_size.add(entry)
+        write.rewritten.append(encode(entry))
+        if entry.kind == Kind.SNAPSHOT_END:
+            self._snapshot, self._size, write.ends = None, self._new_size, True
+
+    def _entries(self) -> Iterator[MapEntry]:
+        """Yield a snapshot of the replica map in steps. The catalog may change between any two of them."""
+        catalog, limit = self._catalog, self._settings.step_pages
+        yield MapEntry(Kind.SNAPSHOT, change_numbers=self._change_numbers())
+        # A stray can become visible behind the scan, and a page ahead of it can become a stray, without any
+        # change on a server. Saving the strays both before and after the scan covers these.
+        yield from self._strays()
+        after = ""
+        while True:
+            if not order_names(catalog):
+                yield MapEntry(Kind.SNAPSHOT)
+            elif names := names_from(catalog, "", after, limit):
+                yield MapEntry(Kind.SNAPSHOT, self._replicas(names))
+                after = names[-1]
+            else:
+                break
+        yield from self._strays()
+        yield MapEntry(Kind.SNAPSHOT_END)
+
+    def _replicas(self, names: list[str]) -> list[Replicas]:
+        """Return the current and the kept versions of these pages, by placement group."""
+        catalog, past = self._catalog, self._catalog.history.past
+        keys = names + [kept_key(name, version) for name in names if name in past for version in past[name]]
+        by_group: dict[int, Replicas] = {}
+        for key, packed in zip(keys, list(map(catalog.packed.get, keys)), strict=True):
+            if packed is None:
+                continue  # a removed page, or a delete marker
+            version, _, _, _, number, known_hash, _ = unpack_page(packed)
+            if (replicas := by_group.get(number)) is None:
+                replicas = by_group[number] = Replicas(*catalog.groups.numbered[number].key)
+            replicas.keys.append(key)
+            replicas.versions.append(version)
+            replicas.hashes.append(known_hash or record_hash(page_key(name_in(key)), version))
+        return list(by_group.values())
+
+    def _strays(self) -> Iterator[MapEntry]:
+        limit = self._settings.step_pages
+        listed = {number: list(it.strays) for number, it in self._catalog.inventories.items()}
+        for number, strays in listed.items():
+            for start in range(0, len(strays), limit):
+                held = [SavedCopy(*it) for it in strays[start : start + limit] if self._is_intact(number, it)]
+                yield MapEntry(Kind.SNAPSHOT, held={number: held})
+
+    def _is_intact(self, number: int, copy: tuple[str, int]) -> bool:
+        """Return True if a server still stores a copy, unless the copy's digest may be wrong."""
+        catalog = self._catalog
+        inventory = catalog.inventories[number]
+        if copy not in inventory.strays:
+            return catalog.holds(number, *copy)
+        return copy in inventory.disowned or catalog.key_of(*copy) is None
