@@ -45,6 +45,7 @@ _LATER: Final = {
     "bench": ("loadgen.bench.cli", "bench"),
     "drill": ("loadgen.drill.cli", "drill"),
     "scale": ("loadgen.cli_scale", "scale_clusters"),
+    "sizing": ("loadgen.sizing.cli", "sizing"),
 }
 
 
