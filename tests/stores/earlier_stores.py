@@ -59,4 +59,6 @@ LEFT_ON_DRAINED = {"page-2-catalog-1.tar.xz": 0, "page-3-catalog-3.tar.xz": 22, 
 def unpack(archive: Path, directory: Path) -> None:
     """Makes `balancer`, `web-1`, … in the directory."""
     with tarfile.open(archive) as stores:
-        stores.extractall(directory, filter="data")
+        # Python before 3.11.4, such as Debian 12's, has no extraction filters.
+        stores.extraction_filter = getattr(tarfile, "data_filter", None)
+        stores.extractall(directory)
