@@ -14,17 +14,21 @@ PIP     = $(BIN)/python -m pip install -q --disable-pip-version-check
 PYTEST  = env PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -p no:anyio
 # Use more test processes than cores, because the tests mostly wait. With work stealing, each process starts with a
 # contiguous share of the tests, so tests that share a fixture stay together.
-SPREAD  = --dist worksteal -n
+SPREAD  = --dist worksteal -n 4
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
-.PHONY: help demo drill run wheel wheels bench test test-slow test-all test-lowest slow-machine check clean
+.PHONY: help venv install-test demo drill run wheel wheels bench test test-slow test-all test-lowest slow-machine check clean
 
 help: ## list the targets
 	@echo 'usage: make TARGET [PYTHON=python3.11]'
 	@echo
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+
+venv: $(STAMPS)/venv ## only create .venv
+
+install-test: $(STAMPS)/collected ## only install what the fast tests need
 
 demo: $(STAMPS)/run ## run a 30-second demo: start a cluster, store a site, load-test it and print a report
 	@$(BIN)/python -m loadgen demo
@@ -55,11 +59,11 @@ bench: $(STAMPS)/bench ## benchmark against SeaweedFS and nginx (about 25 minute
 	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
 test: $(STAMPS)/collected ## run the fast tests in four processes
-	@$(PYTEST) $(SPREAD) 4 -m 'not slow'
+	@$(PYTEST) $(SPREAD) -m 'not slow'
 
 # Status 5 is pytest's "no tests collected".
-test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in three processes; needs chromium, chromium-driver, curl and wget
-	@$(PYTEST) $(SPREAD) 3 -m slow || { status=$$?; [ $$status -eq 5 ] && echo 'no slow tests'; }
+test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four processes; needs chromium, chromium-driver, curl and wget
+	@$(PYTEST) $(SPREAD) -m slow || { status=$$?; [ $$status -eq 5 ] && echo 'no slow tests'; }
 
 test-all: test test-slow ## run test, then test-slow
 
@@ -67,7 +71,7 @@ test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest ver
 	@env PYTHONDONTWRITEBYTECODE= $(LOWEST)/bin/python -m pytest -p no:anyio $(or $(TESTS),tests/cluster/test_dependencies.py)
 
 slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
-	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) 4 $(or $(TESTS),-m 'not slow')
+	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')
 
 check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/, dws/ and the new modules of loadgen/
 	@$(BIN)/ruff check .
