@@ -6,6 +6,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.metadata.placement_groups import GroupKey
+from dws.balancer.replication.group_scan import GroupScan
 
 #: Rates are averaged over this many seconds, in one-second steps.
 _WINDOW_S: Final = 5
@@ -16,13 +17,18 @@ _SAVED_S: Final = 0.25
 class QueueItem(Struct):
     """Pages that are stored on the same servers and are waiting to be copied.
 
-    `names` is consumed from the end. None means all such pages, which are listed on first use. `to` is the
-    target server, or 0 for any server.
+    `names` is consumed from the end. None means all such pages, which `scan` lists slice by slice. `to` is
+    the target server, or 0 for any server.
     """
 
     key: GroupKey
     names: list[str] | None = None
     to: int = 0
+    scan: GroupScan | None = None
+
+    @property
+    def has_unlisted_pages(self) -> bool:
+        return self.names is None or (self.scan is not None and not self.scan.is_complete)
 
 
 class Budget:

@@ -7,6 +7,7 @@ That does not apply to deploy locks and multipart parts, nor, in a bucket withou
 the catalog has a newer version.
 """
 
+from collections import Counter
 from collections.abc import Callable
 from itertools import islice
 
@@ -44,6 +45,7 @@ class GarbageCollector:
         self._serial = 0
         self._dropping: dict[int, dict[int, list[tuple[str, int]]]] = {}  # server → serial → (name, version)
         self._reached: dict[int, tuple[int, int]] = {}  # server → strays (skipped, kept) so far in this pass
+        self._deleted: Counter[int] = Counter()  # server → strays deleted since their dict was compacted
         self.spared: dict[int, int] = {}
         """Server → how many page versions on it are missing from the catalog but kept, because they may be
         valid: they predate the catalog's rebuild, or were written after this copy of it was made."""
@@ -87,6 +89,12 @@ class GarbageCollector:
             if strays.isdisjoint(copies):
                 del drops[serial]
                 self._dispatcher.done(number, ("drop", serial))
+                self._deleted[number] += len(copies)
+        # A dict keeps the memory of deleted entries, and each sweep would have to skip over all of them.
+        if self._deleted[number] > max(_SWEEP_MAX, len(strays) // 2):
+            inventory = self._catalog.inventories[number]
+            inventory.strays = dict(inventory.strays)
+            del self._deleted[number]
 
     def _is_in_catalog(self, name: str, version: int) -> bool:
         """Return True if `version` is current or kept. Its replicas are never deleted as garbage, even if

@@ -33,7 +33,7 @@ class MisplacedReplicas:
             self._queue.pending = []
         elif now >= self._review_at:
             self._review_at = now + _REVIEW_S
-            # Listing a large group is slow, so names that are already listed are used up first.
+            # Names that are already listed are used up first, so that they are not listed again.
             listed = {item.key: item for item in self._queue.pending if item.names}
             too_near = self._too_near(self._repair.replicas.counting)
             self._queue.pending = [listed.get(key) or QueueItem(key) for key in too_near]

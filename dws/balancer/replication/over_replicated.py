@@ -8,6 +8,7 @@ The work is not urgent. It starts when no replica was missing and no server chan
 seconds, and runs one deletion per server at a time.
 """
 
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -239,6 +240,8 @@ class SurplusReplicas:
             if not any(self._catalog.holds(number, name, version) for name, version in check.records):
                 self.dropped += len(check.records)
                 self._step(check, "reported")
+                if len(check.records) == BATCH_MAX_PAGES:
+                    self._review_at = -inf  # more are waiting, so do not pause until the next review
 
     def restarted(self, number: int) -> None:
         """Cancel the delete jobs of a restarted server. They may have run without being reported, so the

@@ -19,6 +19,7 @@ from dws.balancer.members.partitions import Pair, Partitions
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import Meter, QueueItem
+from dws.balancer.replication.group_scan import GroupScan
 from dws.balancer.replication.over_replicated import SurplusReplicas
 from dws.balancer.replication.repair import Repair
 from dws.balancer.replication.utilization import (
@@ -50,7 +51,7 @@ _STALLED_S: Final = 10.0
 
 class _Round(Struct):
     """One round of rebalancing. Its plan is valid until the writable servers or network partitions change.
-    `copied` and `copied_at` record the latest progress, and `names` holds the pages not yet examined."""
+    `copied` and `copied_at` record the latest progress, and `names` holds listed pages not yet queued."""
 
     takers: frozenset[int]
     blocked: frozenset[Pair]
@@ -58,6 +59,7 @@ class _Round(Struct):
     copied: int
     copied_at: float
     names: dict[GroupKey, list[str]] = {}
+    scans: dict[GroupKey, GroupScan] = {}
 
 
 class Rebalancer:
@@ -217,9 +219,12 @@ class Rebalancer:
                 break
             if transfer.to in supplied:
                 continue
-            if transfer.key not in this.names:
-                this.names[transfer.key] = list(self._catalog.groups.names(transfer.key))
-            names, looked = self._slice(transfer, this.names[transfer.key])
+            if transfer.key not in this.scans:
+                this.scans[transfer.key] = GroupScan(self._catalog.groups, transfer.key)
+            scan, listed = this.scans[transfer.key], this.names.setdefault(transfer.key, [])
+            if len(listed) < _LOOK_MAX:
+                listed[:0] = scan.next_slice()
+            names, looked = self._slice(transfer, listed)
             look -= looked
             if names:
                 supplied.add(transfer.to)

@@ -183,7 +183,7 @@ class Repair:
             if job is not None:
                 queue.passed = 0
                 return job
-            if not names:
+            if not names and not item.has_unlisted_pages:
                 del pending[index]
         # All of these are waiting for a source or a target, so the next search starts after them.
         queue.passed = queue.passed + _LOOK_MAX if first >= _LOOK_MAX else 0

@@ -15,6 +15,7 @@ from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import CopyQueue, QueueItem
+from dws.balancer.replication.group_scan import GroupScan
 from dws.config import Config
 from dws.effects import Effects, Purpose
 from dws.messages import JOINING, NodeStats
@@ -189,8 +190,8 @@ class ReplicaCounts:
             self.look_again(now)
 
     def names_of(self, item: QueueItem) -> list[str]:
-        """Return the pages that a queue item still has to copy, listed from the catalog on first use. Callers
-        pop names from the end of the list."""
-        if item.names is None:
-            item.names = list(self._catalog.groups.names(item.key))
-        return item.names
+        """Return the next pages that a queue item has to copy. Callers pop names from the end of the list."""
+        if not item.names and item.has_unlisted_pages:
+            item.scan = item.scan or GroupScan(self._catalog.groups, item.key)
+            item.names = item.scan.next_slice()
+        return item.names or []
