@@ -503,12 +503,15 @@ class List(_Message, tag="list"):
 
     Names that contain `delimiter` after the prefix are grouped into a folder, which ends at the first
     delimiter. A folder counts as one entry, and is returned only if its own name sorts after `after`.
+
+    With `suffix`, the balancer may leave out pages whose names do not end with it. The client must filter.
     """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     limit: Annotated[int, Meta(ge=1, le=LIST_MAX_ENTRIES)]
     delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
+    suffix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
 
 
 class Listing(_Message, tag="listing"):

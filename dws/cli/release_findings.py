@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Final
 from dws.cli import released
 from dws.deploy.missing_blobs import check_site
 from dws.diagnostics.findings import Finding, notice, problem
-from dws.errors import DwsError
-from dws.names import site_of
+from dws.errors import DwsError, TimedOut
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -25,14 +24,19 @@ def check_releases(client: "Client") -> Iterator[Finding]:
     """Yield a `dws doctor` finding for each deployed site that lacks files or could not be checked."""
     deadline = time.monotonic() + _CHECK_MAX_S
     try:
-        for record in client.list():
-            if time.monotonic() > deadline:
-                yield _unchecked("cluster", f"the check stopped at {record.name} after {_CHECK_MAX_S:.0f} s")
-                return
-            if released.is_state(record.name):
-                yield from _check(client, site_of(record.name))
+        for sites, position in released.search_sites(client):
+            for site in sites:
+                _check_time(deadline, f"{site}/")
+                yield from _check(client, site)
+            if position:
+                _check_time(deadline, position)
     except DwsError as error:
         yield _unchecked("cluster", str(error))
+
+
+def _check_time(deadline: float, position: str) -> None:
+    if time.monotonic() > deadline:
+        raise TimedOut(f"the check stopped at {position} after {_CHECK_MAX_S:.0f} s")
 
 
 def _check(client: "Client", site: str) -> Iterator[Finding]:

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
 #: Maximum number of parent folders that a command checks for releases. The shortest paths are preferred.
 _FOLDERS_MAX: Final = 1000
-#: Maximum number of listing requests in a search for all sites.
-_LISTINGS_MAX: Final = 200
 
 
 def reject_release_names(names: Iterable[str]) -> None:
@@ -162,14 +160,22 @@ def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, Si
             yield site_of(name), state
 
 
+def search_sites(client: "Client") -> Iterator[tuple[list[str], str]]:
+    """Search all pages for sites that have releases.
+
+    After each request, yield the sites that it found, without a trailing slash, and the name at which the
+    search continues, which is "" at the end.
+    """
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
+
+    after, more = "", True
+    while more:
+        listing = complete(calls_of(client)._search(state_name(""), after))
+        after, more = listing.last, listing.more
+        yield [site_of(it.name) for it in listing.records if is_state(it.name)], after if more else ""
+
+
 def all_sites(client: "Client") -> tuple[str, ...]:
-    """Return the prefixes of all sites that have releases, or () if there are too many pages to search."""
-    folders: list[str] = []
-    after = ""
-    for _ in range(_LISTINGS_MAX):
-        listing = client.listing("/", after=after, delimiter=RELEASES_FOLDER[1:])
-        folders += filter(is_in_releases, listing.folders)
-        if not listing.more:
-            return tuple(folder.removesuffix(RELEASES_FOLDER[1:]) for folder in folders)
-        after = listing.last
-    return ()
+    """Return the prefixes of all sites that have releases."""
+    return tuple(f"{site}/" for sites, _ in search_sites(client) for site in sites)

@@ -493,6 +493,11 @@ class ClientCalls(ClientState):
             return await self.listing(prefix)
         return await self.listing(prefix, after=before.last) if before.more else None
 
+    async def _search(self, suffix: str, after: str) -> messages.Listing:
+        """Fetch the next pages whose names end with `suffix`. The result may have other pages too."""
+        listing: messages.Listing = await self._call(List("/", after, LIST_MAX_ENTRIES, suffix=suffix))
+        return listing
+
     async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:
         """Return each page's metadata (`record`) and servers (`holders`), or None for a missing page."""
         listed = checked_names(names)

@@ -35,6 +35,24 @@ def test_list_gives_records_in_order_and_says_whether_there_are_more(desk: Desk)
     assert [each.name for each in listing.records] == ["/b"] and not listing.more
 
 
+def test_a_search_returns_the_matches_and_where_to_continue(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dws.balancer.metadata.listing._SEARCHED_MAX", 4)
+    for number, name in enumerate(["/c.x", "/d", "/e.x", "/f.x", "/g"], start=10):
+        desk.put(number, name, on=("web-1", "web-2"))
+
+    def search(after: str, limit: int) -> tuple[list[str], bool]:
+        desk.wait(0.1)
+        listing = desk.get(List("/", after, limit, suffix=".x"))
+        return [each.name for each in listing.records], listing.more
+
+    assert search("", 10) == (["/c.x", "/d"], True)
+    assert search("/d", 1) == (["/e.x"], True)
+    assert search("/d", 10) == (["/e.x", "/f.x", "/g"], False)
+    assert search("/g", 10) == ([], False)
+
+
 def test_why_names_the_choice_and_everybodys_figures(desk: Desk) -> None:
     desk.beat(desk.figures["web-1"], waiting=50, service_s=1e-3)
     because = desk.get(Why("/a"))

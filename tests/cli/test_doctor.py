@@ -18,7 +18,7 @@ from dws.cli import doctor as command
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.diagnostics import doctor as diagnosis
-from dws.messages import ClusterStatus, NodeStatsAre
+from dws.messages import ClusterStatus, Listing, NodeStatsAre
 from tests.app_processes import app
 from tests.diagnostics.test_doctor import server, status
 from tests.http.certificates import made
@@ -31,6 +31,7 @@ class FakeClient:
         self.told = list(told)
         self.silent: set[str] = set()
         self.pages: list[str] = []
+        self._calls = self
 
     def __enter__(self) -> "FakeClient":
         return self
@@ -64,6 +65,9 @@ class FakeClient:
 
     def list(self, prefix: str = "/") -> Iterator[SimpleNamespace]:
         return (SimpleNamespace(name=name) for name in self.pages if name.startswith(prefix))
+
+    async def _search(self, suffix: str, after: str) -> Listing:
+        return Listing([], False)
 
     def node_stats(self, name: str, top: int, number: int) -> NodeStatsAre:
         if name in self.silent:

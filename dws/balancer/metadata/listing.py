@@ -22,6 +22,8 @@ from dws.messages import List, Listing, VersionList, Versions
 from dws.names import UNLISTED_PREFIXES
 
 _LAST_CHARACTER: Final = "\U0010ffff"
+#: The names that a request with a suffix examines. This takes about as long as a full reply.
+_SEARCHED_MAX: Final = 10_000
 #: Does one step of a request, and returns the reply once it is complete.
 _Step = Callable[[], Listing | VersionList | None]
 
@@ -75,6 +77,8 @@ class Listings:
     def _fill(self, listing: Listing, message: List) -> bool:
         """Add the next page names to a list reply. Return True if the reply is complete."""
         prefix, delimiter = message.prefix, message.delimiter
+        if message.suffix and not delimiter:
+            return self._search(listing, message)
         left = message.limit - len(listing.records) - len(listing.folders)
         names, listing.more = self._names(prefix, listing.last or message.after, left, delimiter)
         self._listed += len(names)
@@ -84,6 +88,15 @@ class Listings:
             else:
                 listing.records.append(self._catalog.pages[name].record(name))
         return len(names) == left or not listing.more
+
+    def _search(self, listing: Listing, message: List) -> bool:
+        """Fill a reply with the pages that have the suffix, and the last page examined, to continue from."""
+        names, more = self._names(message.prefix, message.after, _SEARCHED_MAX, "")
+        self._listed += len(names)
+        found = [name for name in names if name.endswith(message.suffix) or name is names[-1]]
+        listing.records = [self._catalog.pages[name].record(name) for name in found[: message.limit]]
+        listing.more = more or len(found) > message.limit
+        return True
 
     def _names(self, prefix: str, after: str, limit: int, delimiter: str) -> tuple[list[str], bool]:
         """Return the next names and whether there are more, skipping the logs that `prefix` does not name."""
