@@ -1,8 +1,8 @@
 """The `dws backup` command, which copies every page of a running cluster into a directory.
 
 The command lists the pages, and then saves each one whole, in the version that it has when it is downloaded.
-The backup is a point-in-time snapshot only if no page changed during the listing. Listing is cheap, so it is
-tried up to `_ROUNDS_MAX` times to get such a snapshot.
+The backup is a point-in-time snapshot only if no page changed during the listing. To get such a snapshot,
+the listing is tried up to `_ROUNDS_MAX` times, unless the cluster is so large that this takes too long.
 
 A site published with `dws deploy` does not need a snapshot: the page that lists its releases ("state") is
 saved with all files and file lists ("blobs") of those releases, even those that the listing missed.
@@ -10,8 +10,10 @@ saved with all files and file lists ("blobs") of those releases, even those that
 In a bucket with Object Lock, the command lists versions instead of pages, and saves the listed versions.
 """
 
+import time
 from collections.abc import Generator, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,6 +23,7 @@ from msgspec import structs
 from dws.cli import exits, output, released
 from dws.cli.backup_locks import history_json, history_text, locked_buckets, versions_to_save
 from dws.cli.batching import get_batch, grouped_by_size
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.deploy.missing_blobs import SiteBlobs, check_backup
 from dws.errors import DwsError, IntegrityError, NotFound, Refused
@@ -36,6 +39,8 @@ if TYPE_CHECKING:
     from dws.sdk.client import Client
 
 _ROUNDS_MAX = 5
+#: No further round starts once the rounds after the first have taken this long.
+_REPEATS_MAX_S = 60.0
 #: How often a site's state is read again because a deploy removed blobs that the previous state needs.
 _STATE_RETRIES_MAX = 10
 
@@ -79,12 +84,15 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
         damaged = _quarantine_damaged(archive) if verify else []
         name, end = _create_backup(client, archive)
         lost = [digest for digest in damaged if not archive.has(digest)]
-        incomplete = list(check_backup(archive, name, lambda state: True))
-        loss = _loss_since_baseline(archive, name)
-        is_accepted = force_prune or not (incomplete or loss)
-        if is_accepted:
-            archive.set_baseline(name)
-        deleted = archive.keep(keep) if keep and is_accepted else 0
+        with ProgressBar("check the backup", unit="line") as bar:
+            archive.on_read = bar.advance
+            incomplete = list(check_backup(archive, name, lambda state: True))
+            loss = _loss_since_baseline(archive, name)
+            is_accepted = force_prune or not (incomplete or loss)
+            if is_accepted:
+                archive.set_baseline(name)
+            bar.begin("delete old backups", unit="line")
+            deleted = archive.keep(keep) if keep and is_accepted else 0
         is_prune_refused = keep is not None and len(archive.backups()) > keep
     if session.json:
         output.emit_json(
@@ -132,37 +140,37 @@ def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
 def _quarantine_damaged(archive: WritableArchive) -> list[str]:
     """Verify every file in the archive, quarantine the damaged ones, and return their digests."""
     damaged = []
-    digests = list(archive.digests())
-    with output.ProgressBar("verify") as bar:
-        for done, digest in enumerate(digests):
+    with ProgressBar("count the files", unit="file") as bar:
+        bar.begin("verify", sum(1 for _ in bar.counting(archive.digests())), unit="file")
+        for digest in bar.counting(archive.digests()):
             try:
-                bar.shift_bytes += archive.check(digest).stat().st_size
+                bar.advance(0, archive.check(digest).stat().st_size)
             except IntegrityError as error:
                 damaged.append(digest)
                 output.warn(f"{error}; moved to {archive.set_aside(digest)}")
-            bar.show(done, bar.shift_bytes, pages=len(digests))
     return damaged
 
 
 def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, BackupFooter]:
-    rounds = 0
+    rounds, repeat_until = 0, inf
     while True:
         rounds += 1
-        before = client.status()
-        with output.ProgressBar("backup", pages=before.pages, total_bytes=before.bytes_visible) as bar:
+        before, label = client.status(), "backup" if rounds == 1 else f"backup, round {rounds}"
+        with ProgressBar(label, before.pages, before.bytes_visible) as bar:
             entries = _entries(client, archive, locked_buckets(client) if before.dws_version else set(), bar)
             manifest, end = archive.write_manifest(before.cluster.hex(), entries)
         after = client.status()
         end.omitted_versions = max(0, after.kept_versions - end.locked_versions)
         end.omitted_bytes = max(0, after.kept_bytes - end.locked_bytes)
         end.one_moment = (before.epoch, before.decision) == (after.epoch, after.decision)
-        if end.one_moment or rounds == _ROUNDS_MAX:
+        if end.one_moment or rounds == _ROUNDS_MAX or time.monotonic() > repeat_until:
             return archive.finish(manifest, end), end
         manifest.unlink()
+        repeat_until = min(repeat_until, time.monotonic() + _REPEATS_MAX_S)
 
 
 def _entries(
-    client: "Client", archive: WritableArchive, locked: set[str], bar: output.ProgressBar
+    client: "Client", archive: WritableArchive, locked: set[str], bar: ProgressBar
 ) -> Iterator[BackupEntry]:
     """Save every page's content to the backup directory, and yield the page's index entry.
 
@@ -187,7 +195,7 @@ def _entries(
 
 
 def _rest_of_site(
-    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: output.ProgressBar
+    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: ProgressBar
 ) -> Iterator[BackupEntry]:
     """Complete the backup of a deployed site: save the files of its releases that are not saved yet.
 
@@ -208,7 +216,7 @@ def _rest_of_site(
 
 
 def _missed_blobs(
-    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: output.ProgressBar
+    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: ProgressBar
 ) -> Generator[BackupEntry, None, bool]:
     """Download the files that a site's releases need and the backup still lacks, and yield their index
     entries. Return True if the backup then has every file of those releases."""
@@ -231,24 +239,22 @@ def _missed_blobs(
 
 
 def _save_pages(
-    client: "Client", archive: WritableArchive, listed: Iterable[Record], bar: output.ProgressBar
+    client: "Client", archive: WritableArchive, listed: Iterable[Record], bar: ProgressBar
 ) -> Iterator[BackupEntry]:
     """Save these pages to the backup directory, and yield an index entry for each page that still exists."""
-    records = iter(listed)
-    while batch := list(islice(records, BATCH_MAX_PAGES)):
-        _download_small(client, archive, batch)
+    for batch in output.grouped(listed, BATCH_MAX_PAGES):
+        lacking = _download_small(client, archive, batch)
         for record in batch:
             # Content that is still missing belongs to a large page, or to one changed since the listing.
-            now = record if archive.has(record.digest.hex()) else _download(client, archive, record, bar)
-            bar.shift_pages += 1
+            is_saved = record.digest not in lacking or archive.has(record.digest.hex())
+            now = record if is_saved else _download(client, archive, record, bar)
+            bar.advance(1, now.size if now else 0)
             if now is not None:
-                bar.shift_bytes += now.size
                 yield _entry(now)
-        bar.show(bar.shift_pages, bar.shift_bytes, pages=bar.shift_pages)
 
 
 def _save_locked_bucket(
-    client: "Client", archive: WritableArchive, bucket: str, bar: output.ProgressBar
+    client: "Client", archive: WritableArchive, bucket: str, bar: ProgressBar
 ) -> Iterator[BackupEntry]:
     """Save the current and the locked versions of a bucket with Object Lock, and yield their entries."""
     versions = (
@@ -256,16 +262,14 @@ def _save_locked_bucket(
         for page, is_current in versions_to_save(client, bucket)
         if page.record and not page.name.endswith(LOCKS)
     )
-    while batch := list(islice(versions, BATCH_MAX_PAGES)):
+    for batch in output.grouped(versions, BATCH_MAX_PAGES):
         _download_small(client, archive, (record for record, _, is_current in batch if is_current))
         for record, lock, is_current in batch:
             if archive.has(record.digest.hex()) or _download_version(client, archive, record, bar):
-                bar.shift_pages += is_current
-                bar.shift_bytes += record.size * is_current
+                bar.advance(is_current, record.size * is_current)
                 yield structs.replace(_entry(record), lock=_backup_lock(lock), is_current=is_current)
             elif is_current:
                 yield from (_with_lock(client, it) for it in _save_pages(client, archive, [record], bar))
-        bar.show(bar.shift_pages, bar.shift_bytes, pages=bar.shift_pages)
 
 
 def _with_lock(client: "Client", entry: BackupEntry) -> BackupEntry:
@@ -280,17 +284,21 @@ def _backup_lock(lock: ObjectLock | None) -> BackupLock | None:
     return BackupLock(lock.mode, lock.retain_until, lock.legal_hold)
 
 
-def _download_small(client: "Client", archive: WritableArchive, records: Iterable[Record]) -> None:
-    """Download, in groups, the small ones among these current pages whose content the archive lacks."""
+def _download_small(client: "Client", archive: WritableArchive, records: Iterable[Record]) -> set[bytes]:
+    """Download, in groups, the small ones among these current pages whose content the archive lacks.
+
+    Return the digests that the archive still lacks.
+    """
     lacking = {record.digest: record for record in records if not archive.has(record.digest.hex())}
+    added: set[bytes] = set()
     for group in grouped_by_size(lacking.values()):
         if len(group) > 1:
-            for data in get_batch(client, group).values():
-                archive.add(data)
+            added.update(bytes.fromhex(archive.add(data)) for data in get_batch(client, group).values())
+    return lacking.keys() - added
 
 
 def _download_version(
-    client: "Client", archive: WritableArchive, record: Record, bar: output.ProgressBar
+    client: "Client", archive: WritableArchive, record: Record, bar: ProgressBar
 ) -> bool:
     """Download exactly this version into the archive. Return False if it has been purged."""
     path = archive.new_path()
@@ -303,7 +311,7 @@ def _download_version(
 
 
 def _download(
-    client: "Client", archive: WritableArchive, listed: Record, bar: output.ProgressBar
+    client: "Client", archive: WritableArchive, listed: Record, bar: ProgressBar
 ) -> Record | None:
     """Download a page's current version into the archive. Return its record, or None if it was removed."""
     path = archive.new_path()

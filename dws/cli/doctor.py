@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import click
 
 from dws.cli import app_findings, exits, output, release_findings, site_checks, tenancy_findings
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
@@ -55,7 +56,7 @@ def doctor(session: Session, /) -> int:
     endpoint. Also checks the `_headers` and `_redirects` files of sites, and buckets, access keys and
     domains.
     """
-    with session.client() as client:
+    with session.client() as client, ProgressBar("doctor"):
         first = client.status()
         probes = _probe_servers(session, first)
         time.sleep(_BETWEEN_S)

@@ -6,7 +6,7 @@ Files appear atomically: each is written under a temporary name, and renamed onc
 import os
 import secrets
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from io import BufferedIOBase
 from pathlib import Path
@@ -16,12 +16,14 @@ import click
 
 from dws.cli import exits, output, released, times, trees
 from dws.cli.batching import get_batch, grouped_by_size
+from dws.cli.packed_list import PackedList
 from dws.cli.pages import pages_within
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
+from dws.digest_set import DigestSet
 from dws.errors import NotFound
 from dws.limits import KIB
-from dws.messages import Record
-from dws.names import format_version
+from dws.names import format_version, page_key
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -35,9 +37,20 @@ class PageFile(NamedTuple):
 
     name: str
     size: int
-    target: Path
+    path: str  # relative to the target directory
     modified: float = 0.0  # modification time to set on the file; 0 if unknown
     version: int = 0  # 0 for the current one
+
+
+class _Plan(NamedTuple):
+    """The pages to download into a directory, apart from the `unfit` ones. `pages` is iterated repeatedly."""
+
+    directory: Path
+    pages: Iterable[PageFile]
+    unfit: set[trees.Target]
+
+    def wanted(self) -> Iterator[PageFile]:
+        return (page for page in self.pages if (page.name, page.path) not in self.unfit)
 
 
 @click.command(
@@ -92,18 +105,22 @@ def get(
         versions = {} if recursive else {name: _version_of(client, name, at, version) for name in names}
         if to == "-":
             return _to_stdout(client, [(name, versions[name]) for name in names])
-        if recursive:
-            plan = _tree(client, names, Path(to or "."), skip_unfit, at)
-        else:
-            plan = [page._replace(version=versions[page.name]) for page in _files(names, to, skip_unfit)]
-        total = sum(page.size for page in plan) if recursive else None
-        with output.ProgressBar("get", pages=len(plan), total_bytes=total) as bar:
+        with ProgressBar("find the pages") as bar:
+            if len(versions) == 1 and to is not None and not to.endswith("/") and not Path(to).is_dir():
+                [(name, version)] = versions.items()
+                plan = _Plan(Path(), [PageFile(name, -1, to, version=version)], set())
+            else:
+                pages = _tree(client, names, at, bar) if recursive else _files(versions)
+                bar.begin("check the paths")
+                plan = _checked_plan(Path(to or "."), pages, skip_unfit)
+            count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
+            bar.begin("get", count, total)
             missing = _write_all(client, plan, bar)
     if recursive:
         for name in missing:
             output.warn(f"{output.printable(name)} was removed during the download")
-        written = output.pages_text(len(plan) - len(missing))
-        output.say(f"wrote {written}, {output.bytes_text(total or 0)}, below {to or '.'}")
+        written = output.pages_text(count - len(missing))
+        output.say(f"wrote {written}, {output.bytes_text(total)}, below {to or '.'}")
         return exits.OK
     return output.report_missing(missing)
 
@@ -122,57 +139,51 @@ def _check_target(names: Sequence[str], recursive: bool, to: str | None) -> None
             raise click.UsageError(f"-o {to} is a file, but {what} requires a new or existing directory")
 
 
-def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[PageFile]:
-    """Map each page to a file in the directory `to`. For a single page, `to` may be the file itself."""
-    names = list(dict.fromkeys(names))
-    if len(names) == 1 and to is not None and not to.endswith("/") and not Path(to).is_dir():
-        return [PageFile(names[0], -1, Path(to))]
-    directory = Path(to or ".")
-    files = [(name, name.rpartition("/")[2]) for name in names]
-    return [
-        PageFile(name, -1, directory / file)
-        for name, file in trees.writable_targets(files, directory, skip_unfit=skip_unfit)
-    ]
+def _files(versions: dict[str, int]) -> list[PageFile]:
+    """Map each of these pages to a file that is named after the page's last segment."""
+    return [PageFile(name, -1, name.rpartition("/")[2], version=it) for name, it in versions.items()]
 
 
 def _tree(
-    client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool, at: float | None
-) -> list[PageFile]:
-    """Map every page under the prefixes to its path under `directory`."""
-    pages: dict[tuple[str, str], Record] = {}
+    client: "Client", prefixes: Sequence[str], at: float | None, bar: ProgressBar
+) -> PackedList[PageFile]:
+    """Map every page under the prefixes to its path below the prefix."""
+    pages = PackedList(list[PageFile])
+    seen = DigestSet()
     for prefix in prefixes:
-        for record in pages_within(client, prefix, at=at):
-            pages[record.name, trees.relative(record.name, prefix)] = record
+        for it in bar.counting(pages_within(client, prefix, at=at)):
+            path = trees.relative(it.name, prefix)
+            if len(prefixes) == 1 or seen.add(page_key(f"{it.name}\0{path}")):
+                pages.append(PageFile(it.name, it.size, path, it.modified, 0 if at is None else it.version))
     if not pages:
         raise NotFound(f"no pages found under {', '.join(prefixes)}")
-    targets = trees.writable_targets(list(pages), directory, skip_unfit=skip_unfit)
-    records = ((pages[name, path], directory / path) for name, path in targets)
-    return [
-        PageFile(it.name, it.size, target, it.modified, 0 if at is None else it.version)
-        for it, target in records
-    ]
+    return pages
 
 
-def _write_all(client: "Client", plan: Sequence[PageFile], bar: output.ProgressBar) -> list[str]:
+def _checked_plan(directory: Path, pages: Iterable[PageFile], skip_unfit: bool) -> _Plan:
+    def targets() -> Iterator[trees.Target]:
+        return ((page.name, page.path) for page in pages)
+
+    return _Plan(directory, pages, trees.unfit_targets(targets, directory, skip_unfit=skip_unfit))
+
+
+def _write_all(client: "Client", plan: _Plan, bar: ProgressBar) -> list[str]:
     """Download the pages to their files, and return the names of the pages that do not exist."""
     missing: list[str] = []
-    for group in grouped_by_size(plan):
+    for group in grouped_by_size(plan.wanted()):
         # A batch can only read current versions.
         if len(group) > 1 and not group[0].version and (pages := get_batch(client, group, bar)):
             for page in group:
-                with atomic_file(page.target, page.modified) as file:
+                with atomic_file(plan.directory / page.path, page.modified) as file:
                     file.write(pages[page.name])
         else:
             for page in group:
                 try:
-                    with atomic_file(page.target, page.modified) as file:
+                    with atomic_file(plan.directory / page.path, page.modified) as file:
                         client.download(page.name, file, on_progress=bar, version=page.version)
                 except NotFound:
                     missing.append(page.name)
-        bar.shift_pages += len(group)
-        bar.shift_bytes += sum(max(0, page.size) for page in group)
-        if bar.shift_bytes:
-            bar.show(bar.shift_pages, bar.shift_bytes, pages=len(plan))
+        bar.advance(len(group), sum(max(0, page.size) for page in group))
     return missing
 
 
@@ -182,14 +193,15 @@ def atomic_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
 
     The file's modification time is set to `modified` if that is in range; an upload can specify any time.
     """
-    target.parent.mkdir(parents=True, exist_ok=True)
+    if not (folder := target.parent).is_dir():
+        folder.mkdir(parents=True, exist_ok=True)
     if target.exists() and not target.is_file():
         # Write directly to a device or pipe. Renaming would replace it with a regular file.
         with target.open("wb") as file:
             yield file
         return
     # tempfile would create the file with mode 0600, but a download should follow the user's umask.
-    partial = target.parent / f".dws-{secrets.token_hex(8)}.part"
+    partial = folder / f".dws-{secrets.token_hex(8)}.part"
     try:
         with partial.open("xb") as file:
             yield file

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, output, times
+from dws.cli.progress import ProgressBar
 from dws.errors import ConfigError
 from dws.sim.options import ALL_FAULTS, FAULTS, PLACES, drawn, mixes_in_history
 
@@ -160,17 +161,16 @@ def fuzz(seeds: int, start: int | None, jobs: int, play_all: bool, lines: bool, 
     counts: Counter[str] = Counter()
     simulated_s, worst = 0.0, exits.OK
     try:
-        for found in _run_seeds(start, seeds, jobs, overrides, play_all):
-            counts[found["kind"]] += 1
-            simulated_s += found["at_s"]
-            if found["exit"] != exits.OK:
-                worst = worst or found["exit"]
-                if sum(counts.values()) - counts["ok"] <= _SHOWN_MAX:
-                    _show_failure(found, overrides)
-            _progress(sum(counts.values()), seeds)
+        with ProgressBar("fuzz", seeds, unit="seed") as bar:
+            for found in bar.counting(_run_seeds(start, seeds, jobs, overrides, play_all)):
+                counts[found["kind"]] += 1
+                simulated_s += found["at_s"]
+                if found["exit"] != exits.OK:
+                    worst = worst or found["exit"]
+                    if sum(counts.values()) - counts["ok"] <= _SHOWN_MAX:
+                        _show_failure(found, overrides)
     finally:
         # Print the summary after Ctrl-C too, because the run may have taken hours.
-        _progress(0, 0)
         spent_s = max(1e-9, _cpu_s() - cpu_s)
         summary = ", ".join(f"{count:,} {kind}" for kind, count in counts.items()) or "no seeds were run"
         output.data(
@@ -238,12 +238,6 @@ def _show_failure(found: dict[str, Any], overrides: dict[str, Any]) -> None:
     output.data(f"  at {found['at_s']:.3f} s, event {found['event']}, digest {found['digest']}")
     output.data(f"  {_options_for(seed, overrides).text()}")
     output.data(f"  dws sim replay {' '.join([str(seed), *_as_flags(overrides)])} --trace")
-
-
-def _progress(played: int, seeds: int) -> None:
-    if sys.stderr.isatty():
-        text = f"\r{played:,} of {seeds:,} seeds" if seeds else "\r\033[K"
-        click.echo(text, err=True, nl=False)
 
 
 def _cpu_s() -> float:

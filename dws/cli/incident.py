@@ -1,7 +1,5 @@
 """Replays a node's recording and prints the report for `dws sim replay FILE`."""
 
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -9,6 +7,7 @@ import click
 from msgspec import Struct
 
 from dws.cli import exits, output
+from dws.cli.progress import ProgressBar
 from dws.errors import ConfigError
 from dws.nodes.source_digest import source_digest
 
@@ -18,7 +17,6 @@ if TYPE_CHECKING:
 
 CRASHED: Final = 12
 DIFFERS: Final = 13
-_EVERY: Final = 5_000
 _TEXT_MAX: Final = 300
 _BYTES_SHOWN: Final = 8
 
@@ -35,9 +33,10 @@ def replay_file(path: Path, events: tuple[int, int] | None) -> int:
         output.data(_start_text(player.start))
         if player.start.code != source_digest():
             output.warn("this recording was made by a different version of the code; the replay may differ")
-        for step in _with_progress(player):
-            if events is not None and events[0] <= step.number <= events[1]:
-                output.data(step_text(step, player))
+        with ProgressBar("replay", unit="event", prints_data=events is not None) as bar:
+            for step in bar.counting(player):
+                if events is not None and events[0] <= step.number <= events[1]:
+                    output.data(step_text(step, player))
     output.data(_verdict_text(player.verdict))
     if player.verdict.fault:
         if player.last is not None and player.last.number == player.verdict.number:
@@ -53,16 +52,6 @@ def events_of(text: str) -> tuple[int, int]:
     if not (first.isdecimal() and (last or first).isdecimal()) or int(first) > int(last or first):
         raise click.UsageError(f"--events {text!r}: expected a number or a range such as 120-130")
     return int(first), int(last or first)
-
-
-def _with_progress(player: "Player") -> "Iterator[ReplayStep]":
-    has_terminal = sys.stderr.isatty()
-    for step in player:
-        if has_terminal and step.number % _EVERY == 0:
-            click.echo(f"\r{step.number:,} events\x1b[K", nl=False, err=True)
-        yield step
-    if has_terminal:
-        click.echo("\r\x1b[K", nl=False, err=True)
 
 
 def _start_text(start: "BalancerStart | WebServerStart") -> str:

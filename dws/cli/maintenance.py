@@ -12,6 +12,7 @@ from typing import Final
 import click
 
 from dws.cli import exits, output
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.diagnostics.app_summary import summarize_apps
@@ -74,8 +75,9 @@ def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> 
             _print(session, target, f"{target.name} is draining; run `dws status` to see the progress")
             return exits.OK
         try:
-            # Only web servers have a number.
-            return (_Drain if target.number else _AppDrain)(session, target).wait(client.status)
+            with ProgressBar(f"drain {target.name}") as bar:
+                # Only web servers have a number.
+                return (_Drain if target.number else _AppDrain)(session, target, bar).wait(client.status)
         except KeyboardInterrupt:
             output.say(f"{target.name} is still draining; cancel with `dws node resume {target.name}`")
             raise
@@ -84,10 +86,11 @@ def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> 
 class _Drain:
     """Polls the balancer and shows the progress of a web server's drain until it is complete."""
 
-    def __init__(self, session: Session, target: Maintained) -> None:
+    def __init__(self, session: Session, target: Maintained, bar: ProgressBar) -> None:
         self._session = session
         self._target = target
-        self._line = output.StatusLine()
+        self._bar = bar
+        self._to_move_max = 0
 
     def wait(self, status: Callable[[], ClusterStatus]) -> int:
         while True:
@@ -95,7 +98,7 @@ class _Drain:
                 reply = status()
             except (Unreachable, TimedOut) as error:
                 # The drain continues after a balancer restart.
-                self._line.show(f"still trying: {error}")
+                self._bar.report(f"still trying: {error}")
                 continue
             if self._is_complete(reply):
                 return exits.OK
@@ -128,11 +131,12 @@ class _Drain:
         line += f" left to move, {output.bytes_text(int(reply.repair.bytes_s))}/s"
         if reply.repair.text:
             line += f" ({reply.repair.text})"
-        self._line.show(line)
+        self._to_move_max = total = max(self._to_move_max, server.to_move)
+        self._bar.report(line, total - server.to_move, total, reply.repair.text)
 
     def _end(self, text: str) -> None:
         if not self._session.json:
-            self._line.clear()
+            self._bar.close()
             output.data(text)
 
 
@@ -152,7 +156,7 @@ class _AppDrain(_Drain):
         if self._session.json:
             output.data(json.dumps({"app": self._target.name, "busy": busy}))
         else:
-            self._line.show(f"{name}: {output.counted(busy, 'request')} left")
+            self._bar.report(f"{name}: {output.counted(busy, 'request')} left")
         if not all(each.is_emptied for each in apps):
             return False
         self._end(f"{name} is safe to stop: it has finished all its requests, and gets no new ones")

@@ -56,7 +56,7 @@ class Difference(NamedTuple):
         if not self.surplus:
             return UndoNote()
         with session.client() as client:
-            return prepare_note(session, client, [self.prefix], (record.name for record in self.surplus))
+            return prepare_note(session, client, [self.prefix], [record.name for record in self.surplus])
 
     def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
         """Remove the stored pages in `names` that have no local file, and return how many were removed.

@@ -1,27 +1,58 @@
-"""Formatting and printing of tables, JSON, sizes, times, warnings and progress.
+"""Formatting and printing of tables, JSON, sizes, times and warnings.
 
 Data goes to stdout, and everything else to stderr. Unprintable characters from the cluster are escaped, so a
 page name cannot send control sequences to the terminal. JSON is pure ASCII, so it is valid in any locale.
 """
 
 import sys
+import threading
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Self
+from itertools import islice
+from typing import Any, Final, TypeVar
 
 import click
 
 from dws.cli import exits
 
-if TYPE_CHECKING:
-    from rich.progress import Progress as Bar
+#: Lines of a long listing are written in groups, which saves a system call per line.
+_LINES_AT_ONCE: Final = 1000
 
-    from dws.sdk.client import Progress
+_Item = TypeVar("_Item")
+
+
+class _TransientLine:
+    """The last line of the terminal, on which a progress bar is drawn. Other output erases the bar first."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._is_drawn = False
+
+    def draw(self, text: str) -> None:
+        with self._lock:
+            self._is_drawn = True
+            print(f"\r{text}\x1b[K", end="", file=sys.stderr, flush=True)
+
+    def erase(self) -> None:
+        with self._lock, suppress(OSError):  # the terminal may have been closed
+            if self._is_drawn:
+                self._is_drawn = False
+                print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+    def echo(self, text: str, *, err: bool = False, nl: bool = True) -> None:
+        with self._lock:
+            if self._is_drawn and (err or sys.stdout.isatty()):
+                self.erase()
+            click.echo(text, err=err, nl=nl)
+
+
+transient_line: Final = _TransientLine()
 
 
 def say(text: str) -> None:
     """Print a message for the user to stderr."""
-    click.echo(text, err=True)
+    transient_line.echo(text, err=True)
 
 
 def warn(text: str) -> None:
@@ -42,7 +73,26 @@ def warn_of_no_history(folders: Sequence[str]) -> None:
 
 
 def data(text: str) -> None:
-    click.echo(text)
+    transient_line.echo(text)
+
+
+def data_lines(lines: Iterable[str]) -> None:
+    """Print many lines without holding them all in memory."""
+    _write_all(f"{line}\n" for line in lines)
+
+
+def _write_all(texts: Iterable[str]) -> None:
+    """Write texts to stdout in groups. If `texts` raises an error, those before the error are written."""
+    group: list[str] = []
+    try:
+        for text in texts:
+            group.append(text)
+            if len(group) == _LINES_AT_ONCE:
+                joined, group = "".join(group), []
+                transient_line.echo(joined, nl=False)
+    finally:
+        if group:
+            transient_line.echo("".join(group), nl=False)
 
 
 def emit_json(value: Any) -> None:
@@ -57,12 +107,15 @@ def emit_json_line(value: Any) -> None:
 
 def emit_json_list(values: Iterable[Any]) -> None:
     """Print a JSON array incrementally, one element per line, without holding it in memory."""
-    separator = "["
-    for value in values:
-        click.echo(separator)
-        click.echo("  " + _json(value), nl=False)
-        separator = ","
-    click.echo("\n]" if separator == "," else "[]")
+
+    def texts() -> Iterator[str]:
+        separator = "["
+        for value in values:
+            yield f"{separator}\n  {_json(value)}"
+            separator = ","
+        yield "\n]\n" if separator == "," else "[]\n"
+
+    _write_all(texts())
 
 
 def _json(value: Any, indent: int | None = None) -> str:
@@ -148,110 +201,8 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     )
 
 
-class ProgressBar:
-    """A progress bar on stderr, usable as a client's `on_progress` callback. It is shown only on a terminal.
-
-    To show several client calls in one bar, pass their overall totals as `pages` and `total_bytes`. Before
-    each call, set `shift_pages` and `shift_bytes` to the amount that the earlier calls transferred.
-    """
-
-    def __init__(self, label: str, *, pages: int | None = None, total_bytes: int | None = None) -> None:
-        self._label = label
-        self._pages = pages
-        self._bytes = total_bytes
-        self._bar: Bar | None = None
-        self.shift_pages = 0
-        self.shift_bytes = 0
-
-    def __enter__(self) -> Self:
-        if sys.stderr.isatty():
-            self._bar = _bar()
-            self._bar.start()
-            self._task = self._bar.add_task(self._label, total=self._bytes, note="")
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._bar is not None:
-            self._bar.stop()
-
-    def __call__(self, update: "Progress") -> None:
-        """Update the bar with the progress of an upload or download."""
-        copies = f"; copies {update.copies_stored}/{update.copies}" if update.copies else ""
-        pages, size = self.shift_pages + update.pages_done, self.shift_bytes + update.bytes_done
-        self.show(pages, size, pages=self._pages or update.pages, total_bytes=update.bytes, note=copies)
-
-    def show_pages(self, update: "Progress") -> None:
-        """Update the bar with the progress of a call that transfers no bytes."""
-        if self._bar is not None:
-            left = f"{pages_text(update.pages - update.pages_done)} left"
-            self._bar.update(self._task, completed=update.pages_done, total=update.pages, note=left)
-
-    def show(
-        self, pages_done: int, bytes_done: int, *, pages: int, total_bytes: int | None = None, note: str = ""
-    ) -> None:
-        if self._bar is not None:
-            total = self._bytes or total_bytes
-            self._bar.update(self._task, completed=bytes_done, total=total)
-            [task] = self._bar.tasks
-            left = left_text(pages - pages_done, bytes_done, total, task.speed)
-            self._bar.update(self._task, note=left + note)
-
-
-def left_text(pages: int, bytes_done: int, total_bytes: int | None, bytes_s: float | None) -> str:
-    """Describe the remaining pages, bytes and time of a transfer, as far as they are known."""
-    speed = f" at {bytes_text(bytes_s)}/s" if bytes_s else ""
-    if total_bytes is None:
-        return f"{bytes_text(bytes_done)} so far{speed}"
-    left = max(0, total_bytes - bytes_done)
-    if not left:
-        # All bytes were sent, but the servers have not yet confirmed that they are on disk.
-        return f"{pages_text(pages)} left"
-    time = f", {duration_text(max(1, round(left / bytes_s)))}" if bytes_s else ""
-    return f"{pages_text(pages)}, {bytes_text(left)}{time} left{speed}"
-
-
-class StatusLine:
-    """A progress line on stderr. It is overwritten on a terminal; elsewhere, each change is a new line."""
-
-    def __init__(self) -> None:
-        self._line = ""
-
-    def show(self, line: str) -> None:
-        if line != self._line:
-            if sys.stderr.isatty():
-                # Truncate the line, because a wrapped line cannot be overwritten.
-                width = _width()
-                print(f"{line[:width]:<{width}}", end="\r", file=sys.stderr, flush=True)
-            else:
-                print(line, file=sys.stderr, flush=True)
-        self._line = line
-
-    def clear(self) -> None:
-        if sys.stderr.isatty():
-            print(" " * _width(), end="\r", file=sys.stderr)
-
-
-def _width() -> int:
-    import shutil
-
-    return shutil.get_terminal_size().columns - 1
-
-
-def _bar() -> "Bar":
-    from rich.console import Console
-    from rich.progress import BarColumn, TextColumn
-    from rich.progress import Progress as RichProgress
-
-    return RichProgress(
-        TextColumn("{task.description}"),
-        BarColumn(),
-        TextColumn("{task.fields[note]}"),
-        console=Console(stderr=True),
-        transient=True,
-    )
-
-
-def grouped(items: Sequence[Any], size: int) -> Iterator[Sequence[Any]]:
-    """Yield consecutive slices of `items`, each with at most `size` elements."""
-    for start in range(0, len(items), size):
-        yield items[start : start + size]
+def grouped(items: Iterable[_Item], size: int) -> Iterator[list[_Item]]:
+    """Yield consecutive groups of `items`, each with at most `size` elements."""
+    rest = iter(items)
+    while group := list(islice(rest, size)):
+        yield group

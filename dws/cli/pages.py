@@ -1,13 +1,14 @@
 """The `dws ls`, `dws stat` and `dws rm` commands."""
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from dws.cli import exits, output, times, trees
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import NotFound, Refused
 from dws.limits import LOCATE_MAX_NAMES
@@ -91,20 +92,20 @@ def ls(session: Session, /, prefix: str, long: bool, at: float | None) -> None:
     trees.check_name_or_prefix(prefix, is_prefix=True)
     if at is not None:
         trees.reject_tenancy_history([prefix])
-    with session.client() as client:
+    with session.client() as client, ProgressBar("ls", prints_data=True) as bar:
         released.note_active_release(client, [prefix.rstrip("/")])
-        records = pages_within(client, prefix, at=at)
+        records = bar.counting(pages_within(client, prefix, at=at))
         if session.json:
-            return output.emit_json_list(map(record_json, records))
-        for record in records:
-            name = output.printable(record.name)
-            if long:
-                when, version = output.time_text(record.modified), format_version(record.version)
-                kind = output.printable(record.content_type)
-                name = f"{record.size:>14,}  {when:<19}  {version:>10}  {kind:<24}  {name}"
-                if record.expires:
-                    name += f"  (expires {output.time_text(record.expires)})"
-            output.data(name)
+            output.emit_json_list(map(record_json, records))
+        else:
+            output.data_lines(_long_line(it) if long else output.printable(it.name) for it in records)
+
+
+def _long_line(record: "Record") -> str:
+    when, version = output.time_text(record.modified), format_version(record.version)
+    kind, name = output.printable(record.content_type), output.printable(record.name)
+    expires = f"  (expires {output.time_text(record.expires)})" if record.expires else ""
+    return f"{record.size:>14,}  {when:<19}  {version:>10}  {kind:<24}  {name}{expires}"
 
 
 @click.command(
@@ -139,13 +140,12 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
             elif not recursive:
                 missing.append(name)
 
-    with session.client() as client:
+    with session.client() as client, ProgressBar("stat", prints_data=True) as bar:
         released.note_active_release(client, names)
         if session.json:
             output.emit_json_list(map(_stat_json, found()))
         else:
-            for page in found():
-                output.data(_stat_text(page))
+            output.data_lines(map(_stat_text, bar.counting(found())))
     return output.report_missing(missing)
 
 
@@ -154,16 +154,31 @@ def has_terminal() -> bool:
     return sys.stdin.isatty()
 
 
-def _all_within(client: "Client", prefixes: Iterable[str], with_releases: bool = True) -> list[str]:
-    """Return the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
-    names = {each.name: None for prefix in prefixes for each in pages_within(client, prefix, with_releases)}
-    if not names:
+def _all_within(client: "Client", prefixes: Sequence[str], with_releases: bool = True) -> Iterator[str]:
+    """Yield the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
+    earlier: set[str] = set()
+    is_empty = True
+    for prefix in prefixes:
+        for record in pages_within(client, prefix, with_releases):
+            if not (earlier and _is_within_any(record.name, earlier)):
+                is_empty = False
+                yield record.name
+        earlier.add(prefix)
+        earlier.add(prefix.rstrip("/") + "/")
+    if is_empty:
         raise NotFound(f"no pages found under {', '.join(prefixes)}")
-    return list(names)
+
+
+def _is_within_any(name: str, prefixes: set[str]) -> bool:
+    """Return True if `name` is in `prefixes`, or if listing a folder in `prefixes` includes it."""
+    folders = {name[: index + 1] for index, letter in enumerate(name) if letter == "/"}
+    if trees.is_tenancy_name(name):
+        folders.remove("/")
+    return name in prefixes or not folders.isdisjoint(prefixes)
 
 
 def _stats(client: "Client", names: Iterable[str]) -> "Iterator[tuple[str, PageStat | None]]":
-    for group in output.grouped(list(names), LOCATE_MAX_NAMES):
+    for group in output.grouped(names, LOCATE_MAX_NAMES):
         yield from zip(group, client.stat(group), strict=True)
 
 
@@ -220,6 +235,7 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
     In a bucket with history, it prints the command that undoes the removal.
     """
     from dws.cli import released
+    from dws.cli.removal import Removal
     from dws.cli.undo_notes import prepare_note
 
     for name in names:
@@ -232,24 +248,23 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
         raise click.UsageError("rm -r needs confirmation, but stdin is not a terminal; pass --yes")
     with session.client() as client:
         if recursive:
-            # Remove ordinary pages first, while a release still hides them. Then remove each site's release
-            # state before the files that it refers to.
-            found = _all_within(client, names, with_releases)
-            found.sort(key=lambda name: (is_in_releases(name), not released.is_state(name)))
+            with ProgressBar("find the pages") as bar:
+                found = Removal(bar.counting(_all_within(client, names, with_releases)))
             count = output.pages_text(len(found))
             if not yes and not click.confirm(f"remove {count} within {', '.join(names)}?", err=True):
                 output.say("nothing was removed")
                 return exits.FAILED
         else:
-            found = [name for name, page in _stats(client, dict.fromkeys(names)) if page is not None]
+            found = Removal(name for name, page in _stats(client, dict.fromkeys(names)) if page is not None)
         note = prepare_note(session, client, names, found)
         with note.shown_on_failure():
-            removed = client.remove(found, **session.timeout_options()).removed if found else 0
+            removed = found.run(session, client)
         if found:
             released.warn_if_hidden(client, found)
         else:
             released.note_active_release(client, names)
-    missing = [] if recursive else [name for name in dict.fromkeys(names) if name not in set(found)]
+    existing = set(names if recursive else found)
+    missing = [name for name in dict.fromkeys(names) if name not in existing]
     if session.json:
         output.emit_json({"removed": removed, "missing": missing} | note.json)
     else:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from dws.cli import exits, output, prompts, released
 from dws.cli.history_text import first_lines, lock_json, lock_text
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import Conflict, NotFound
 from dws.messages import GOVERNANCE, PageVersion
@@ -25,7 +26,7 @@ def purge_versions(
         prompts.require_terminal("history --purge")
     with session.client() as client:
         purge = partial(client.purge, name, version=version, bypass_governance=bypass_governance)
-        with exits.looking_in_history():
+        with exits.looking_in_history(), ProgressBar("find the versions"):
             result = purge(dry_run=True)
         remaining = _remaining_text(client, name)
         if not is_in_releases(name):
@@ -40,7 +41,9 @@ def purge_versions(
             if _ids(purge(dry_run=True).purged) - _ids(result.purged):
                 raise Conflict(f"{name} has changed since the preview; nothing was purged; run it again")
         if result.purged and not dry_run:
-            result = purge()
+            del result  # or millions of versions would be in memory twice
+            with ProgressBar("purge", unit="version") as bar:
+                result = purge(on_progress=bar)
     _report(session, result, dry_run)
     if remaining and not version:
         output.say(f"dws: {output.printable(remaining)}")

@@ -11,9 +11,10 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.cluster import rebalance_text
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import TimedOut, Unreachable
-from dws.messages import RebalanceStatus, to_plain
+from dws.messages import ClusterStatus, RebalanceStatus, to_plain
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -51,15 +52,17 @@ def rebalance(session: Session, /, stop: bool, no_wait: bool) -> int:
             _print(session, status, "rebalance stopped" if stop else "rebalance started")
             return exits.OK
         try:
-            _wait(session, client)
+            with ProgressBar("rebalance") as bar:
+                status = _wait(session, client, bar)
         except KeyboardInterrupt:
             output.say("the rebalance continues; stop it with `dws rebalance --stop`")
             raise
+    if not session.json:
+        output.data(rebalance_text(status))
     return exits.OK
 
 
-def _wait(session: Session, client: "Client") -> None:
-    line = output.StatusLine()
+def _wait(session: Session, client: "Client", bar: ProgressBar) -> RebalanceStatus:
     epoch = 0
     while True:
         try:
@@ -68,19 +71,23 @@ def _wait(session: Session, client: "Client") -> None:
                 client.rebalance()
                 status = client.status()
         except (Unreachable, TimedOut) as error:
-            line.show(f"still trying: {error}")
+            bar.report(f"still trying: {error}")
             continue
         epoch = status.epoch
         if session.json:
             output.emit_json_line(to_plain(status.rebalance))
         elif status.rebalance.running:
-            line.show(rebalance_text(status.rebalance))
+            bar.report(rebalance_text(status.rebalance), status.rebalance.copied, note=_note(status))
         if not status.rebalance.running:
-            break
+            return status.rebalance
         time.sleep(_POLL_INTERVAL_S)
-    if not session.json:
-        line.clear()
-        output.data(rebalance_text(status.rebalance))
+
+
+def _note(status: ClusterStatus) -> str:
+    """Return what the progress bar shows after the number of copied pages."""
+    to_drop = f"{status.repair.surplus:,} to drop" if status.repair.surplus else ""
+    parts = [f"uneven by {status.rebalance.uneven:.0%}", to_drop, status.rebalance.text]
+    return ", ".join(filter(None, parts))
 
 
 def _print(session: Session, status: RebalanceStatus, text: str) -> None:

@@ -9,6 +9,7 @@ import click
 
 from dws.cli import exits, exposure, output, released, site_checks, times
 from dws.cli.certificate_wait import wait_for_certificates
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
 from dws.cli.site_urls import SiteUrls
 from dws.cli.uploads import tree_options
@@ -90,7 +91,7 @@ def deploy(
         sites = site_checks.local_sites(session.settings.get("sites") | {"": prefix})
         if not exposure.review(plan, prefix, sites, may_ask=not (yes or session.json), command="deploy"):
             return exits.FAILED
-        with output.ProgressBar("deploy") as bar:
+        with ProgressBar("deploy") as bar:
             result = site.deploy(
                 plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
                 preview=preview if preview_name is None else preview_name,

@@ -18,6 +18,7 @@ from msgspec import structs
 from dws.cli import exits, output, released, trees
 from dws.cli.backup_locks import history_json, history_text
 from dws.cli.batching import grouped_by_size
+from dws.cli.progress import ProgressBar
 from dws.cli.restore_config import ConfigRestore
 from dws.cli.restore_locks import LockRestore, Target
 from dws.cli.restore_plan import (
@@ -114,23 +115,28 @@ def restore(
     for prefix in prefixes:
         trees.check_name_or_prefix(prefix, True)
     backup = archive.chosen(at or "")
-    if not at:
-        _warn_of_loss(archive, backup)
     is_wanted = partial(_is_within, prefixes)
-    incomplete = _warn_of_sites(check_backup(archive, backup, is_wanted), f"backup {backup}")
+    with ProgressBar("check the backup", unit="line") as bar:
+        archive.on_read = bar.advance
+        if not at:
+            _warn_of_loss(archive, backup)
+        incomplete = _warn_of_sites(check_backup(archive, backup, is_wanted), f"backup {backup}")
     stages = storing_stages(lambda: archive.versions(backup), lambda entry: entry.name)
     entries = (it for it in chain(*stages) if is_wanted(it.name) and not it.name.startswith(TENANCY_PREFIXES))
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
-    with session.client() as client, output.ProgressBar("restore") as bar:
+    end = archive.end(backup)
+    # The manifest does not say how much of it is below a prefix.
+    totals = (0, 0) if prefixes else (end.pages, end.bytes + end.locked_bytes)
+    with session.client() as client, ProgressBar("restore", *totals, prints_data=dry_run) as bar:
         config = ConfigRestore(session, client, archive, backup, is_wanted, dry_run)
         withholds = (lambda name: False) if allow_public else config.withholds
         target = Target(
             client, overwrite, dry_run, not (session.key and session.key.role == WRITE), config.object_lock,
             withholds, cache(partial(_rebuild_epoch, client)),
         )  # fmt: skip
-        restorer, end = _Restorer(session, target, archive), archive.end(backup)
-        pages = restorer.run(saved_pages(entries, time.time()), end.pages, bar)
+        restorer = _Restorer(session, target, archive)
+        pages = restorer.run(saved_pages(entries, time.time()), bar)
         done = chain(config.before_pages(), pages, config.after_pages())
         if dry_run:
             counts = _show(session, done)
@@ -209,10 +215,8 @@ class _Restorer:
         self.other_settings = 0
         """The number of pages left with an expiry, copy count, type or tags that differ from the backup."""
 
-    def run(
-        self, saved: Iterator[SavedPage], pages: int, bar: output.ProgressBar
-    ) -> Iterator[PlannedRestore]:
-        """Restore these pages of the backup, and yield each outcome. `pages` is the progress bar's total."""
+    def run(self, saved: Iterator[SavedPage], bar: ProgressBar) -> Iterator[PlannedRestore]:
+        """Restore these pages of the backup, and yield each outcome."""
         # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
         # a separate, later put.
         for (_, is_state), alike in groupby(saved, lambda it: (it.newest.copies, released.is_state(it.name))):
@@ -221,9 +225,8 @@ class _Restorer:
                 self.sites += (site_of(page.name) for page in group if is_state and page.current)
                 self.other_settings += sum(page.has_other_settings and page.action == SAME for page in plan)
                 yield from plan
-                bar.shift_pages += sum(page.current is not None for page in group)
-                bar.shift_bytes += sum(entry.size for page in group for entry in page.entries)
-                bar.show(bar.shift_pages, bar.shift_bytes, pages=pages)
+                size_bytes = sum(entry.size for page in group for entry in page.entries)
+                bar.advance(sum(page.current is not None for page in group), size_bytes)
 
     def _restore(self, group: Sequence[SavedPage]) -> list[PlannedRestore]:
         tries = 0
@@ -354,8 +357,7 @@ class _Restorer:
         if page.has_other_settings:
             # A put of the same bytes would be skipped, and could not lower the number of copies.
             return Span(entry.name, page.version, 0, entry.size)
-        path = self._archive.check(entry.digest)
-        return path if entry.size > CHUNK_BYTES else path.read_bytes()
+        return (self._archive.check if entry.size > CHUNK_BYTES else self._archive.read)(entry.digest)
 
 
 def _expiry(entry: BackupEntry) -> int:
@@ -424,11 +426,14 @@ def _show(session: Session, plan: Iterator[PlannedRestore]) -> Counter[str]:
             for page in counted()
         )
     else:
-        for page in counted():
-            older = "" if page.entry.is_current else f"  (older version {page.entry.version})"
-            output.data(f"{page.action:<8} {output.printable(page.entry.name)}{older}")
+        output.data_lines(map(_plan_line, counted()))
         output.say(f"would store {_stored_text(counts)}{_rest(counts)}")
     return counts
+
+
+def _plan_line(page: PlannedRestore) -> str:
+    older = "" if page.entry.is_current else f"  (older version {page.entry.version})"
+    return f"{page.action:<8} {output.printable(page.entry.name)}{older}"
 
 
 def _report(

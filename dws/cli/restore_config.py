@@ -10,12 +10,12 @@ A restored bucket deletes nothing that its folder already has, and its history b
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from dws.cli import output
+from dws.cli.packed_list import PackedList
 from dws.cli.restore_plan import DAMAGED, EXPIRED, KEPT, REFUSED, SAME, STORE, PlannedRestore, WarnOnce
 from dws.cli.session import Session
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
@@ -78,7 +78,11 @@ class ConfigRestore:
         self._backup = backup
         self._is_wanted = is_wanted
         self._dry_run = dry_run
-        self._entries = {it.name: it for it in archive.entries(backup) if it.name.startswith(CONFIG_PREFIX)}
+        self._entries: dict[str, BackupEntry] = {}
+        self._logs = {prefix: PackedList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
+        self._headers_files: set[str] = set()
+        for entry in archive.entries(backup):
+            self._note(entry)
         self._saved = ClusterConfig(map(_record_of, self._entries.values())).buckets
         self._wanted_buckets: list[str] = []
         self._buckets: dict[str, Bucket] = {}
@@ -86,6 +90,16 @@ class ConfigRestore:
         self._warn_once = WarnOnce()
         self.unusable_keys: list[str] = []
         """The names of the restored access keys whose secrets this cluster cannot decrypt."""
+
+    def _note(self, entry: BackupEntry) -> None:
+        """Remember an entry if it is needed later, because each pass over a large manifest takes long."""
+        name = entry.name
+        if is_headers_file(name):
+            self._headers_files.add(name)
+        if name.startswith(CONFIG_PREFIX):
+            self._entries[name] = entry
+        elif name.startswith(UNLISTED_PREFIXES) and self._is_wanted(name):
+            self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)
 
     def before_pages(self) -> Iterator[PlannedRestore]:
         """Store the missing settings of the wanted buckets, and of those that have wanted pages."""
@@ -147,20 +161,14 @@ class ConfigRestore:
             return False
         return any(it in self._headers_files and it.count("/") > 1 for it in headers_files_for(name))
 
-    @cached_property
-    def _headers_files(self) -> set[str]:
-        return {it.name for it in self._archive.entries(self._backup) if is_headers_file(it.name)}
-
     def after_pages(self) -> Iterator[PlannedRestore]:
         """Put the quotas in force, and store all other records that are missing."""
         if self._entries:
             current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
             self._apply_quotas(current)
             yield from self._keys_and_domains(current)
-        for prefix in UNLISTED_PREFIXES:
-            entries = self._archive.entries(self._backup)
-            wanted = (it for it in entries if it.name.startswith(prefix) and self._is_wanted(it.name))
-            while batch := list(islice(wanted, _BATCH_PAGES)):
+        for prefix, entries in self._logs.items():
+            for batch in output.grouped(entries, _BATCH_PAGES):
                 yield from self._store_log(batch, needs_admin=prefix != AUDIT_PREFIX)
 
     def _folder_of(self, name: str) -> str:

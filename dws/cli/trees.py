@@ -4,12 +4,13 @@ A prefix matches whole segments: /docs covers the page /docs and everything unde
 """
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from dws.cli.output import printable, warn
+from dws.digest_set import DigestSet
 from dws.errors import BadName, DwsError
-from dws.names import TENANCY_PREFIXES, check_name
+from dws.names import TENANCY_PREFIXES, check_name, page_key
 
 #: A page name, and its path relative to the target directory.
 Target = tuple[str, str]
@@ -53,10 +54,12 @@ def relative(name: str, prefix: str) -> str:
     return name.rpartition("/")[2] if name == stem else name[len(stem) + 1 :]
 
 
-def writable_targets(targets: Sequence[Target], directory: Path, *, skip_unfit: bool) -> list[Target]:
-    """Return the pages that can be saved as files under `directory`, with their paths.
+def unfit_targets(
+    targets: Callable[[], Iterable[Target]], directory: Path, *, skip_unfit: bool
+) -> set[Target]:
+    """Return the pages that cannot be saved as files under `directory`. `targets` is called several times.
 
-    If some cannot, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
+    If there are any, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
     """
     unfit = _unfit(targets, directory)
     lines = sorted({printable(text) for text in unfit.values()})
@@ -67,21 +70,22 @@ def writable_targets(targets: Sequence[Target], directory: Path, *, skip_unfit: 
         )
     for line in lines:
         warn(f"skipped: {line}")
-    return [target for target in targets if target not in unfit]
+    return set(unfit)
 
 
-def _unfit(targets: Sequence[Target], directory: Path) -> dict[Target, str]:
+def _unfit(targets: Callable[[], Iterable[Target]], directory: Path) -> dict[Target, str]:
     """Return the reason for each page that cannot be saved as a file. Of /a and /a/b, /a is rejected."""
     checker = _PathChecker(directory)
     unfit: dict[Target, str] = {}
     first: dict[str, str] = {}
-    for name, path in targets:
-        before = first.setdefault(path, name)
+    contested = _contested(path for _, path in targets())
+    for name, path in targets():
+        before = first.setdefault(path, name) if path in contested else name
         if before != name:
             unfit[name, path] = f"{name} and {before} would both be saved as {path}"
         elif error := checker.error(path):
             unfit[name, path] = f"{name}: {error}"
-    for name, path in targets:
+    for name, path in targets() if first else ():
         parent = path.rpartition("/")[0]
         while parent and (name, path) not in unfit:
             if parent in first:
@@ -89,6 +93,17 @@ def _unfit(targets: Sequence[Target], directory: Path) -> dict[Target, str]:
                 unfit.setdefault(above, f"{first[parent]} would be a file, but {name} needs a folder there")
             parent = parent.rpartition("/")[0]
     return unfit
+
+
+def _contested(paths: Iterable[str]) -> set[str]:
+    """Return the paths that occur twice, and all folders. Only these can be wanted by two pages."""
+    seen, twice, folders = DigestSet(), set(), {""}
+    for path in paths:
+        if not seen.add(page_key(path)):
+            twice.add(path)
+        while (path := path.rpartition("/")[0]) not in folders:
+            folders.add(path)
+    return twice | folders
 
 
 class _PathChecker:

@@ -8,6 +8,7 @@ import click
 from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.history_text import command_text, first_lines, undo_command
 from dws.cli.moments import moment_text
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.names import format_version, is_in_releases, site_of
 from dws.sdk.history_calls import UndoResult
@@ -70,7 +71,8 @@ def undo(session: Session, /, prefix: str, to: float | None, version: int, yes: 
 
 
 def _to_time(session: Session, client: "Client", target: str, to: float, *, yes: bool, dry_run: bool) -> int:
-    plan, asks = client.undo(target, to, dry_run=True), not (yes or dry_run)
+    with ProgressBar("find the changes"):
+        plan, asks = client.undo(target, to, dry_run=True), not (yes or dry_run)
     output.warn_of_no_history(plan.skipped)
     document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped}
     if not plan.changes:
@@ -101,8 +103,8 @@ def _to_time(session: Session, client: "Client", target: str, to: float, *, yes:
 
 def _apply(session: Session, client: "Client", target: str, to: float, plan: UndoResult) -> UndoResult:
     try:
-        with output.ProgressBar("undo") as bar:
-            return client.undo(target, to, on_progress=bar.show_pages)
+        with ProgressBar("undo") as bar:
+            return client.undo(target, to, on_progress=bar)
     except BaseException:
         # The resumed undo starts later, so the command that it prints would reverse only its own part.
         resume, reverse = (undo_command(session, target, at) for at in (to, plan.started_at))

@@ -1,7 +1,8 @@
 """The note with which `dws rm` and `dws put --delete` say how their removals can be undone."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from math import inf
 from posixpath import commonpath
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 #: The most `dws undo` commands in a note. More names than that are undone through their common folder.
 _COMMANDS_MAX: Final = 3
+_NAMES_AT_ONCE: Final = 1000
 
 
 class UndoNote(NamedTuple):
@@ -61,10 +63,10 @@ def prepare_note(
 ) -> UndoNote:
     """Return the note for removing `names`, which the user selected as `targets`. Call it before the removal.
 
-    The note is empty if the history is unknown, as with a balancer of dws 0.1.0.
+    `names` is iterated several times. The note is empty if the history is unknown, as with a balancer of
+    dws 0.1.0.
     """
-    names = list(filter(can_have_history, names))
-    samples = {folder_of(name): name for name in names}
+    samples = {folder_of(name): name for name in names if can_have_history(name)}
     try:
         policies = {folder: client.history_policy(name) for folder, name in samples.items()}
         kept = {folder: policy for folder, policy in policies.items() if _keep_s(policy)}
@@ -74,8 +76,11 @@ def prepare_note(
         now = client.version_listing(samples[next(iter(kept))], limit=1).now
     except DwsError:
         return UndoNote()
-    names = [name for name in names if folder_of(name) in kept]
-    commands = [undo_command(session, target, now) for target in _undo_targets(targets, names)]
+
+    def undoable() -> Iterator[str]:
+        return (name for name in names if can_have_history(name) and folder_of(name) in kept)
+
+    commands = [undo_command(session, target, now) for target in _undo_targets(targets, undoable)]
     keep_s = min(map(_keep_s, kept.values()))
     if keep_s < inf:
         when = f"within {output.period_text(keep_s)}"
@@ -98,12 +103,13 @@ def _keep_s(policy: HistoryPolicy) -> float:
     return policy.keep_s + min((it.noncurrent_s for it in policy.lifecycle if it.noncurrent_s), default=inf)
 
 
-def _undo_targets(targets: Sequence[str], names: Sequence[str]) -> list[str]:
+def _undo_targets(targets: Sequence[str], names: Callable[[], Iterator[str]]) -> list[str]:
     if len(targets) <= _COMMANDS_MAX:
         return [
             target for target in dict.fromkeys(targets)
-            if any(is_below(name, target.removesuffix("/") + "/") for name in names)
+            if any(is_below(name, target.removesuffix("/") + "/") for name in names())
         ]  # fmt: skip
-    if len(names) <= _COMMANDS_MAX:
-        return list(names)
-    return [commonpath(names).removesuffix("/") + "/"]
+    if len(first := list(islice(names(), _COMMANDS_MAX + 1))) <= _COMMANDS_MAX:
+        return first
+    folder = commonpath([commonpath(group) for group in output.grouped(names(), _NAMES_AT_ONCE)])
+    return [folder.removesuffix("/") + "/"]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, exposure, mirror, output, password_changes, released, site_checks, times, trees
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.undo_notes import UndoNote
 from dws.errors import DwsError
@@ -181,7 +182,7 @@ def _put_one(
 ) -> dict[str, Any]:
     """Upload one page from a file or stream, and return the result, including the page's new version."""
     conditions = None if condition is None else {name: condition}
-    with session.client() as client, output.ProgressBar("put") as bar:
+    with session.client() as client, ProgressBar("put") as bar:
         result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
         released.warn_if_hidden(client, [name])
     # An unchanged page keeps its existing version.
@@ -201,16 +202,15 @@ def _put_many(
 
     def progress(update: "Progress") -> None:
         nonlocal stored
-        stored = bar.shift_pages + update.pages_done
+        stored = bar.done + update.pages_done
         bar(update)
 
-    bar = output.ProgressBar("put", pages=len(plan), total_bytes=sum(page.size for page in plan))
+    bar = ProgressBar("put", len(plan), sum(page.size for page in plan))
     with session.client() as client, bar:
         try:
             for files in stages:
                 result = client.upload_files(files, on_progress=progress, **options)
-                bar.shift_pages += result.pages
-                bar.shift_bytes += result.bytes
+                bar.advance(result.pages, result.bytes)
                 skipped += result.skipped
         except DwsError:
             if stored:
@@ -220,7 +220,7 @@ def _put_many(
                 )
             raise
         released.warn_if_hidden(client, (page.name for page in plan))
-    return _summary(bar.shift_pages, bar.shift_bytes, skipped, result.copies)
+    return _summary(bar.done, bar.done_bytes, skipped, result.copies)
 
 
 def _put_stdin(

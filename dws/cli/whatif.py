@@ -1,8 +1,5 @@
 """The `dws sim whatif` command, which compares load-balancing policies on a modelled cluster."""
 
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,12 +7,13 @@ import click
 import msgspec
 
 from dws.cli import exits, output
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 from dws.cli.times import seconds
 from dws.units import parse_size
 
 if TYPE_CHECKING:
-    from dws.sim.demand import Progress, RequestSchedule
+    from dws.sim.demand import RequestSchedule
     from dws.sim.whatif import PolicyResult, StudyResult
 
 #: Options that conflict with --trace, because the trace determines their values.
@@ -94,8 +92,8 @@ def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags:
     if policy is not None:
         given["policies"] = tuple(dict.fromkeys(name.strip() for name in policy.split(",")))
     study = Study(**given)
-    with _progress() as progress:
-        findings = run(study, progress, _recorded(trace) if trace is not None else None)
+    with ProgressBar("simulate") as bar:
+        findings = run(study, bar.show_share, _recorded(trace) if trace is not None else None)
     if session.json:
         output.emit_json(msgspec.to_builtins(findings))
     else:
@@ -108,25 +106,6 @@ def _recorded(trace: Path) -> "RequestSchedule":
 
     with trace.open("rb") as file:
         return recorded(file, str(trace))
-
-
-@contextmanager
-def _progress() -> "Iterator[Progress]":
-    """Yield a callback that updates a progress line on stderr, or does nothing if stderr is not a terminal.
-    """
-    has_terminal = sys.stderr.isatty()
-
-    def progress(what: str, share: float) -> None:
-        if has_terminal:
-            click.echo(f"\r{what}: {share:.0%}\x1b[K", nl=False, err=True)
-
-    try:
-        yield progress
-    finally:
-        if has_terminal:
-            click.echo("\r\x1b[K", nl=False, err=True)
-
-
 
 
 def report(findings: "StudyResult") -> str:

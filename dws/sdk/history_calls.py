@@ -226,7 +226,7 @@ class HistoryCalls(SiteCalls):
 
     async def purge(
         self, target: str, *, version: int = 0, dry_run: bool = False, bypass_governance: bool = False,
-        by: str = "",
+        by: str = "", on_progress: OnProgress = None,
     ) -> PurgeResult:  # fmt: skip
         """Delete the kept versions of a page or folder for good, or only `version` of a page.
 
@@ -258,6 +258,8 @@ class HistoryCalls(SiteCalls):
                     time.time(), by, "history purge", target, f"{len(result.purged):,} versions"
                 )
                 result.warnings.extend(await self._log(entry))
+            if on_progress is not None:
+                on_progress(Progress(start + len(steps), len(result.purged), 0, None, 0, 0, steps[-1].name))
         return result
 
     async def _log(self, entry: AuditEntry) -> list[str]:

@@ -19,7 +19,8 @@ def is_headers_file(name: str) -> bool:
     return name.endswith("/_headers")
 
 
-def _protects_pages(name: str) -> bool:
+def protects_pages(name: str) -> bool:
+    """Return True for an access-control page, which is stored first and removed last."""
     return is_headers_file(name) or name.startswith(RESERVATIONS_PREFIX)
 
 
@@ -34,11 +35,11 @@ def storing_stages(
         name_of: returns the name of a page.
     """
     return (
-        (page for page in list_pages() if _protects_pages(name_of(page))),
-        (page for page in list_pages() if not _protects_pages(name_of(page))),
+        (page for page in list_pages() if protects_pages(name_of(page))),
+        (page for page in list_pages() if not protects_pages(name_of(page))),
     )
 
 
 def removal_order(names: Iterable[str]) -> list[str]:
     """Return the names in the given order, but with access-control pages (such as `_headers`) last."""
-    return sorted(names, key=_protects_pages)
+    return sorted(names, key=protects_pages)

@@ -27,6 +27,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.digest_set import DigestSet
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.limits import MIB
 from dws.messages import ObjectLock
@@ -41,6 +42,9 @@ _WAITING_MAX: Final = 1000
 _SYNCS: Final = 8
 _WAITING_BYTES_MAX: Final = 256 * MIB
 _END_MAX_BYTES: Final = 4096
+_REPORTED_LINES: Final = 1000
+#: With an explicit buffer size, opening a file takes one system call fewer.
+_WRITE_BUFFER_BYTES: Final = 4096
 
 _Line = TypeVar("_Line")
 
@@ -102,13 +106,19 @@ class BackupFooter(Struct):
 
 
 class Archive:
-    """A read-only view of a backup directory."""
+    """A read-only view of a backup directory.
+
+    Attributes:
+        on_read: Called with the number of manifest lines read since the last call, to show progress.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._manifests = directory / "manifests"
         self._objects = directory / "objects"
         self._baseline = directory / "baseline"
+        self._objects_text = str(self._objects)
+        self.on_read: Callable[[int], None] = lambda lines: None
 
     def backups(self) -> list[str]:
         """Return the backup names, oldest first. Raises ConfigError if this is not a backup directory."""
@@ -142,9 +152,11 @@ class Archive:
             for line in file:
                 if last:
                     number += 1
-                    yield _decoded(decode, last, f"{file.name}, line {number}")
+                    if number % _REPORTED_LINES == 0:
+                        self.on_read(_REPORTED_LINES)
+                    yield _decoded(decode, last, file, number)
                 last = line
-            end = _decoded(msgspec.json.Decoder(BackupFooter).decode, last, f"{file.name}, last line")
+            end = _decoded(msgspec.json.Decoder(BackupFooter).decode, last, file)
             if (expected := end.pages + end.locked_versions) != number - 1:
                 raise DwsError(f"{file.name} lists {number - 1:,} pages, but its footer says {expected:,}")
 
@@ -154,7 +166,7 @@ class Archive:
             _check_head(file)
             file.seek(max(file.tell(), file.seek(0, os.SEEK_END) - _END_MAX_BYTES))
             last = file.read().rstrip(b"\n").rpartition(b"\n")[2]
-            return _decoded(msgspec.json.Decoder(BackupFooter).decode, last, f"{file.name}, last line")
+            return _decoded(msgspec.json.Decoder(BackupFooter).decode, last, file)
 
     def baseline(self) -> str:
         """Return the name of the backup that new backups are compared with, or "" if none is set."""
@@ -164,26 +176,34 @@ class Archive:
         return self._manifests / f"{backup}.jsonl"
 
     def has(self, digest: str) -> bool:
-        return self.path(digest).exists()
+        try:
+            os.stat(self._file(digest))
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
 
     def path(self, digest: str) -> Path:
-        return self._objects / digest[:2] / digest
+        return Path(self._file(digest))
+
+    def _file(self, digest: str) -> str:
+        # Building a Path takes longer than the system call that uses it.
+        return f"{self._objects_text}/{digest[:2]}/{digest}"
 
     def check(self, digest: str) -> Path:
         """Return the path of the content file with this digest. Raises IntegrityError if missing or damaged.
         """
         path = self.path(digest)
-        try:
-            right = blake3().update_mmap(path).hexdigest() == digest
-        except FileNotFoundError:
-            raise IntegrityError(f"{path} is missing") from None
-        if not right:
-            raise IntegrityError(f"{path} is damaged: its content does not match the digest in its name")
+        with _expecting_file(path):
+            _check_digest(path, blake3().update_mmap(path).hexdigest(), digest)
         return path
 
     def read(self, digest: str) -> bytes:
         """Return the backed-up content with this digest. Raises IntegrityError if missing or damaged."""
-        return self.check(digest).read_bytes()
+        path = self._file(digest)
+        with _expecting_file(path), open(path, "rb", buffering=0) as file:
+            data = file.readall()
+        _check_digest(path, blake3(data).hexdigest(), digest)
+        return data
 
 
 class WritableArchive(Archive):
@@ -192,7 +212,7 @@ class WritableArchive(Archive):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self._incoming = directory / "incoming"
-        self._waiting: dict[str, Path] = {}
+        self._waiting: dict[str, str] = {}
         self._waiting_bytes = 0
         self.new_bytes = 0
 
@@ -200,15 +220,17 @@ class WritableArchive(Archive):
         return digest in self._waiting or super().has(digest)
 
     def read(self, digest: str) -> bytes:
-        return self._waiting[digest].read_bytes() if digest in self._waiting else super().read(digest)
+        return Path(self._waiting[digest]).read_bytes() if digest in self._waiting else super().read(digest)
 
-    def add(self, data: bytes) -> None:
-        """Store page content in the backup directory, unless identical content is already there."""
+    def add(self, data: bytes) -> str:
+        """Store page content, unless the backup directory already has it, and return its digest."""
         digest: str = blake3(data).hexdigest()
         if not self.has(digest):
-            path = self.new_path()
-            path.write_bytes(data)
-            self.take(path, digest, len(data))
+            path = f"{self._incoming}/{digest}"
+            with open(path, "wb", buffering=_WRITE_BUFFER_BYTES) as file:
+                file.write(data)
+            self._queue(path, digest, len(data))
+        return digest
 
     def new_path(self) -> Path:
         """Return a new temporary path in the backup directory, for content to be added with `take`."""
@@ -218,7 +240,10 @@ class WritableArchive(Archive):
         """Move a temporary file (from `new_path`) into the backup directory, named by its content digest."""
         if self.has(digest):
             path.unlink()
-            return
+        else:
+            self._queue(str(path), digest, size)
+
+    def _queue(self, path: str, digest: str, size: int) -> None:
         self._waiting[digest] = path
         self._waiting_bytes += size
         self.new_bytes += size
@@ -228,13 +253,12 @@ class WritableArchive(Archive):
     def _flush(self) -> None:
         """Fsync the newly added content files and move them from temporary to final names."""
         _sync(self._waiting.values())
-        folders = set()
         for digest, path in self._waiting.items():
-            target = self.path(digest)
-            target.parent.mkdir(exist_ok=True)
-            path.replace(target)
-            folders.add(target.parent)
-        _sync([*folders, self._objects])
+            try:
+                os.replace(path, self._file(digest))
+            except FileNotFoundError:
+                self.path(digest).parent.mkdir(exist_ok=True)
+                os.replace(path, self._file(digest))
         self._waiting.clear()
         self._waiting_bytes = 0
 
@@ -265,7 +289,8 @@ class WritableArchive(Archive):
         with manifest.open("ab") as file:
             file.write(msgspec.json.encode(end) + b"\n")
         self._flush()
-        _sync([manifest])
+        # Sync every folder, because the backup may use objects that an interrupted run has added.
+        _sync([*self._objects.iterdir(), self._objects, manifest])
         backup = datetime.now(UTC).strftime(_NAME)
         # The new backup must sort last even if the clock went back, or `keep` would delete it.
         if backup <= (newest := max(self.backups(), default="")):
@@ -288,9 +313,9 @@ class WritableArchive(Archive):
         old = backups[:-count]
         if not old:
             return 0
-        needed = {
+        needed = DigestSet(
             bytes.fromhex(entry.digest) for backup in backups[-count:] for entry in self.versions(backup)
-        }
+        )
         for backup in old:
             self._manifest(backup).unlink()
         _sync([self._manifests])  # so that a crash cannot bring back a manifest whose objects are gone
@@ -307,8 +332,7 @@ class WritableArchive(Archive):
 
     def digests(self) -> Iterator[str]:
         for folder in sorted(self._objects.iterdir()):
-            for path in list(folder.iterdir()):
-                yield path.name
+            yield from os.listdir(folder)
 
 
 @contextmanager
@@ -333,30 +357,47 @@ def writable(directory: Path) -> Iterator[WritableArchive]:
         yield WritableArchive(directory)
 
 
-def _sync(paths: Iterable[Path]) -> None:
-    """Fsync these files and directories in parallel."""
-    with ThreadPoolExecutor(_SYNCS) as pool:
-        list(pool.map(_fsync, paths))
-
-
-def _fsync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
+@contextmanager
+def _expecting_file(path: Path | str) -> Iterator[None]:
     try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        yield
+    except FileNotFoundError:
+        raise IntegrityError(f"{path} is missing") from None
+
+
+def _check_digest(path: Path | str, found: str, expected: str) -> None:
+    if found != expected:
+        raise IntegrityError(f"{path} is damaged: its content does not match the digest in its name")
+
+
+def _sync(paths: Iterable[Path | str]) -> None:
+    """Fsync these files and directories in parallel."""
+    listed = list(paths)
+    with ThreadPoolExecutor(_SYNCS) as pool:
+        list(pool.map(_fsync, (listed[start::_SYNCS] for start in range(min(_SYNCS, len(listed))))))
+
+
+def _fsync(paths: Iterable[Path | str]) -> None:
+    for path in paths:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
 
 
 def _check_head(file: BinaryIO) -> None:
-    head = _decoded(msgspec.json.Decoder(BackupHeader).decode, file.readline(), f"{file.name}, line 1")
+    head = _decoded(msgspec.json.Decoder(BackupHeader).decode, file.readline(), file, 1)
     if head.dws_backup > LOCKS_FORMAT:
         raise DwsError(f"{file.name} has backup format {head.dws_backup}, which requires a newer dws release")
 
 
-def _decoded(decode: Callable[[bytes], _Line], line: bytes, where: str) -> _Line:
+def _decoded(decode: Callable[[bytes], _Line], line: bytes, file: BinaryIO, number: int = 0) -> _Line:
+    """Decode the line with this number, or by default the last line, of a manifest."""
     try:
         return decode(line)
     except msgspec.DecodeError as error:
+        where = f"{file.name}, line {number}" if number else f"{file.name}, last line"
         raise DwsError(f"{where} is not a valid backup manifest line: {error}") from None
 
 

@@ -7,6 +7,7 @@ pages is not accepted, so later runs are still compared with the good backup, no
 import time
 from collections.abc import Iterable
 
+from dws.digest_set import DigestSet
 from dws.names import RELEASES_FOLDER, TENANCY_PREFIXES, page_key
 from dws.releases import state_name
 from dws.stores.backup_archive import Archive, BackupEntry
@@ -40,7 +41,7 @@ def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: floa
     removal of all pages and would hide it. Deploying a website normally deletes files of its old releases, so
     a missing file of a deployed site counts as lost only if the whole site is gone.
     """
-    names = {page_key(entry.name) for entry in new}
+    names = DigestSet(page_key(entry.name) for entry in new)
     lost = total = 0
     for entry in old:
         if 0 < entry.expires <= now or is_temporary(entry.name) or entry.name.startswith(TENANCY_PREFIXES):

@@ -118,7 +118,7 @@ def test_an_interrupted_undo_prints_how_to_resume_it(sh: Shell, real: dws.Client
         raise KeyboardInterrupt
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dws.cli.output.ProgressBar.show_pages", interrupt)
+        patch.setattr("dws.cli.progress.ProgressBar.__call__", interrupt)
         interrupted = sh(f"{undo} -y", 130)
     assert len(sh.json(f"{printed_command(interrupted, 'to resume')} -y")["changes"]) == 1_000
     assert len(sh.json(f"{printed_command(interrupted, 'to reverse')} --dry-run")["changes"]) == 1_001

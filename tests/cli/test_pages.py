@@ -93,3 +93,22 @@ def test_rm_removes_hidden_pages_then_the_release_state_then_its_files(run: Run,
     with patch.object(client, "remove", wraps=client.remove) as remove:
         assert run("rm", "-r", "--releases", "--yes", "/blog").exit_code == 0
     assert remove.call_args.args[0] == in_order
+
+
+def test_a_large_rm_takes_full_batches_and_ends_with_the_passwords(run: Run, client: FakeClient) -> None:
+    names = [f"/site/page-{number:04}" for number in range(2100)]
+    for name in ["/site/_headers", *names]:
+        client.add(name)
+    with patch.object(client, "remove", wraps=client.remove) as remove:
+        assert "removed 2,101 pages" in run("rm", "-r", "--yes", "/site").stdout
+    batches = [call.args[0] for call in remove.call_args_list]
+    assert batches == [names[:1000], names[1000:2000], [*names[2000:], "/site/_headers"]]
+
+
+@pytest.mark.parametrize("prefixes", ["/a /a/b /", "/a/b/ /a/ /a /", "/ /a /a"])
+def test_overlapping_prefixes_give_each_page_once(run: Run, client: FakeClient, prefixes: str) -> None:
+    names = ["/a", "/a-", "/a/b", "/a/b/c"]
+    for name in names:
+        client.add(name)
+    pages = json.loads(run("stat", "-r", "--json", *prefixes.split()).stdout)
+    assert sorted(page["name"] for page in pages) == names
