@@ -256,11 +256,13 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
                 return exits.FAILED
         else:
             found = Removal(name for name, page in _stats(client, dict.fromkeys(names)) if page is not None)
-        note = prepare_note(session, client, names, found)
+        with ProgressBar("check the history"):
+            note = prepare_note(session, client, names, found)
         with note.shown_on_failure():
             removed = found.run(session, client)
         if found:
-            released.warn_if_hidden(client, found)
+            with ProgressBar("check the sites", len(found)) as bar:
+                released.warn_if_hidden(client, bar.counting(found))
         else:
             released.note_active_release(client, names)
     existing = set(names if recursive else found)

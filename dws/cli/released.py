@@ -144,10 +144,12 @@ def _stored_as(client: "Client", site: str, state: SiteState, release: Release, 
 def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
     """Look in the parent folders of `names` for deployed sites. Return the names of the internal pages that
     hold those sites' release lists, deepest folder first."""
-    folders = set()
+    folders: set[str] = set()
     for name in filterfalse(is_in_releases, names):
         while name and (name := name.rpartition("/")[0]) not in folders:
             folders.add(name)
+        if len(folders) > 10 * _FOLDERS_MAX:
+            folders = set(sorted(folders, key=len)[:_FOLDERS_MAX])
     states = map(state_name, reversed(sorted(folders, key=len)[:_FOLDERS_MAX]))
     return [page.record.name for page in client.stat(list(filterfalse(name_error, states))) if page]
 

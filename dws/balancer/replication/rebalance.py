@@ -42,8 +42,7 @@ EVEN: Final = 0.03
 _GAIN: Final = 0.01
 #: The minimum interval between scans of the catalog for pages to rebalance.
 _REVIEW_S: Final = 1.0
-#: The pages queued per server at a time, and the pages examined per tick, which takes a few milliseconds.
-_SLICE_PAGES: Final = 500
+#: The pages examined and queued per tick, which takes a few milliseconds.
 _LOOK_MAX: Final = 4_000
 #: A plan is abandoned after this long without progress, since a server may be full or unreachable.
 _STALLED_S: Final = 10.0
@@ -238,9 +237,7 @@ class Rebalancer:
         found: list[str] = []
         too_large: list[str] = []
         looked = 0
-        while (
-            names and len(found) < _SLICE_PAGES and looked < _LOOK_MAX and transfer.size_bytes >= PAGE_BYTES
-        ):
+        while names and looked < _LOOK_MAX and transfer.size_bytes >= PAGE_BYTES:
             name = names.pop()
             looked += 1
             if self._catalog.group_of(name) != transfer.key:
