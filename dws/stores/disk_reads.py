@@ -56,6 +56,7 @@ class DiskReads:
         self._descriptor = -1
         self._is_direct = False
         self._buffer = memoryview(b"")
+        self._buffered = range(0)  # the bytes of the open file that the last read put into the buffer
 
     def __enter__(self) -> Self:
         return self
@@ -67,6 +68,7 @@ class DiskReads:
         """Read up to `size` bytes of a file into a buffer that the next call reuses. Raises OSError."""
         if not size:
             return memoryview(b"")
+        self._buffered = range(0)
         if path != self._path:
             self._open(path)
         first = offset - offset % _BLOCK_BYTES
@@ -76,7 +78,14 @@ class DiskReads:
                 mmap.mmap(-1, last - first, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             )
         length = self._fill(path, self._buffer[: last - first], first)
+        self._buffered = range(first, first + length)
         return self._buffer[offset - first : min(length, offset - first + size)]
+
+    def already_read(self, path: Path, offset: int, size: int) -> memoryview | None:
+        """Return these bytes if the last `read` fetched them too, because they share its disk blocks."""
+        if path != self._path or offset not in self._buffered or offset + size > self._buffered.stop:
+            return None
+        return self._buffer[offset - self._buffered.start :][:size]
 
     def _open(self, path: Path) -> None:
         self._close()

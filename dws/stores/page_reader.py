@@ -60,7 +60,12 @@ class PageChecks:
     def small(self, record: Record, extent: bytes, part: Part) -> bool:
         """Return True if a small page, which is stored in a shared segment file, matches its digest."""
         segment, offset, size = unpack_extent(extent)
-        data = self._disk.read(self._segments.path(segment), offset, size)
+        path = self._segments.path(segment)
+        # Tiny pages share disk blocks. Only a read of its own can show that a page is corrupt.
+        shared = None if part.doubted else self._disk.already_read(path, offset, size)
+        if shared is not None and _has_digest(shared, record):
+            return True
+        data = self._disk.read(path, offset, size)
         if not _has_digest(data, record):
             return False
         if part.doubted and self._segments.read(segment, offset, size) != data:

@@ -172,3 +172,14 @@ def test_a_file_system_without_direct_reads_is_read_all_the_same(
         with DiskReads(doubts) as reads:
             assert reads.read(path, 1, 9) == b"ytes"
     assert ["does not support O_DIRECT" in record.message for record in caplog.records] == [True]
+
+
+def test_bytes_in_the_blocks_of_the_last_read_need_no_read(tmp_path: Path) -> None:
+    path, data = tmp_path / "segment", bytes(range(250)) * 20
+    path.write_bytes(data)
+    with DiskReads(DirectReadCheck()) as disk:
+        assert disk.already_read(path, 0, 10) is None
+        disk.read(path, 4100, 10)
+        assert disk.already_read(path, 4096, 904) == data[4096:]
+        for other in ((path, 4095, 10), (path, 4096, 905), (tmp_path / "other", 4100, 10)):
+            assert disk.already_read(*other) is None
