@@ -143,7 +143,7 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
     with session.client() as client, ProgressBar("stat", prints_data=True) as bar:
         released.note_active_release(client, names)
         if session.json:
-            output.emit_json_list(map(_stat_json, found()))
+            output.emit_json_list(map(_stat_json, bar.counting(found())))
         else:
             output.data_lines(map(_stat_text, bar.counting(found())))
     return output.report_missing(missing)

@@ -28,7 +28,8 @@ _REDRAW_S: Final = 0.2
 _SAMPLES: Final = 50
 #: For the percentage and the remaining time, each page counts as this many bytes on top of its size.
 _PAGE_BYTES: Final = 16 * 1024
-_BAR_MIN, _BAR_MAX = 10, 30
+_BAR_MIN: Final = 10
+_BAR_MAX: Final = 30
 
 _Item = TypeVar("_Item")
 
@@ -135,8 +136,8 @@ class ProgressBar:
         with suppress(OSError):
             while not self._ended.wait(wait_s):
                 wait_s = _REDRAW_S
-                # Text in the last column would wrap, and a wrapped line cannot be erased.
-                width = (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 1
+                # A wrapped line cannot be erased, so leave space for the cursor and an echoed "^C".
+                width = (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 3
                 if _is_in_foreground():
                     output.transient_line.draw(self.line(width, time.monotonic()))
 
