@@ -111,8 +111,8 @@ def get(
                 plan = _Plan(Path(), [PageFile(name, -1, to, version=version)], set())
             else:
                 pages = _tree(client, names, at, bar) if recursive else _files(versions)
-                bar.begin("check the paths")
-                plan = _checked_plan(Path(to or "."), pages, skip_unfit)
+                bar.begin("check the paths", trees.PASSES * len(pages), unit="check")
+                plan = _checked_plan(Path(to or "."), pages, skip_unfit, bar)
             count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
             bar.begin("get", count, total)
             missing = _write_all(client, plan, bar)
@@ -160,9 +160,9 @@ def _tree(
     return pages
 
 
-def _checked_plan(directory: Path, pages: Iterable[PageFile], skip_unfit: bool) -> _Plan:
+def _checked_plan(directory: Path, pages: Iterable[PageFile], skip_unfit: bool, bar: ProgressBar) -> _Plan:
     def targets() -> Iterator[trees.Target]:
-        return ((page.name, page.path) for page in pages)
+        return ((page.name, page.path) for page in bar.counting(pages))
 
     return _Plan(directory, pages, trees.unfit_targets(targets, directory, skip_unfit=skip_unfit))
 

@@ -6,6 +6,7 @@ A prefix matches whole segments: /docs covers the page /docs and everything unde
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Final
 
 from dws.cli.output import printable, warn
 from dws.digest_set import DigestSet
@@ -14,6 +15,8 @@ from dws.names import TENANCY_PREFIXES, check_name, page_key
 
 #: A page name, and its path relative to the target directory.
 Target = tuple[str, str]
+#: How often `unfit_targets` reads the targets.
+PASSES: Final = 3
 
 
 def check_name_or_prefix(name: str, is_prefix: bool) -> None:
@@ -57,7 +60,7 @@ def relative(name: str, prefix: str) -> str:
 def unfit_targets(
     targets: Callable[[], Iterable[Target]], directory: Path, *, skip_unfit: bool
 ) -> set[Target]:
-    """Return the pages that cannot be saved as files under `directory`. `targets` is called several times.
+    """Return the pages that cannot be saved as files under `directory`. `targets` is called for each pass.
 
     If there are any, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
     """
@@ -85,7 +88,7 @@ def _unfit(targets: Callable[[], Iterable[Target]], directory: Path) -> dict[Tar
             unfit[name, path] = f"{name} and {before} would both be saved as {path}"
         elif error := checker.error(path):
             unfit[name, path] = f"{name}: {error}"
-    for name, path in targets() if first else ():
+    for name, path in targets():
         parent = path.rpartition("/")[0]
         while parent and (name, path) not in unfit:
             if parent in first:

@@ -158,3 +158,13 @@ def test_bytes_that_are_no_text_warn_on_a_terminal(capsys: pytest.CaptureFixture
     downloads.TerminalWarner(terminal).write(b"\x7fELF\0")
     assert "is binary" in capsys.readouterr().err
     assert terminal.getvalue() == b"text\0binary\x7fELF\0"
+
+
+def test_a_large_tree_is_checked_as_a_whole_before_any_file_is_written(
+    run: Run, client: FakeClient, tmp_path: Path
+) -> None:
+    for name in ["/a", *(f"/a-{number}" for number in range(1500)), "/a/b"]:
+        client.add(name)
+    result = run("get", "-r", "/", "-o", str(tmp_path / "out"))
+    assert "/a would be a file, but /a/b needs a folder there" in result.stderr
+    assert result.exit_code == 1 and not (tmp_path / "out").exists()

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 from blake3 import blake3
 
-from dws.names import format_version
+from dws.names import format_version, page_key
 from dws.releases import blob_name, state_name
 from tests.cli.fake_client import FakeClient, Run
 
@@ -96,7 +96,7 @@ def test_rm_removes_hidden_pages_then_the_release_state_then_its_files(run: Run,
 
 
 def test_a_large_rm_takes_full_batches_and_ends_with_the_passwords(run: Run, client: FakeClient) -> None:
-    names = [f"/site/page-{number:04}" for number in range(2100)]
+    names = sorted((f"/site/page-{number}" for number in range(2100)), key=page_key)
     for name in ["/site/_headers", *names]:
         client.add(name)
     with patch.object(client, "remove", wraps=client.remove) as remove:
