@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from dws.balancer.ha.standby import Standby
+from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.request_router import Forward, RequestRouter, SendReply
 from dws.messages import (
     AppHello,
@@ -39,7 +40,7 @@ def front_of(machine: Any, leader: str | None = None) -> RequestRouter:
 
 
 def standing_by() -> RequestRouter:
-    return front_of(Standby(HEAD, [], HASTY, 0.0), "tcp://other:5600")
+    return front_of(Standby(HEAD, Catalog(), HASTY, 0.0), "tcp://other:5600")
 
 
 def fate(front: RequestRouter, message: Any) -> str:

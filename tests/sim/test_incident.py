@@ -80,6 +80,8 @@ class Recorded:
         self.recorders: list[Recorder] = []
         self.effects = 0
         monkeypatch.setattr(dws.sim.balancer_node, "Balancer", self._balancer())
+        # As with --record, the balancer gets the catalog's entries and no saved replica map.
+        monkeypatch.setattr(dws.sim.balancer_node.SimBalancerNode, "load_catalog", lambda _, head, each: each)
         monkeypatch.setattr(dws.sim.server_node, "WebServer", self._webserver())
 
     def recorder(self, start: Any) -> Recorder:

@@ -159,6 +159,7 @@ def test_listings_take_turns_with_other_requests() -> None:
     desk = Desk()
     for number in range(3 * STEP):
         desk.balancer.catalog.show(record(f"/{number:05}", number + 1), [], desk.now)
+    desk.balancer.catalog.names_from("", "", 1)
     ahead = [desk.ask(List("", "", 3 * STEP)) for _ in range(4)]
     asked = desk.ask(List("", "", 2))
     assert ahead[0] in desk.answers and asked not in desk.answers

@@ -83,6 +83,8 @@ def test_an_answer_that_is_none_is_asked_for_again(desk: Desk) -> None:
     figure = desk.figures["web-3"]
     figure.restart()
     desk.hello(figure)
+    changes = desk.asks.pop()
+    desk.happen(Answered(changes.tag, desk.answer_of(figure, changes.message)))
     (ask,) = [each for each in desk.asks if each.server == figure.no and isinstance(each.tag, Summing)]
     desk.asks.remove(ask)
     desk.happen(Answered(ask.tag, Error("bad-request", "what?")))
