@@ -168,7 +168,7 @@ MOVED = {
     "dws.nodes.observed": "dws.sdk.transport.trace_hooks",
     "dws.nodes.one_of_several": "dws.nodes.balancer_ha",
     "dws.nodes.own_process": "dws.nodes.process_stats",
-    "dws.nodes.page_files": "dws.stores.page_files",
+    "dws.nodes.page_files": "dws.stores.page_files dws.stores.staged_files",
     "dws.nodes.page_reader": "dws.stores.page_reader",
     "dws.nodes.page_store": "dws.stores.page_store",
     "dws.nodes.page_tables": "dws.stores.page_tables",

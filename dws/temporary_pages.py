@@ -27,6 +27,13 @@ def is_temporary(name: str) -> bool:
     return name.endswith(LOCKS) or name.startswith((MULTIPART_UPLOADS, MULTIPART_PARTS))
 
 
+def upload_of(name: str) -> str:
+    """Return the name of the page for the multipart upload that a part belongs to, or "" for other pages."""
+    if not name.startswith(MULTIPART_PARTS):
+        return ""
+    return MULTIPART_UPLOADS + name.removeprefix(MULTIPART_PARTS).rpartition("/")[0]
+
+
 def expiry_after_rebuild(record: Record) -> int:
     """Return a page's expiry time when the balancer's lost database is rebuilt from the web servers.
 

@@ -2,10 +2,14 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
+from typing import Final
 
 from dws.limits import ASSEMBLE_MAX_PARTS, INLINE_MAX_BYTES
 from dws.messages import Assembled, AssemblePart, Span
 from dws.temporary_pages import MULTIPART_PARTS
+
+#: The most parts of a multipart upload that the balancer is told about, to find the servers that hold them.
+_SAMPLE_PARTS: Final = 100
 
 
 class SpanSource:
@@ -23,12 +27,14 @@ class SpanSource:
         return all(span.name.startswith(MULTIPART_PARTS) for span in self.spans)
 
     @property
-    def origin(self) -> tuple[str, int] | None:
-        """The (name, version) of the source if this may be a copy of one whole page, whose file can be
-        reused."""
-        first = self.spans[0]
-        may_share = len(self.spans) == 1 and not first.start and first.end > INLINE_MAX_BYTES
-        return (first.name, first.version) if may_share else None
+    def origins(self) -> list[tuple[str, int]]:
+        """The (name, version) of source pages whose files can be reused: a sample of the parts of a
+        multipart upload, or the source of what may be a copy of one whole page."""
+        spans, first = self.spans, self.spans[0]
+        if self.has_parts:
+            return [(span.name, span.version) for span in spans[:: -(-len(spans) // _SAMPLE_PARTS)]]
+        may_share = len(spans) == 1 and not first.start and first.end > INLINE_MAX_BYTES
+        return [(first.name, first.version)] if may_share else []
 
 
 class SpanOutbox:
@@ -46,13 +52,15 @@ class SpanOutbox:
         self._before_bytes = 0
         self.parts = list(islice(self._unsent, ASSEMBLE_MAX_PARTS))
         """The byte ranges that the server is to copy next. Empty once it has copied all ranges."""
+        self.copied: list[AssemblePart] = []
+        """The byte ranges of the last request that the server has finished."""
 
     def record_progress(self, answer: Assembled) -> None:
         self.bytes_done = self._before_bytes + answer.done_bytes
         if answer.digests:
             self.digests.update(answer.digests)
             self._before_bytes = self.bytes_done
-            self.parts = list(islice(self._unsent, ASSEMBLE_MAX_PARTS))
+            self.copied, self.parts = self.parts, list(islice(self._unsent, ASSEMBLE_MAX_PARTS))
 
 
 def _parts(sources: Mapping[int, SpanSource]) -> Iterator[AssemblePart]:

@@ -9,13 +9,15 @@ from msgspec import Struct
 from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Send
 from dws.client.outbox import Outbox, PutItem
 from dws.client.outcome import AWAIT_TIMEOUT_S, BatchOperation
-from dws.client.spans import SpanSource
+from dws.client.span_backups import SpanBackups
+from dws.client.spans import SpanOutbox, SpanSource
 from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, Unreachable, from_code
-from dws.limits import DEADLINE_MAX_S, EXTRA_LEVEL, HISTORY_LEVEL, KIB, SPANS_LEVEL
+from dws.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, EXTRA_LEVEL, HISTORY_LEVEL, KIB, SPANS_LEVEL
 from dws.messages import (
     ANY,
     Assemble,
     Assembled,
+    AssemblePart,
     Await,
     Commit,
     CommitPage,
@@ -69,7 +71,8 @@ class PutBatch(BatchOperation):
     Args:
         on_staged: Called with the number of bytes that the primary (first) server has received.
         on_stored: Called with the stored and the required number of copies. Costs extra requests.
-        direct: Send a small batch to every replica server, instead of having them copy it from the primary.
+        direct: Send a small batch, or the list of a multipart upload's parts, to every replica server,
+            instead of having them copy the batch from the primary.
         keep_s: The pages expire this long after the commit. 0 means never.
     """
 
@@ -105,6 +108,8 @@ class PutBatch(BatchOperation):
         self._share: Share | None = None
         self._committed = False
         self._direct = direct and not self._span_sources
+        self._assembles_directly = direct and sum(it.has_parts for it in self._span_sources) == len(items)
+        self._backups = SpanBackups([], {}, 0.0)
         self._with_bytes = False
         """True if the in-flight request to commit the upload also carries the page data."""
         self._unacknowledged: dict[int, float] = {}
@@ -136,9 +141,10 @@ class PutBatch(BatchOperation):
         direct &= size_bytes <= _DIRECT_BYTES or self.directory.is_near
         # Avoiding recently failed servers is optional: drop it after a refusal, as there may be no others.
         avoid = self._avoid if self._last_error else self._avoid.union(self.directory.avoid(now))
+        origins = [origin for each in self._span_sources for origin in each.origins][:BATCH_MAX_PAGES]
         request = self._reserve = Reserve(
-            self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,
-            self.directory.place, self._keep_s, [each.origin for each in self._span_sources if each.origin],
+            self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX],
+            direct or self._assembles_directly, self.directory.place, self._keep_s, origins,
             any(each.has_parts for each in self._span_sources),
         )  # fmt: skip
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
@@ -164,7 +170,7 @@ class PutBatch(BatchOperation):
         return sends + super().tick(now)
 
     def is_balancer_request(self, kind: str) -> bool:
-        return kind not in ("staged", "assembled", "committed", "backed")
+        return kind not in ("staged", "assembled", "kept", "unstaged", "committed", "backed")
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
         if tag[0] == "reserved":
@@ -174,7 +180,7 @@ class PutBatch(BatchOperation):
             return []
         if tag[0] in ("committed", "backed"):
             self._unacknowledged.pop(tag[3], None)
-        if tag[0] == "backed":
+        if tag[0] in ("backed", "kept", "unstaged"):
             return []
         if tag[0] == "news":
             return self._take_progress(message, now)
@@ -183,19 +189,22 @@ class PutBatch(BatchOperation):
         if tag[0] == "staged":
             return self._take_staged(self._outbox, tag, message, now)
         if tag[0] == "assembled":
-            return self._take_assembled(self._outbox, message, now)
+            return self._take_assembled(self._outbox, tag[3], message, now)
         return self._take_committed(self._outbox, message, now)
 
     def missed(self, tag: Any, now: float) -> list[Send]:
         if tag[0] == "reserved":
             return self.place(now)
-        if self._outbox is None or tag[2] != self._placement or tag[0] in ("backed", "which primary"):
+        is_optional = tag[0] in ("backed", "kept", "unstaged", "which primary")
+        if self._outbox is None or tag[2] != self._placement or is_optional:
             return []
         if tag[0] == "news":
             return self._request_progress()
         if tag[0] == "staged" and tag[3] is not self._share:
             return []
         if tag[0] == "assembled":
+            if tag[3] in self._backups.servers:
+                return self._take_assembled(self._outbox, tag[3], None, now)
             self._outbox.spans.is_asked = False
         return self._on_primary_timeout(self._outbox, tag, now)
 
@@ -219,13 +228,16 @@ class PutBatch(BatchOperation):
         return super().abort() + self._unstage()
 
     def _unstage(self) -> list[Send]:
-        """Return a request that has the receiving server discard the uploaded data now. Return no request
+        """Return requests that have the receiving servers discard the uploaded data now. Return none
         once a commit was sent, because only the balancer may abort the batch then."""
         primary = self._primary
         if primary is None or self._outbox is None or self._may_be_decided:
             return []
+        return [self._unstage_on(server) for server in (primary, *self._backups.servers)]
+
+    def _unstage_on(self, server: ServerRef) -> Send:
         tag = ("unstaged", self._attempt, self._placement)
-        return [Send(primary.number, Unstage(self._batch), tag, _UNSTAGE_TIMEOUT_S)]
+        return Send(server.number, Unstage(self._batch), tag, _UNSTAGE_TIMEOUT_S)
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
         """Fail the put with Conflict if a caller's version condition failed. Retry after other conflicts."""
@@ -259,7 +271,11 @@ class PutBatch(BatchOperation):
         self._outbox = Outbox(self._items, set(message.skip), message.version, self._attempt, in_pieces)
         self.release_links()
         self._share = Share(self.directory.upload_line(message.primary.number))
-        if message.backups:
+        self.directory.servers.update((backup.number, backup) for backup in message.backups)
+        if self._assembles_directly:
+            sources = {i: item.source for i, item in enumerate(self._items) if i not in message.skip}
+            self._backups = SpanBackups(message.backups, sources, now)
+        elif message.backups:
             return self._commit_direct(self._outbox, message.primary, message.backups, now)
         return self._stage_more(now)
 
@@ -292,8 +308,13 @@ class PutBatch(BatchOperation):
         except OSError as error:
             return self.give_up(DwsError(f"cannot read the upload's source: {error}"), now)
         self._has_read |= outbox.made > made
-        if outbox.spans.parts:
-            return sends + self._assemble(outbox, primary)
+        assembling = [(server, spans) for server, spans in self._assemblers(outbox) if spans.parts]
+        for server, spans in assembling:
+            if not spans.is_asked:
+                spans.is_asked = True
+                sends.append(self._assemble(server, "assembled", outbox.version, spans.parts))
+        if assembling:
+            return sends
         if outbox.all_sent and not self._committed:
             self._committed = True
             sends += self._commit(now)
@@ -323,15 +344,33 @@ class PutBatch(BatchOperation):
                 return self.give_up(Full(f"quota exceeded: {room}. {advice}"), now)
         return self._stage_more(now)
 
-    def _assemble(self, outbox: Outbox, primary: ServerRef) -> list[Send]:
-        if outbox.spans.is_asked:
-            return []
-        outbox.spans.is_asked = True
-        request = Assemble(self._batch, outbox.version, primary.incarnation, outbox.spans.parts)
-        tag = "assembled", self._attempt, self._placement
-        return [Send(primary.number, request, tag, _ASSEMBLE_TIMEOUT_S)]
+    def _assemble(self, server: ServerRef, kind: str, version: int, parts: list[AssemblePart]) -> Send:
+        request = Assemble(self._batch, version, server.incarnation, parts)
+        tag = kind, self._attempt, self._placement, server
+        return Send(server.number, request, tag, _ASSEMBLE_TIMEOUT_S)
 
-    def _take_assembled(self, outbox: Outbox, message: Any, now: float) -> list[Send]:
+    def _take_assembled(self, outbox: Outbox, server: ServerRef, message: Any, now: float) -> list[Send]:
+        """Handle a server's reply to Assemble, or a backup's timeout (None)."""
+        if server not in self._backups.servers:
+            sends = self._take_primary_assembled(outbox, message, now)
+        elif not self._backups.take(server.number, message, now):
+            sends = [self._unstage_on(server), *self._stage_more(now)]
+        elif isinstance(message, Error):
+            sends = self.pause(now, message.retry_s or _RETRY_S)
+        else:
+            sends = self._stage_more(now)
+        assemblers = self._assemblers(outbox)
+        if isinstance(message, Assembled) and any(spans.parts for _, spans in assemblers):
+            # Repeat the last request of the servers that have finished, so that their data does not expire.
+            finished = [(other, spans.copied) for other, spans in assemblers if not spans.parts]
+            sends += [self._assemble(other, "kept", outbox.version, parts) for other, parts in finished]
+        return sends
+
+    def _assemblers(self, outbox: Outbox) -> list[tuple[ServerRef, SpanOutbox]]:
+        assert self._primary is not None
+        return [(self._primary, outbox.spans), *self._backups.outboxes]
+
+    def _take_primary_assembled(self, outbox: Outbox, message: Any, now: float) -> list[Send]:
         assert self._primary is not None
         outbox.spans.is_asked = False
         self._tries = 0
@@ -420,7 +459,9 @@ class PutBatch(BatchOperation):
         assert outbox is not None and primary is not None
         if not self.is_wanted():
             return self.cancelled_by_caller(now)
-        sends = [self._commit_to(primary, "committed", outbox.version, outbox.commit_pages())]
+        pages = outbox.commit_pages()
+        sends = [self._commit_to(primary, "committed", outbox.version, pages)]
+        sends += [self._commit_to(each, "backed", outbox.version, pages) for each in self._backups.servers]
         return sends + (self.await_() + self._request_progress() if with_await else [])
 
     def _commit_direct(
@@ -437,7 +478,6 @@ class PutBatch(BatchOperation):
             data = outbox.whole()
         except OSError as error:
             return self.give_up(DwsError(f"cannot read the upload's source: {error}"), now)
-        self.directory.servers.update((backup.number, backup) for backup in backups)
         self._committed = self._with_bytes = True
         self._unacknowledged = {server.number: now for server in (primary, *backups)}
         pages = outbox.commit_pages()

@@ -22,7 +22,7 @@ from dws.httpd.headers import (
 )
 from dws.httpd.request_fields import HeaderFields, KnownFields, RawFields, header_fields, text_of
 from dws.httpd.tls import Tls
-from dws.httpd.writer import PIECE_BYTES, ClientGone, FileRange, ResponseWriter
+from dws.httpd.writer import PIECE_BYTES, ClientGone, FileRange, FileSlices, ResponseWriter
 
 _log = logging.getLogger("dws.http.exchange")
 
@@ -178,10 +178,11 @@ class Exchange(Struct, eq=False):
             self._write(status, head, body)
             self.is_answered = True
 
-    def response_file_range(self, status: int, headers: Headers, path: str, start: int, end: int) -> None:
-        """Send a byte range of a file. Raises OSError, with nothing sent, if the file cannot be opened."""
-        file = FileRange(path, start, end)
-        if self._send_head(status, headers, end - start):
+    def response_file_range(self, status: int, headers: Headers, slices: FileSlices, size_bytes: int) -> None:
+        """Send byte ranges of files, which total `size_bytes`, as one body. Raises OSError, with nothing
+        sent, if the first file cannot be opened. The connection is aborted if a later one cannot."""
+        file = FileRange(slices, size_bytes)
+        if self._send_head(status, headers, size_bytes):
             self.is_answered = True
             if self._has_body(status):
                 self.connection.writer.add(file)

@@ -9,7 +9,8 @@ import fcntl
 import os
 import termios
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
 from typing import Final, Protocol
 
 from dws.httpd.headers import Headers
@@ -23,38 +24,53 @@ _TURN_BYTES: Final = 2 * MIB
 #: A client that accepts no bytes for this long is disconnected.
 _STALLED_S: Final = 60.0
 
+#: Byte ranges of files, as (path, start, end).
+FileSlices = Iterable[tuple[Path, int, int]]
+
 
 class ClientGone(Exception):
     """The client has disconnected before its request body or the response was complete."""
 
 
 class FileRange:
-    """The bytes of an open file that are still to be sent."""
+    """The bytes of a sequence of files that are still to be sent. Only one file is open at a time."""
 
-    def __init__(self, path: str, start: int, end: int) -> None:
-        self._path = path
-        self._descriptor = os.open(path, os.O_RDONLY)
-        self._start = start
-        self._end = end
+    def __init__(self, slices: FileSlices, size_bytes: int) -> None:
+        self._slices = iter(slices)
+        self._left_bytes = size_bytes
+        self._path, self._start, self._end = next(self._slices)
+        self._descriptor = os.open(self._path, os.O_RDONLY)
 
     def __len__(self) -> int:
-        return self._end - self._start
+        return self._left_bytes
 
     def send(self, socket: int) -> int:
         """Send as many bytes as the socket accepts now, and return their number."""
+        size_bytes = min(self._left_in_file(), _TURN_BYTES)
         try:
-            sent = os.sendfile(socket, self._descriptor, self._start, min(len(self), _TURN_BYTES))
+            sent = os.sendfile(socket, self._descriptor, self._start, size_bytes)
         except BlockingIOError:
             return 0
         self._start += sent
+        self._left_bytes -= sent
         return sent
 
     def read(self) -> bytes:
-        piece = os.pread(self._descriptor, min(len(self), PIECE_BYTES), self._start)
+        size_bytes = min(self._left_in_file(), PIECE_BYTES)
+        piece = os.pread(self._descriptor, size_bytes, self._start)
         if not piece and len(self):
             raise OSError(f"{self._path} was truncated while it was being sent")
         self._start += len(piece)
+        self._left_bytes -= len(piece)
         return piece
+
+    def _left_in_file(self) -> int:
+        """Return the unsent bytes of the open file, after moving on to the next file if there are none."""
+        if self._start == self._end and self._left_bytes:
+            self._path, self._start, self._end = next(self._slices)
+            finished, self._descriptor = self._descriptor, os.open(self._path, os.O_RDONLY)
+            os.close(finished)
+        return self._end - self._start
 
     def close(self) -> None:
         os.close(self._descriptor)

@@ -37,6 +37,7 @@ from dws.sim.observer import (
     ClientCall,
 )  # fmt: skip
 from dws.stores.interface import Decision
+from dws.temporary_pages import MULTIPART_PARTS
 
 _KINDS: Final = (PUT, REMOVE, GET, STREAM, ASK)
 _WEIGHTS: Final = (8, 2, 5, 2, 1)
@@ -85,6 +86,9 @@ class Workload:
         self._rng_spans = Random(f"spans {world.seed}")
         self._call_of: dict[Caller, ClientCall] = {}
         self.names = [f"/page-{number}" for number in range(world.options.pages)]
+        if world.options.spans:
+            # Every other page is a part of a multipart upload, which servers assemble in parallel.
+            self.names[1::2] = [f"{MULTIPART_PARTS}bucket/id{name}" for name in self.names[1::2]]
         self.calls: dict[bytes, ClientCall] = {}
         """For each write batch id, the client's put or removal that sent the batch."""
         self.open: dict[ClientCall, ClientNode] = {}

@@ -5,7 +5,7 @@ Within a time limit, it checks in this order that:
 
   1. the index opens, has a known format, and can replay the commits made since it was last saved
   2. every page's metadata is readable, and the totals match the store's counters
-  3. every large page's file has the right size, and the files shared by small pages are long enough
+  3. every large page's files have the right size, and the files shared by small pages are long enough
   4. the most recently written pages match their digests (newest first, up to LAST_BYTES and LAST_PAGES)
 
 A failure in step 1 or 2 makes the whole store unusable. Steps 3 and 4 report individual damaged pages. The
@@ -35,6 +35,7 @@ from dws.messages import Record, decode_change, decode_record
 from dws.names import bucket_of, record_hash
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.page_files import PageFiles
+from dws.stores.page_layout import has_size
 from dws.stores.page_reader import PageReader
 from dws.stores.page_tables import (
     PageTables,
@@ -216,7 +217,8 @@ class _Checker:
                 if record.size > INLINE_MAX_BYTES:
                     large += 1
                     self._check_file(key, record)
-                if not self._seen % 1000 and self._is_late():
+                # A large page may have thousands of files.
+                if (record.size > INLINE_MAX_BYTES or not self._seen % 1000) and self._is_late():
                     return "", False
             small = txn.stat(self._tables.inline)["entries"] + txn.stat(self._tables.places)["entries"]
             lists = txn.stat(self._tables.lists)["entries"]
@@ -229,11 +231,11 @@ class _Checker:
 
     def _check_file(self, key: bytes, record: Record) -> None:
         try:
-            size = self._files.size(key)
+            is_whole = has_size(self._files.path(key), record.size, 0, record.size)
         except OSError:
-            size = -1
-        self._files_seen += size == record.size
-        if size != record.size:
+            is_whole = False
+        self._files_seen += is_whole
+        if not is_whole:
             self._note(record)
 
     def _touch_all(self) -> None:

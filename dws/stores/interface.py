@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.messages import Change, Dropped, Record, Revision
+from dws.messages import Change, Dropped, Record, Revision, Span
 
 
 class Identity(Struct, frozen=True):
@@ -68,18 +68,23 @@ class Remember(Struct):
     decision: int
 
 
-class WriteStaged(Struct):
-    """A store operation that writes to a temporary upload file, creating it if needed. Not yet durable."""
+class WriteStaged(Struct, omit_defaults=True):
+    """A store operation that writes to a temporary upload file, creating it if needed. Not yet durable.
+
+    `origin` is the range of a stored page from which `data` was read and verified. The store may then share
+    that page's file instead of writing the data. Set it only if the whole of that page is appended, in order.
+    """
 
     handle: int
     offset: int
     data: bytes | memoryview
+    origin: Span | None = None
 
 
 class LinkStaged(Struct):
-    """A store operation for reusing a stored page's file without copying it. It verifies one range of the
-    file and, if `is_last`, hard-links the file as a read-only temporary upload file. It fails if the range is
-    damaged or the link cannot be created."""
+    """A store operation for reusing a stored page's files without copying them. It verifies the next range
+    of the page and hard-links it into a temporary upload file, which is complete after the operation with
+    `is_last`. It fails if the range is damaged or a link cannot be created."""
 
     handle: int
     part: "Part"

@@ -1,8 +1,7 @@
-"""Storage of large pages, one file each, and of the temporary (staged) files that receive uploads.
+"""Storage of large pages, each in its own file or directory of fragments (see page_layout.py).
 
 File names are derived from hashes, never directly from page names.
 
-    staging/<handle>                            an unfinished upload, deleted when the store is next opened
     pages/<bucket, 2 hex>/<key, 32 hex>-<version, 16 hex>   one immutable page
 """
 
@@ -14,137 +13,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from dws.limits import MIB
-from dws.stores.disk_reads import evict_from_cache
-from dws.stores.store_directory import make_directory, sync_directory, sync_file
+from dws.stores.page_layout import FileSlice, delete, files_of, slices_of
+from dws.stores.store_directory import make_directory, sync_directory
 
-OPEN_FILES_MAX: Final = 64  # for staged files and page files each; others are reopened on demand
-# A staged file is synced as it grows, so that its commit has at most this much left to sync.
-SYNC_EVERY_BYTES: Final = 16 * MIB
+OPEN_FILES_MAX: Final = 64  # others are reopened on demand
 _FILE_NAME: Final = re.compile(r"(?P<page>[0-9a-f]{32})-(?P<version>[0-9a-f]{16})")
-
-
-class Gap(Exception):
-    """A write to a temporary upload file was rejected: it starts past the end, or the file is read-only."""
-
-
-class _Staged:
-    """A temporary upload file, with its size and the number of bytes not yet synced."""
-
-    __slots__ = ("descriptor", "is_link", "path", "size", "unsynced")
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.is_link = False
-        self.size = 0
-        self.unsynced = 0
-        self.descriptor = -1
-
-    def open(self) -> None:
-        if self.descriptor < 0:
-            self.descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o644)
-
-    def sync(self) -> None:
-        if self.unsynced:
-            self.open()
-            sync_file(self.descriptor, self.path)
-            self.unsynced = 0
-
-    def close(self) -> None:
-        if self.descriptor >= 0:
-            os.close(self.descriptor)
-            self.descriptor = -1
-
-
-class StagedFiles:
-    """Temporary files that receive uploads until they are committed or discarded. Writer thread only."""
-
-    def __init__(self, directory: Path) -> None:
-        """Create the staging directory, or delete the files that a previous run left in it."""
-        self.directory = directory
-        self.bytes = 0  # of all staged files
-        self._files: dict[int, _Staged] = {}
-        self._open: OrderedDict[int, _Staged] = OrderedDict()
-        make_directory(directory)
-        for entry in os.scandir(directory):
-            os.unlink(entry.path)
-
-    def size(self, handle: int) -> int | None:
-        """Return the size of a temporary upload file, or None if it does not exist."""
-        staged = self._files.get(handle)
-        return None if staged is None else staged.size
-
-    def path(self, handle: int) -> Path:
-        return self._files[handle].path
-
-    def write(self, handle: int, offset: int, data: bytes | memoryview) -> None:
-        """Write `data` at `offset`, which must not be past the end of the file. The write is not yet durable.
-        Raises Gap, OSError (including ENOSPC) or SyncFailed."""
-        staged = self._files.get(handle)
-        size = 0 if staged is None else staged.size
-        if offset > size:
-            raise Gap(f"offset {offset:,} is past the end of the upload, which has {size:,} bytes")
-        if staged is None:
-            staged = self._files[handle] = _Staged(self.directory / str(handle))
-        elif staged.is_link:
-            raise Gap("cannot write to an upload file that is a hard link to a stored page")
-        self._opened(handle, staged)
-        view = memoryview(data).cast("B")
-        while view:
-            written = os.pwrite(staged.descriptor, view, offset)
-            offset += written
-            view = view[written:]
-            staged.unsynced += written
-            self.bytes += max(0, offset - staged.size)
-            staged.size = max(staged.size, offset)
-        if staged.unsynced >= SYNC_EVERY_BYTES:
-            staged.sync()
-
-    def link(self, handle: int, page: Path, size_bytes: int) -> None:
-        """Create a temporary upload file as a hard link to a stored page's file. Raises OSError."""
-        staged = _Staged(self.directory / str(handle))
-        os.link(page, staged.path)
-        staged.is_link = True
-        # The content is already durable, but the new link count still needs a sync.
-        staged.size = staged.unsynced = size_bytes
-        self._files[handle] = staged
-        self.bytes += size_bytes
-
-    def read(self, handle: int) -> bytes:
-        """Return the whole content of a temporary upload file. Use this only for small pages."""
-        staged = self._files[handle]
-        self._opened(handle, staged)
-        return os.pread(staged.descriptor, staged.size, 0)
-
-    def sync(self, handle: int) -> None:
-        self._files[handle].sync()
-
-    def discard(self, handle: int, *, moved: bool = False) -> None:
-        """Forget a temporary upload file, if it exists, and delete it unless it was `moved` into the store.
-        """
-        staged = self._files.pop(handle, None)
-        if staged is None:
-            return
-        self._open.pop(handle, None)
-        self.bytes -= staged.size
-        if not moved:
-            staged.path.unlink()
-        staged.close()
-
-    def close(self) -> None:
-        for staged in self._files.values():
-            staged.close()
-
-    def _opened(self, handle: int, staged: _Staged) -> None:
-        """Open a temporary upload file. If too many are open, close the least recently used one, after
-        syncing it, because closing an unsynced descriptor could lose a write error."""
-        staged.open()
-        self._open[handle] = staged
-        self._open.move_to_end(handle)
-        if len(self._open) > OPEN_FILES_MAX:
-            _, oldest = self._open.popitem(last=False)
-            oldest.sync()
-            oldest.close()
 
 
 class _Open:
@@ -159,14 +32,16 @@ class _Open:
 
 
 class PageFiles:
-    """The files of large pages, one per page. One thread adds and removes files; any thread may read."""
+    """The files of large pages. One thread adds and removes files; any thread may read."""
 
     def __init__(self, directory: Path, *, make: bool = True) -> None:
         """Durably create any missing directories. Read-only processes pass `make=False` to skip this."""
         self.directory = directory
         self._fanout = [directory / f"{number:02x}" for number in range(256)]
         self._lock = threading.Lock()
-        self._open: OrderedDict[bytes, _Open] = OrderedDict()
+        self._open: OrderedDict[tuple[bytes, str], _Open] = OrderedDict()  # by page and file name
+        self.found_fragments = False
+        """True if `reconcile` has kept a page that consists of fragments."""
         if not make:
             return
         make_directory(directory)
@@ -185,7 +60,9 @@ class PageFiles:
         missing = {self.path(key).name: key for key in held}
         for entry in os.scandir(self._fanout[number]):
             if missing.pop(entry.name, None) is None:
-                os.unlink(entry.path)
+                delete(Path(entry.path))
+            elif entry.is_dir():
+                self.found_fragments = True
         return set(missing.values())
 
     def add(self, key: bytes, staged: Path) -> None:
@@ -202,42 +79,41 @@ class PageFiles:
             sync_directory(self._fanout[number])
 
     def remove(self, key: bytes) -> None:
-        """Delete a page's file. Reads in progress still complete."""
-        # Unlink first: any reader that opened the file earlier has then registered it before `_forget`.
-        self.path(key).unlink(missing_ok=True)
+        """Delete a page's files. Reads of a file that are in progress still complete."""
+        # Unlink first: any reader that opened a file earlier has then registered it before `_forget`.
+        delete(self.path(key))
         self._forget(key)
 
+    def slices(self, key: bytes, start: int, end: int) -> Iterator[FileSlice]:
+        """Yield the file slices that hold a byte range of a page. Raises OSError, including ENOENT."""
+        return slices_of(self.path(key), start, end)
+
     def read(self, key: bytes, offset: int, length: int) -> bytes:
-        """Return `length` bytes of a page (fewer at end of file). Raises OSError, including ENOENT."""
-        opened = self._acquire(key)
+        """Return `length` bytes of a page (fewer if it is truncated). Raises OSError, including ENOENT."""
+        return b"".join([self.read_slice(key, each) for each in self.slices(key, offset, offset + length)])
+
+    def read_slice(self, key: bytes, piece: FileSlice) -> bytes:
+        opened = self._acquire(key, piece.path)
         try:
-            return os.pread(opened.descriptor, length, offset)
+            return os.pread(opened.descriptor, piece.size, piece.start)
         finally:
             self._release(opened)
 
-    def size(self, key: bytes) -> int:
-        """Return the size of a page's file. Raises OSError."""
-        return os.stat(self.path(key)).st_size
-
     def links_to(self, key: bytes) -> Iterator[bytes]:
-        """Yield the keys of the other pages whose files are hard links to this page's file.
+        """Yield the keys of the other pages that share a file with this page through a hard link.
 
-        Lists all page directories if the file has more than one link. Raises OSError.
+        Lists all page directories if one of its files has more than one link. Raises OSError.
         """
         path = self.path(key)
-        status = path.stat()
-        if status.st_nlink == 1:
+        shared = {status.st_ino for status in map(os.stat, files_of(path)) if status.st_nlink > 1}
+        if not shared:
             return
         for number, directory in enumerate(self._fanout):
             with os.scandir(directory) as entries:
-                names = [entry.name for entry in entries if entry.inode() == status.st_ino]
+                names = [entry.name for entry in entries if not shared.isdisjoint(_inodes(entry))]
             for name in names:
                 if name != path.name and (parts := _FILE_NAME.fullmatch(name)):
                     yield bytes([number]) + bytes.fromhex(parts["version"] + parts["page"])
-
-    def forget(self, key: bytes) -> None:
-        """Evict a page's file from the kernel's page cache. Raises OSError."""
-        evict_from_cache(self.path(key))
 
     def close(self) -> None:
         with self._lock:
@@ -245,16 +121,16 @@ class PageFiles:
                 os.close(opened.descriptor)
             self._open.clear()
 
-    def _acquire(self, key: bytes) -> _Open:
-        oldest = None
+    def _acquire(self, key: bytes, file: Path) -> _Open:
+        oldest, name = None, (key, file.name)
         with self._lock:
-            opened = self._open.get(key)
+            opened = self._open.get(name)
             if opened is None:
-                opened = self._open[key] = _Open(os.open(self.path(key), os.O_RDONLY))
+                opened = self._open[name] = _Open(os.open(file, os.O_RDONLY))
                 if len(self._open) > OPEN_FILES_MAX:
                     _, oldest = self._open.popitem(last=False)
             else:
-                self._open.move_to_end(key)
+                self._open.move_to_end(name)
             opened.readers += 1
         if oldest is not None:
             self._drop(oldest)
@@ -269,8 +145,8 @@ class PageFiles:
 
     def _forget(self, key: bytes) -> None:
         with self._lock:
-            opened = self._open.pop(key, None)
-        if opened is not None:
+            files = [self._open.pop(name) for name in list(self._open) if name[0] == key]
+        for opened in files:
             self._drop(opened)
 
     def _drop(self, opened: _Open) -> None:
@@ -281,3 +157,10 @@ class PageFiles:
             idle = not opened.readers
         if idle:
             os.close(opened.descriptor)
+
+
+def _inodes(page: os.DirEntry[str]) -> list[int]:
+    if not page.is_dir():
+        return [page.inode()]
+    with os.scandir(page) as fragments:
+        return [each.inode() for each in fragments]

@@ -20,10 +20,11 @@ from blake3 import blake3
 from dws.errors import OverBound, Refused
 from dws.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, MIB
 from dws.messages import Change, Dropped, Record, decode_change, decode_record
-from dws.stores.disk_reads import DirectReadCheck, DiskProbe, DiskReads
+from dws.stores.disk_reads import DirectReadCheck, DiskProbe, DiskReads, evict_from_cache
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.page_files import PageFiles
 from dws.stores.page_index import Layer, PendingIndex
+from dws.stores.page_layout import FileSlice, has_size
 from dws.stores.page_tables import PageTables, change_key, find_tables, inline_key, record_key
 from dws.stores.segments import SegmentReader, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
@@ -46,6 +47,10 @@ _DIGEST_BYTES: Final = 32
 def _has_digest(data: bytes | memoryview, record: Record) -> bool:
     """Return True if `data`, a whole page, has the size and digest in its record."""
     return len(data) == record.size and blake3(data).digest() == record.digest
+
+
+def _chunk_range(record: Record, chunk: int) -> tuple[int, int]:
+    return chunk * CHUNK_BYTES, min(record.size, (chunk + 1) * CHUNK_BYTES)
 
 
 class PageChecks:
@@ -78,24 +83,26 @@ class PageChecks:
         """
         if digests and blake3(digests).digest() != record.list_digest:
             return False
-        if self._files.size(key) != record.size:
-            return False
         expected = digests or record.digest
         last = min(part.chunk + part.chunks, -(-record.size // CHUNK_BYTES))
-        return all(
-            self._chunk(key, chunk, expected[_DIGEST_BYTES * chunk :][:_DIGEST_BYTES], part.doubted)
+        start, end = part.chunk * CHUNK_BYTES, min(record.size, last * CHUNK_BYTES)
+        return has_size(self._files.path(key), record.size, start, end) and all(
+            self._digest_on_disk(key, _chunk_range(record, chunk), part.doubted)
+            == expected[_DIGEST_BYTES * chunk :][:_DIGEST_BYTES]
             for chunk in range(part.chunk, last)
         )
 
-    def _chunk(self, key: bytes, chunk: int, digest: bytes, doubted: bool) -> bool:
-        start = chunk * CHUNK_BYTES
-        data = self._disk.read(self._files.path(key), start, CHUNK_BYTES)
-        if blake3(data).digest() != digest:
-            return False
-        if doubted and self._files.read(key, start, len(data)) != data:
-            self._files.forget(key)
-            return self._files.read(key, start, len(data)) == data
-        return True
+    def _digest_on_disk(self, key: bytes, byte_range: tuple[int, int], doubted: bool) -> bytes:
+        """Return the digest of a range of a page, or b"" if it is doubted and the OS cache stays wrong."""
+        digest = blake3()
+        for piece in self._files.slices(key, *byte_range):
+            data = self._disk.read(piece.path, piece.start, piece.size)
+            digest.update(data)
+            if doubted and self._files.read_slice(key, piece) != data:
+                evict_from_cache(piece.path)
+                if self._files.read_slice(key, piece) != data:
+                    return b""
+        return digest.digest()
 
 
 class PageReader:
@@ -203,30 +210,26 @@ class PageReader:
             return None
         return decode_record(raw), data if extent is None else self._read_extent(key, extent)
 
-    def page_file(self, record: Record) -> Path:
-        """Return the path of a large page's file."""
-        return self._files.path(record_key(record.name, record.version))
+    def file_slices(self, record: Record, start: int, end: int) -> Iterator[FileSlice]:
+        """Lazily yield the file slices that hold a byte range of a large page. Raises OSError."""
+        return self._files.slices(record_key(record.name, record.version), start, end)
 
     def check_chunks(self, record: Record, digests: bytes, chunks: Iterable[int]) -> bool:
         """Return True if the given chunks of a page file match `digests`, the page's list of chunk digests.
-        Reads one chunk at a time, and closes the file afterwards because another process may delete it."""
+        Reads one chunk at a time, and closes each file afterwards because another process may delete it."""
         expected = digests or record.digest
         if digests and blake3(digests).digest() != record.list_digest:
             return False
         try:
-            descriptor = os.open(self.page_file(record), os.O_RDONLY)
-        except OSError:
-            return False
-        try:
             for chunk in chunks:
-                start = chunk * CHUNK_BYTES
-                data = os.pread(descriptor, min(CHUNK_BYTES, record.size - start), start)
-                if blake3(data).digest() != expected[chunk * 32 : chunk * 32 + 32]:
+                digest = blake3()
+                for piece in self.file_slices(record, *_chunk_range(record, chunk)):
+                    with piece.path.open("rb", buffering=0) as file:
+                        digest.update(os.pread(file.fileno(), piece.size, piece.start))
+                if digest.digest() != expected[chunk * 32 : chunk * 32 + 32]:
                     return False
         except OSError:
             return False
-        finally:
-            os.close(descriptor)
         return True
 
     def check_readers(self) -> None:

@@ -1,5 +1,5 @@
-"""A web server's page storage: append-only segment files for small pages, one file per large page, and an
-LMDB index.
+"""A web server's page storage: append-only segment files for small pages, separate files for large pages, and
+an LMDB index.
 
 A commit appends one record (a frame) to a segment file and syncs once. Only the writer thread may call
 `commit` and `rest`. Any thread may read concurrently.
@@ -10,7 +10,8 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -20,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.errors import Refused
-from dws.limits import GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
-from dws.messages import decode_record
+from dws.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
+from dws.messages import Span, decode_record
 from dws.stores.compaction import Compactor
 from dws.stores.interface import (
     GOOD,
@@ -38,14 +39,15 @@ from dws.stores.interface import (
     StoreUsage,
     WriteStaged,
 )
-from dws.stores.page_files import Gap, PageFiles, StagedFiles
+from dws.stores.page_files import PageFiles
 from dws.stores.page_index import Edits, IndexCounters, LiveBytes, PendingIndex
 from dws.stores.page_reader import PageReader
-from dws.stores.page_tables import open_tables
+from dws.stores.page_tables import open_tables, record_key, set_format
 from dws.stores.page_transaction import FreeSpace, PageTransaction, StoreParts, full
 from dws.stores.quarantine import Quarantine
 from dws.stores.recovery import RecoveredState, resume, write_checkpoint
 from dws.stores.segments import SEGMENT_BYTES, Segments
+from dws.stores.staged_files import Gap, StagedFiles
 from dws.stores.store_directory import (
     CATALOG_NAME,
     SEGMENTS_NAME,
@@ -173,7 +175,8 @@ class LmdbPageStore(PageReader):
             undo.callback(segments.close)
             super().__init__(environment, open_tables(environment), PageFiles(path / "pages"), segments)
             self._segment_log = segments
-            self._staged = StagedFiles(path / "staging")
+            set_store_format = partial(set_format, environment, self._tables)
+            self._staged = StagedFiles(path / "staging", partial(set_store_format, has_fragments=True))
             self.quarantine = Quarantine(path / "quarantine", set_aside_bytes)
             self._recover(random_bytes)
             with environment.begin() as txn:
@@ -184,6 +187,7 @@ class LmdbPageStore(PageReader):
                 self._report_links,
             )  # fmt: skip
             self._reconcile_files()
+            set_store_format(has_fragments=self._files.found_fragments or self.quarantine.has_fragments())
             sync_directory(path)
             undo.pop_all()
 
@@ -373,29 +377,49 @@ class LmdbPageStore(PageReader):
         if growth > min(quota, disk):
             return full(growth, min(quota, disk), "under the quota" if quota < disk else "on the disk")
         try:
-            self._staged.write(op.handle, op.offset, op.data)
+            shared = self._share_origin(op)
+            if not shared or shared < len(op.data):
+                self._staged.write(op.handle, op.offset + shared, memoryview(op.data)[shared:])
         except Gap as gap:
             return OpResult(code="bad-request", text=str(gap))
-        except OSError as error:
+        except (OSError, lmdb.Error) as error:
             if not _is_out_of_space(error):
                 raise
             return full(growth, disk, f"on the disk: {error}")
         return OpResult()
+
+    def _share_origin(self, op: WriteStaged) -> int:
+        """Append what is possible of a write by sharing its origin's files. Return the number of bytes."""
+        if op.origin is None or op.offset != (self._staged.size(op.handle) or 0):
+            return 0
+        # The origin may be gone, or the file system may refuse the link. The caller writes what is missing.
+        with suppress(OSError):
+            self._share(op.handle, op.origin)
+        return (self._staged.size(op.handle) or 0) - op.offset
+
+    def _share(self, handle: int, origin: Span) -> bool:
+        """Append a range of a stored page to a staged page through hard links. Return False if only a part
+        of the range, or nothing, was appended. Raises OSError."""
+        slices = self._files.slices(record_key(origin.name, origin.version), origin.start, origin.end)
+        return all(self._staged.share(handle, each) for each in slices)
 
     def _link(self, op: LinkStaged) -> OpResult:
         record = self.record(op.part.name, op.part.version)
         if record is None or self.check([op.part]) != [GOOD]:
             return OpResult(code="not-held", text="cannot hard-link the page: no intact copy on this server")
         # A linked page counts fully against the quota, because the original may be deleted.
-        if record.size > self._quota_free():
-            return full(record.size, self._quota_free(), "under the quota")
-        if op.is_last:
-            try:
-                self._staged.link(op.handle, self.page_file(record), record.size)
-            except OSError as error:
-                # The file system may not support hard links, or the file may be at its link limit.
-                return OpResult(code="refused", text=f"cannot create a hard link: {error}")
-        return OpResult()
+        start = self._staged.size(op.handle) or 0
+        if record.size - start > self._quota_free():
+            return full(record.size - start, self._quota_free(), "under the quota")
+        end = record.size if op.is_last else (op.part.chunk + op.part.chunks) * CHUNK_BYTES
+        try:
+            if self._share(op.handle, Span(record.name, record.version, start, end)):
+                return OpResult()
+            reason = "the page was stored again in other files"
+        except (OSError, lmdb.MapFullError) as error:
+            # The file system may not support hard links, or a file may be at its link limit.
+            reason = str(error)
+        return OpResult(code="refused", text=f"cannot create a hard link: {reason}")
 
     def _report_links(self, key: bytes) -> None:
         """Report the other pages that share this damaged file, so that they are checked and repaired too."""

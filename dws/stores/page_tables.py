@@ -2,7 +2,7 @@
 
 | database | key | value |
 | --- | --- | --- |
-| meta | `format`, `identity`, `state` | format number (3); Identity; StoreState (counters) |
+| meta | `format`, `identity`, `state` | format number (3 or 4); Identity; StoreState (counters) |
 | meta | `read-since` | the oldest dws version that can read this format |
 | meta | `place` | the position of the background corruption scan |
 | meta | `log` | IndexCheckpoint: the segment position at which recovery starts |
@@ -13,7 +13,7 @@
 | changes | change number (8 bytes, big endian) | Change: pages that were added or deleted |
 
 Records are stored apart from content, so scanning records never reads a page. `lists` has an entry for every
-page with its own file, so files can be checked at startup without scanning all records. All pages of a batch
+page with its own files, so files can be checked at startup without scanning all records. All pages of a batch
 share a version and therefore a bucket. Keys begin with these, so storing or dropping a batch writes
 neighbouring B-tree leaves instead of one leaf per page.
 """
@@ -35,6 +35,9 @@ FORMAT: Final = b"3"
 #: Older formats that are upgraded when the store is opened.
 EARLIER: Final = frozenset({b"2"})
 FORMAT_SINCE: Final = b"0.1.0"
+#: The format of a store that may hold directories of fragments, which older releases would take for damage.
+FRAGMENTS_FORMAT: Final = b"4"
+_FRAGMENTS_SINCE: Final = b"0.2.0"
 #: The size of the LRU cache of record keys: 4 MiB with typical names, 67 MiB with the longest names.
 _KEYS_MAX: Final = 16_384
 
@@ -76,9 +79,21 @@ def open_tables(environment: lmdb.Environment) -> PageTables:
         meta = environment.open_db(b"meta", txn=txn)
         if txn.get(b"format", db=meta) is not None:
             _check_format(environment, txn, meta)
-        txn.put(b"format", FORMAT, db=meta)
-        txn.put(READ_SINCE, FORMAT_SINCE, db=meta)
+        if txn.get(b"format", db=meta) != FRAGMENTS_FORMAT:
+            _put_format(txn, meta, has_fragments=False)
         return PageTables(*(environment.open_db(name.encode(), txn=txn) for name in PageTables._fields))
+
+
+def set_format(environment: lmdb.Environment, tables: PageTables, *, has_fragments: bool) -> None:
+    """Durably record whether the store may hold fragments, which locks out older releases."""
+    with environment.begin(write=True) as txn:
+        if has_fragments != (txn.get(b"format", db=tables.meta) == FRAGMENTS_FORMAT):
+            _put_format(txn, tables.meta, has_fragments=has_fragments)
+
+
+def _put_format(txn: "lmdb.Transaction[bytes]", meta: "lmdb._Database", *, has_fragments: bool) -> None:
+    txn.put(b"format", FRAGMENTS_FORMAT if has_fragments else FORMAT, db=meta)
+    txn.put(READ_SINCE, _FRAGMENTS_SINCE if has_fragments else FORMAT_SINCE, db=meta)
 
 
 def find_tables(environment: lmdb.Environment) -> PageTables:
@@ -97,9 +112,9 @@ def _check_format(environment: lmdb.Environment, txn: "lmdb.Transaction[bytes]",
     """Raise Refused if the store's format is unknown. Call this before opening tables, which vary by format.
     """
     found = txn.get(b"format", b"", db=meta)
-    if found != FORMAT and found not in EARLIER:
+    if found not in (FORMAT, FRAGMENTS_FORMAT, *EARLIER):
         found_text, since = found.decode("ascii", "replace"), txn.get(READ_SINCE, db=meta)
-        raise wrong_format(environment.path(), "page store", found_text, FORMAT.decode(), since)
+        raise wrong_format(environment.path(), "page store", found_text, FRAGMENTS_FORMAT.decode(), since)
 
 
 @lru_cache(_KEYS_MAX)

@@ -30,12 +30,13 @@ from dws.stores.interface import (
     SetAside,
     StoreBatch,
 )
-from dws.stores.page_files import PageFiles, StagedFiles
+from dws.stores.page_files import PageFiles
 from dws.stores.page_index import Edits
 from dws.stores.page_log import FrameMetadata, encode_entry
 from dws.stores.page_tables import encode_identity, inline_key, record_key
 from dws.stores.quarantine import Quarantine
 from dws.stores.segments import Segments, unpack_extent
+from dws.stores.staged_files import StagedFiles
 from dws.stores.store_directory import sync_directory
 
 _DIGEST_BYTES: Final = 32

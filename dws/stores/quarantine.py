@@ -1,7 +1,8 @@
 """A size-limited directory that keeps the remains of damaged pages.
 
     quarantine/<key, 32 hex>-<version, 16 hex>.json    name, version, reason, time and expected digest
-    quarantine/<key, 32 hex>-<version, 16 hex>.page    the damaged content, if any was left
+    quarantine/<key, 32 hex>-<version, 16 hex>.page    the damaged content, if any was left: a file, or a
+                                                       directory of fragments
 
 The store never reads these files again. They are for operators: if no other server had the page, this is the
 only copy left.
@@ -11,12 +12,14 @@ import json
 import os
 import time
 from collections import Counter, OrderedDict
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from dws.messages import Record
 from dws.names import format_version
 from dws.stores.interface import Damaged
+from dws.stores.page_layout import delete, files_of
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
 
 #: The limit on quarantined pages, regardless of their size. Beyond it, the oldest are deleted.
@@ -38,22 +41,27 @@ class Quarantine:
         for entry in os.scandir(directory):
             if entry.name.endswith(".json"):
                 page = directory / (entry.name.removesuffix(".json") + ".page")
-                size = page.stat().st_size if page.exists() else 0
+                size = _size_of(page) if page.exists() else 0
                 found.append((entry.stat().st_mtime_ns, entry.name.removesuffix(".json"), size))
         for _, stem, size in sorted(found):
             self._note(stem, size)
 
+    def has_fragments(self) -> bool:
+        """Return True if a quarantined page is a directory of fragments."""
+        return any(page.is_dir() for page in self.directory.glob("*.page"))
+
     def keep(self, stem: str, record: Record, page: Damaged, bytes_left: bytes | Path | None) -> None:
-        """Durably quarantine a page's remaining content, given as bytes or as a file to move. Raises OSError
+        """Durably quarantine a page's remaining content, given as bytes or as a path to move. Raises OSError
         (including ENOSPC) or SyncFailed."""
         target = self.directory / f"{stem}.page"
         size = 0
         if isinstance(bytes_left, Path):
-            try:
-                os.replace(bytes_left, target)
-                size = target.stat().st_size
-            except FileNotFoundError:
-                pass  # the file is gone, so only the reason is recorded
+            # If the page's files are gone, only the reason is recorded.
+            with suppress(FileNotFoundError):
+                bytes_left.stat()
+                delete(target)
+                bytes_left.rename(target)
+                size = _size_of(target)
         elif bytes_left is not None:
             _write(target, bytes_left)
             size = len(bytes_left)
@@ -83,7 +91,11 @@ class Quarantine:
             stem, size = self._sizes.popitem(last=False)
             self.counters.update(bytes=-size, pages=-1, evicted=1)
             for suffix in (".page", ".json"):
-                (self.directory / (stem + suffix)).unlink(missing_ok=True)
+                delete(self.directory / (stem + suffix))
+
+
+def _size_of(page: Path) -> int:
+    return sum(file.stat().st_size for file in files_of(page))
 
 
 def _write(path: Path, data: bytes) -> None:

@@ -1,6 +1,8 @@
 """Server-side copy: a web server builds new pages from byte ranges of pages that are already stored.
 
 The client lists the ranges in an Assemble request instead of uploading data, then commits as in any upload.
+The parts of a multipart upload are read to compute the new page's digests, but if they are on this server,
+the store links their files instead of writing them again.
 
 Guarantees:
 - The data comes from exactly the requested versions, or the request fails.
@@ -15,6 +17,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from dws.config import Config
 from dws.effects import Answer, Effects, Purpose
@@ -136,6 +140,7 @@ class _Assembly:
     def linked(self, page: int, result: OpResult) -> None:
         link, source, part = self._links[page]
         if result.code:
+            self._effects += discard("upload", [link.handle])
             self.reading.add(source, part, 0)
         else:
             self.has_progress = True
@@ -172,8 +177,12 @@ class _Assembly:
         stage = Stage(request.batch, request.version, request.incarnation, parts)
         # Copy a partial chunk, because a view would keep the whole chunk in memory until it is written.
         data = piece.data if length == piece.cost_bytes else memoryview(bytes(piece.data))
-        _, _, writes = self._staging.stage(self._peer, stage, data, now)
+        _, _, writes = self._staging.stage(self._peer, stage, data, now, piece.chunk_digest)
         for write in writes:
+            # An earlier write has the data that the page held in memory until now.
+            if piece.origin is not None and write.offset >= offset:
+                start = piece.origin.start + write.offset - offset
+                write.origin = replace(piece.origin, start=start, end=start + len(write.data))
             self.unwritten_bytes += len(write.data)
             tag = SpanWrite(self.key, request.batch, write.handle, len(write.data))
             self._effects.append(Write("upload", write, tag, len(write.data)))

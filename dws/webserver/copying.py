@@ -19,7 +19,7 @@ from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
 from dws.messages import Copy, DigestList, Digests, Error, Fetch, Fetched, Read, ReadData, Record
 from dws.page_reading import PageReading, WrongBytes
 from dws.stores.interface import Blob, OpResult, WriteStaged
-from dws.webserver.effects import AskPeer, Write
+from dws.webserver.effects import AskPeer, Write, discard
 from dws.webserver.linking import Linking
 from patterns.line import Line, Share
 
@@ -124,7 +124,7 @@ class Copying:
         else:
             return [link.step("copy", step)]
         del self._links[step.page]
-        return []
+        return discard("copy", [link.handle] if result.code else [])
 
     def ask(self, now: float) -> Effects:
         """Return this replication job's next download requests. Stop when too many bytes are in flight or

@@ -1,7 +1,7 @@
 """Store a new page as a hard link to an existing page file with the same content.
 
-Every chunk is verified before the link is made, so a damaged file never counts as a new replica. This runs in
-steps, so that the writer can do other work in between. If a step fails, the caller copies the data instead.
+Every chunk is verified before the page is committed, so a damaged file never counts as a new replica. This
+runs in steps, so that the writer can do other work in between. If a step fails, the caller copies the data.
 """
 
 from collections.abc import Callable
@@ -28,11 +28,11 @@ class Linking(Struct):
 
     @property
     def is_asked(self) -> bool:
-        """True once the disk writer was asked to verify the file's last range and create the hard link."""
+        """True once the disk writer was asked to verify and link the page's last range."""
         return self.asked_bytes == self.origin.size
 
     def step(self, kind: str, tag: Purpose) -> Write:
-        """Return the store operation that verifies the next chunks and, at the end, creates the hard link.
+        """Return the store operation that verifies the next chunks and links the files that hold them.
         Call this only after the previous operation has succeeded."""
         origin = self.origin
         part = Part(origin.name, origin.version, self.asked_bytes // CHUNK_BYTES, _STEP_CHUNKS)

@@ -16,10 +16,11 @@ from msgspec import Struct
 
 from dws.effects import Effects, Purpose
 from dws.errors import IntegrityError, Unreachable
-from dws.limits import CHUNK_BYTES
-from dws.messages import AssemblePart, DigestList, Digests, Doubt, Read, ReadData, ServerRef
+from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES
+from dws.messages import AssemblePart, DigestList, Digests, Doubt, Read, ReadData, ServerRef, Span
 from dws.page_reading import PageReading, WrongBytes
 from dws.stores.interface import PageStore
+from dws.temporary_pages import MULTIPART_PARTS
 from dws.webserver.effects import AskPeer
 from patterns.line import Line, Share
 
@@ -55,6 +56,15 @@ class SpanOrigin(Struct):
     def lacks_digests(self) -> bool:
         return self.size > CHUNK_BYTES and not self.digest_list
 
+    def chunk_digest(self, index: int) -> bytes:
+        return self.digest_list[32 * index : 32 * index + 32] or self.digest
+
+    def can_adopt(self, span: Span) -> bool:
+        """Return True if a new page may take over this page's files for `span`, which holds for the whole of
+        a multipart upload's part. Other pages outlive the copy, and should not share its fate on a bad disk.
+        """
+        return self.name.startswith(MULTIPART_PARTS) and span.size == self.size > INLINE_MAX_BYTES
+
 
 class Piece(Struct):
     """Data copied from a stored page, to be written at `offset` of a new page."""
@@ -63,6 +73,8 @@ class Piece(Struct):
     offset: int
     data: memoryview
     cost_bytes: int  # the size of the whole chunk that had to be read
+    chunk_digest: bytes
+    origin: Span | None  # where the data is on this server, if the new page may adopt it there
 
 
 class _Chunk(Struct):
@@ -129,8 +141,13 @@ class SpanReading:
             return None
         self._open.popleft()
         data = memoryview(chunk.data)[chunk.start % CHUNK_BYTES :][: chunk.end - chunk.start]
-        part = chunk.part
-        return Piece(part.page, part.offset + chunk.start - part.span.start, data, len(chunk.data))
+        part, source = chunk.part, chunk.source
+        is_adopted = not chunk.is_remote and source.can_adopt(part.span)
+        return Piece(
+            part.page, part.offset + chunk.start - part.span.start, data, len(chunk.data),
+            source.chunk_digest(chunk.start // CHUNK_BYTES),
+            Span(source.name, source.version, chunk.start, chunk.end) if is_adopted else None,
+        )  # fmt: skip
 
     def _look_ahead(self, now: float) -> None:
         while self._waiting and len(self._open) < _AHEAD_CHUNKS:
@@ -161,7 +178,7 @@ class SpanReading:
         source, index = chunk.source, chunk.start // CHUNK_BYTES
         data = self._store.read(source.name, source.version, index * CHUNK_BYTES, CHUNK_BYTES)
         if data is not None:
-            if blake3(data).digest() == (source.digest_list[32 * index : 32 * index + 32] or source.digest):
+            if blake3(data).digest() == source.chunk_digest(index):
                 chunk.data = data
                 return
             chunk.damaged_copies += 1

@@ -56,12 +56,12 @@ class _Page(Struct):
         """Return True if, with this uploaded part, the page is too large for memory and needs a file."""
         return self.handle > 0 or part.offset + part.length > INLINE_MAX_BYTES
 
-    def hash(self, data: bytes | memoryview) -> None:
+    def hash(self, data: bytes | memoryview, digest: bytes = b"") -> None:
         """Add uploaded `data`, which must not cross a chunk boundary, to the page's and the chunk's hash."""
         self.whole = self.whole or blake3()
         self.whole.update(data)
         if len(data) == CHUNK_BYTES:
-            self.chunks.append(blake3(data).digest())
+            self.chunks.append(digest or blake3(data).digest())
             return
         self.open_chunk = self.open_chunk or blake3()
         self.open_chunk.update(data)
@@ -109,11 +109,11 @@ class Staging:
         return self._next_handle
 
     def stage(
-        self, peer: bytes, request: Stage, data: memoryview, now: float
+        self, peer: bytes, request: Stage, data: memoryview, now: float, digest: bytes = b""
     ) -> tuple[int, int, list[WriteStaged]]:
         """Accept an upload request's data. Return the index of the last page in the request, the bytes
         received for that page so far, and the disk writes to do. Raises BadRequest, OverBound or TryAgain,
-        and then accepts none of the data."""
+        and then accepts none of the data. If `data` is one whole chunk, `digest` may be its known digest."""
         for part in request.parts:
             _check_part(part)
         if sum(part.length for part in request.parts) != len(data):
@@ -125,7 +125,7 @@ class Staging:
         page = _Page()
         for part in request.parts:
             page = upload.pages.setdefault(part.page, _Page())
-            writes += self._take(page, part, data[begin : begin + part.length])
+            writes += self._take(page, part, data[begin : begin + part.length], digest)
             begin += part.length
         upload.touched = now
         return (request.parts[-1].page, page.have, writes) if request.parts else (0, 0, [])
@@ -164,7 +164,7 @@ class Staging:
         staged = _Page(size, handle=link.handle, digest=digest, chunks=[link.digest_list])
         self._uploads[batch].pages[page] = staged
 
-    def _take(self, page: _Page, part: StagePart, data: memoryview) -> list[WriteStaged]:
+    def _take(self, page: _Page, part: StagePart, data: memoryview, digest: bytes) -> list[WriteStaged]:
         if part.offset != page.have:
             return []
         writes: list[WriteStaged] = []
@@ -175,7 +175,7 @@ class Staging:
                     page.hash(page.data)
                     writes.append(WriteStaged(page.handle, 0, memoryview(page.data)))
                     page.data = b""
-            page.hash(data)
+            page.hash(data, digest)
             writes.append(WriteStaged(page.handle, part.offset, data))
         else:
             page.data += bytes(data)

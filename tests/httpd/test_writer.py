@@ -41,7 +41,7 @@ class App:
                     self.streamed_bytes = start
             else:
                 end = 1 + len(PAGE) if scope.path == "/file" else 2 * len(PAGE)
-                proto.response_file_range(200, [], str(self.file), 1, end)
+                proto.response_file_range(200, [], [(self.file, 1, 1000), (self.file, 1000, end)], end - 1)
         finally:
             self.ended.set()
 

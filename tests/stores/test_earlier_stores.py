@@ -122,7 +122,7 @@ def open_catalog(path: Path) -> None:
 
 
 LATER = [
-    pytest.param(open_pages, page_tables, b"4", "page store", id="pages"),
+    pytest.param(open_pages, page_tables, b"9", "page store", id="pages"),
     pytest.param(open_catalog, catalog_tables, 9, "catalog", id="catalog"),
 ]
 
@@ -150,7 +150,7 @@ def test_a_store_of_a_later_format_says_which_release_reads_it(
 
 def test_so_does_the_look_after_an_unclean_stop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
-        patched.setattr(page_tables, "FORMAT", b"4")
+        patched.setattr(page_tables, "FORMAT", b"9")
         patched.setattr(page_tables, "FORMAT_SINCE", b"4.2.0")
         open_pages(tmp_path)
     with pytest.raises(Refused, match=r"start dws 4\.2\.0 or later"):
@@ -160,7 +160,7 @@ def test_so_does_the_look_after_an_unclean_stop(tmp_path: Path, monkeypatch: pyt
 def test_a_later_format_that_names_no_release(tmp_path: Path) -> None:
     store = LmdbPageStore(tmp_path, quota_bytes=QUOTA)
     with store._environment.begin(write=True, db=store._tables.meta) as txn:
-        txn.put(b"format", b"4")
+        txn.put(b"format", b"9")
         txn.delete(page_tables.READ_SINCE)
     store.close()
     with pytest.raises(Refused, match="use the dws release that last opened it"):

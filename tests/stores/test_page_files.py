@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dws import limits
-from dws.stores import page_files, page_store, page_transaction
+from dws.stores import page_files, page_store, page_transaction, staged_files
 from dws.stores.interface import Blob, DiscardStaged, PageStoreOp, WriteStaged
 from dws.stores.page_files import PageFiles
 from dws.stores.page_store import LmdbPageStore
@@ -103,6 +103,7 @@ def test_operations_on_records_share_a_transaction_across_staging(
 
 def test_open_files_are_bounded(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(page_files, "OPEN_FILES_MAX", 3)
+    monkeypatch.setattr(staged_files, "OPEN_FILES_MAX", 3)
     before = len(os.listdir("/proc/self/fd"))
     pages = [(f"/{number}", number) for number in range(1, 11)]
     parts = [
@@ -125,7 +126,7 @@ def test_staged_bytes_are_synced_as_they_grow(store: LmdbPageStore, monkeypatch:
     synced: list[int] = []
     real = os.fdatasync
     monkeypatch.setattr(os, "fdatasync", lambda fd: (synced.append(fd), real(fd)))
-    monkeypatch.setattr(page_files, "SYNC_EVERY_BYTES", 1000)
+    monkeypatch.setattr(staged_files, "SYNC_EVERY_BYTES", 1000)
     store.commit(staging(1, b"x" * 5000, 400))
     assert len(synced) == 4
 
@@ -135,7 +136,7 @@ def test_a_file_deleted_under_a_reader_serves_it_to_the_end(tmp_path: Path) -> N
     key = bytes(range(24))
     (tmp_path / "staged").write_bytes(b"all of it")
     files.add(key, tmp_path / "staged")
-    opened = files._acquire(key)
+    opened = files._acquire(key, files.path(key))
     files.remove(key)
     assert os.pread(opened.descriptor, 9, 0) == b"all of it"
     files._release(opened)

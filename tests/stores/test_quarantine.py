@@ -148,10 +148,10 @@ def test_a_server_without_file_descriptors_finds_no_damage(
     """Or both copies of a good page could be set aside, where crowds of clients take all descriptors."""
     put(store, "/p", ONE_CHUNK)
 
-    def fails(key: bytes) -> int:
+    def fails(*_: object) -> int:
         raise OSError(errno.EMFILE, "too many open files")
 
-    monkeypatch.setattr(store._files, "size", fails)
+    monkeypatch.setattr(store._files, "slices", fails)
     assert store.check([Part("/p", 1, 0, 1)]) == [NOT_THERE]
     set_aside(store, "/p")
     monkeypatch.undo()

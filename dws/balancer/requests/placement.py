@@ -1,7 +1,9 @@
 """Chooses the server that receives an upload (primary), and the servers that then copy it (backups)."""
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
+from math import inf
 from random import Random
 from typing import Final
 
@@ -19,6 +21,7 @@ from dws.balancer.requests.batch import Batch
 from dws.errors import Full, TooFewServers, TryAgain
 from dws.messages import DEAD, Dropped, Error, PutPage, Record, ServerRef
 from dws.places import nearness
+from dws.temporary_pages import MULTIPART_UPLOADS, upload_of
 
 _RETRY_S: Final = 0.1
 #: The retry delay for a backup server that failed to copy a batch. The failure may be temporary.
@@ -28,6 +31,8 @@ _FAILURES_MAX: Final = 3
 #: How long a client has to upload a small batch to all its assigned servers itself. Servers that still lack
 #: it then copy it from a peer. This must exceed a slow disk's write time, or the batch is stored twice.
 _DIRECT_S: Final = 1.0
+#: The same for a completed multipart upload, counted from its first copy, because assembling takes long.
+_ASSEMBLED_S: Final = 3.0
 #: The maximum number of consecutive small batches sent to the same servers, and the maximum duration of such
 #: a run. Batches that arrive together are synced and reported together, which saves a quarter of the CPU
 #: time. Longer runs would gain little and concentrate the load on few servers.
@@ -113,11 +118,14 @@ class Placement:
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 
     def direct_backups(self, batch: Batch, now: float) -> list[ServerRef]:
-        """Return the secondary replica servers that a client uploads a small batch to itself ([] if large).
-        """
-        if not batch.may_be_direct:
+        """Return the backups to which a client delivers the batch itself: those of a small batch, and those
+        of a completed multipart upload, which they assemble from their copies of the parts."""
+        if batch.completes_upload:
+            batch.direct_until = inf
+        elif batch.may_be_direct:
+            batch.direct_until = now + _DIRECT_S
+        else:
             return []
-        batch.direct_until = now + _DIRECT_S
         return [self._members.by_number[number].ref() for number in batch.targets[1:]]
 
     def order_copies(self, batch: Batch, holders: list[int], decision: int, now: float) -> None:
@@ -135,6 +143,8 @@ class Placement:
                 self.cancel(batch, number)
         resting = {number for number, until in batch.failed.items() if now < until}
         taken = {*holders, *batch.ordered, *resting}
+        if holders and batch.direct_until == inf:
+            batch.direct_until = now + _ASSEMBLED_S
         direct = self._direct(batch, taken, now)
         slow = sum(
             not by_number[number].preferred or partitions.is_blocked(number, source_number)
@@ -263,8 +273,10 @@ class Placement:
         """Return the servers for a new batch's replicas, primary first, or an error if there are too few. A
         small batch reuses the servers of the previous small batch if that was very recent."""
         run, size_bytes = self._run, batch.size_bytes
-        if not batch.may_be_direct:
-            return self.targets(size_bytes, batch.copies, avoid | self._without_origin(batch, avoid))
+        # The page of a multipart upload is small, but all parts will follow it.
+        begins_upload = next(iter(batch.pages)).startswith(MULTIPART_UPLOADS)
+        if (distant := self._without_origins(batch, avoid)) or begins_upload or not batch.may_be_direct:
+            return self.targets(size_bytes, batch.copies, avoid | distant)
         if now < run.until and run.left and self._can_extend(run, size_bytes, batch.copies, avoid):
             run.left -= 1
             self._reserve(run.targets, size_bytes)
@@ -274,14 +286,23 @@ class Placement:
             self._run = _Run(targets, _RUN_BATCHES - 1, now + _RUN_S)
         return targets
 
-    def _without_origin(self, batch: Batch, avoid: set[int]) -> set[int]:
-        """Return the servers to avoid when a write copies an existing page: those that do not store the
-        source page. Return an empty set for other writes, or if no eligible server stores the source page."""
-        if not batch.origins:
+    def _without_origins(self, batch: Batch, avoid: set[int]) -> set[int]:
+        """Return the servers to avoid so that a batch is stored next to the pages that it belongs with.
+
+        A copy or a completed multipart upload goes to the eligible servers that hold most of its sources. A
+        part goes to those that hold the page of its upload, so that all parts are on the same servers.
+        """
+        origins = batch.origins
+        if (upload := upload_of(next(iter(batch.pages)))) and (visible := self._catalog.visible(upload)):
+            origins = [(upload, visible[0])]
+        if not origins:
             return set()
         candidates = set(self.candidates(batch.size_bytes)) - avoid
-        holders = {number for number in candidates if self._catalog.holds(number, *batch.origins[0])}
-        return candidates - holders if holders else set()
+        keys = filter(None, (self._catalog.key_of(*origin) for origin in origins))
+        groups = filter(None, map(self._catalog.group_of, keys))
+        held = Counter(number for group in groups for number in group.holders if number in candidates)
+        least = min((count for _, count in held.most_common(batch.copies)), default=0)
+        return {number for number in candidates if held[number] < least}
 
     def _can_extend(self, run: _Run, size_bytes: int, copies: int, avoid: set[int]) -> bool:
         by_number = self._members.by_number
@@ -344,7 +365,7 @@ class Placement:
         primary, holders = batch.targets[0], self.holders(batch)
         if primary in holders or (primary not in avoid and self._members.by_number[primary].keeps_uploads):
             return None
-        targets = self.targets(batch.size_bytes, batch.copies, avoid)
+        targets = self.targets(batch.size_bytes, batch.copies, avoid | self._without_origins(batch, avoid))
         if not isinstance(targets, Error):
             others = [number for number in targets if number not in holders]
             far = self._members.domains.next(holders, others)

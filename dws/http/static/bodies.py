@@ -6,7 +6,6 @@ Bodies are cached by digest, so an entry is never stale, and pages with the same
 import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
 from typing import Final
 
 from dws.cache import Cache, Section
@@ -20,6 +19,7 @@ from dws.sdk.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, ima
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
+from dws.stores.page_layout import FileSlice
 
 #: Pages up to this size are always sent from memory. A connection's socket buffers can hold more than that.
 PAGE_MAX: Final = 256 * KIB
@@ -91,8 +91,8 @@ class Bodies:
         """Count a large body against the memory budget for as long as a client is receiving it."""
         return self._bodies.pinned((page.digest, compression), page.size)
 
-    async def file(self, page: LocatedPage, start: int, end: int) -> Path | None:
-        """Return the local file of a large page if it exists and this byte range of it is intact."""
+    async def file(self, page: LocatedPage, start: int, end: int) -> Iterator[FileSlice] | None:
+        """Return the local file slices with a byte range of a large page, if they exist and are intact."""
         if self.local is None:
             return None
         return await self.local.file(await self._lookups.record(page), start, end)

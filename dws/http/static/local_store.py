@@ -1,16 +1,15 @@
 """Reading pages from the local web server's store, with their digests verified before they are sent.
 
 Small pages are verified whole. For a large page, the requested chunks are verified in a thread and the result
-is trusted for a minute, so the page can be sent straight from its file in constant memory.
+is trusted for a minute, so the page can be sent straight from its files in constant memory.
 """
 
 import asyncio
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Final
 
 import lmdb
@@ -19,6 +18,7 @@ from blake3 import blake3
 from dws.limits import CHUNK_BYTES, KIB
 from dws.messages import Record
 from dws.names import format_version
+from dws.stores.page_layout import FileSlice
 from dws.stores.page_reader import PageReader
 
 _log = logging.getLogger("dws.http.endpoint")
@@ -83,10 +83,10 @@ class LocalStore:
             self._tell_damaged(record)
         return body
 
-    async def file(self, record: Record, start: int, end: int) -> Path | None:
-        """Return the path of a large page's file, or None if the byte range is missing or corrupt."""
+    async def file(self, record: Record, start: int, end: int) -> Iterator[FileSlice] | None:
+        """Return the file slices with a byte range of a large page, or None if it is missing or corrupt."""
         if await self._check(record, start, end):
-            return self._reader.page_file(record)
+            return self._reader.file_slices(record, start, end)
         self._tell_damaged(record)
         return None
 

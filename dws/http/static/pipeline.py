@@ -342,9 +342,9 @@ class Pipeline:
         kind = await self._bodies.served_type(target.page, target.name, variant.representation.content_type)
         headers = response_headers(target, variant, result, kind)
         status, start, end = target.status_for(result), result.start, result.end
-        if file := await self._bodies.file(variant.source, start, end):
+        if slices := await self._bodies.file(variant.source, start, end):
             try:
-                request.response_file_range(status, headers, str(file), start, end)
+                request.response_file_range(status, headers, slices, end - start)
             except FileNotFoundError:
                 raise replaced(variant.source.name) from None
             self.visits.add(target, began, end - start, not start)

@@ -1,0 +1,207 @@
+"""The temporary (staged) files that receive uploads until they are committed or discarded.
+
+    staging/<handle>    an unfinished page, deleted when the store is next opened
+
+A staged page grows at its end, by written data or by hard links to the files of stored pages. It is one file
+until it needs a second, and then a directory of fragments (see page_layout.py). A linked file is never
+written to.
+"""
+
+import os
+from collections import OrderedDict
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from dws.limits import MIB
+from dws.stores.page_layout import FileSlice, delete, fragment_name
+from dws.stores.store_directory import make_directory, sync_directory, sync_file
+
+OPEN_FILES_MAX: Final = 64  # others are reopened on demand
+# A staged file is synced as it grows, so that its commit has at most this much left to sync.
+SYNC_EVERY_BYTES: Final = 16 * MIB
+#: The name of the fragment that is still growing.
+_LAST: Final = "last"
+
+
+class Gap(Exception):
+    """A write to a temporary upload file was rejected: it starts past the end, or the file is read-only."""
+
+
+class _Staged:
+    """A staged page. Only its last file can grow or be open."""
+
+    __slots__ = ("descriptor", "last", "last_start", "origin", "path", "size", "unsynced")
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.size = 0
+        self.last: Path | None = None
+        self.last_start = 0  # the offset in the page at which the last file begins
+        self.origin: int | None = None  # the inode of the last file, if that is a link to a stored file
+        self.unsynced = 0
+        self.descriptor = -1
+
+    def open(self) -> None:
+        if self.descriptor < 0 and self.last is not None:
+            self.descriptor = os.open(self.last, os.O_RDWR)
+
+    def sync(self) -> None:
+        if self.unsynced:
+            self.open()
+            sync_file(self.descriptor, self.path)
+            self.unsynced = 0
+
+    def close(self) -> None:
+        if self.descriptor >= 0:
+            os.close(self.descriptor)
+            self.descriptor = -1
+
+
+class StagedFiles:
+    """The staged pages of a store. Writer thread only."""
+
+    def __init__(self, directory: Path, before_fragments: Callable[[], None] = lambda: None) -> None:
+        """Create the staging directory, or delete what a previous run left in it.
+
+        Args:
+            before_fragments: Called before a directory of fragments is created.
+        """
+        self.directory = directory
+        self.bytes = 0  # of all staged pages
+        self._before_fragments = before_fragments
+        self._files: dict[int, _Staged] = {}
+        self._open: OrderedDict[int, _Staged] = OrderedDict()
+        make_directory(directory)
+        for entry in directory.iterdir():
+            delete(entry)
+
+    def size(self, handle: int) -> int | None:
+        """Return the size of a staged page, or None if it does not exist."""
+        staged = self._files.get(handle)
+        return None if staged is None else staged.size
+
+    def path(self, handle: int) -> Path:
+        return self._files[handle].path
+
+    def write(self, handle: int, offset: int, data: bytes | memoryview) -> None:
+        """Write `data` at `offset`, which must not be past the end of the page. The write is not yet durable.
+        Raises Gap, OSError (including ENOSPC) or SyncFailed."""
+        size = self.size(handle) or 0
+        if offset > size:
+            raise Gap(f"offset {offset:,} is past the end of the upload, which has {size:,} bytes")
+        staged = self._staged(handle)
+        is_writable = staged.last is not None and staged.origin is None
+        if offset < (staged.last_start if is_writable else size):
+            raise Gap("cannot write to an upload file that is a hard link to a stored page")
+        if not is_writable:
+            self._begin_file(staged, None)
+        self._opened(handle, staged)
+        view = memoryview(data).cast("B")
+        while view:
+            written = os.pwrite(staged.descriptor, view, offset - staged.last_start)
+            offset += written
+            view = view[written:]
+            staged.unsynced += written
+            self.bytes += max(0, offset - staged.size)
+            staged.size = max(staged.size, offset)
+        if staged.unsynced >= SYNC_EVERY_BYTES:
+            staged.sync()
+
+    def share(self, handle: int, source: FileSlice) -> bool:
+        """Append a slice of a stored page's file without copying it. Return False if the slice neither begins
+        its file nor continues the slice before it. Raises OSError or SyncFailed."""
+        staged = self._staged(handle)
+        # Compare inodes, because a damaged file may have been replaced since it was linked.
+        if (source.path.stat().st_ino, source.start) != (staged.origin, staged.size - staged.last_start):
+            if source.start:
+                return False
+            self._begin_file(staged, source.path)
+        staged.size += source.size
+        self.bytes += source.size
+        return True
+
+    def read(self, handle: int) -> bytes:
+        """Return the whole content of a small staged page, which has no fragments."""
+        staged = self._files[handle]
+        self._opened(handle, staged)
+        return os.pread(staged.descriptor, staged.size, 0)
+
+    def sync(self, handle: int) -> None:
+        """Make a staged page durable, except for its own name, so that it can be moved into the store."""
+        staged = self._files[handle]
+        if staged.last == staged.path:
+            staged.sync()
+        else:
+            self._end_file(staged)
+            sync_directory(staged.path)
+        staged.close()
+
+    def discard(self, handle: int, *, moved: bool = False) -> None:
+        """Forget a staged page, if it exists, and delete it unless it was `moved` into the store."""
+        staged = self._files.pop(handle, None)
+        if staged is None:
+            return
+        self._open.pop(handle, None)
+        self.bytes -= staged.size
+        if not moved:
+            delete(staged.path)
+        staged.close()
+
+    def close(self) -> None:
+        for staged in self._files.values():
+            staged.close()
+
+    def _staged(self, handle: int) -> _Staged:
+        if handle not in self._files:
+            self._files[handle] = _Staged(self.directory / str(handle))
+        return self._files[handle]
+
+    def _begin_file(self, staged: _Staged, origin: Path | None) -> None:
+        """Add a file to a staged page: a hard link to `origin`, or else an empty file."""
+        self._end_file(staged)
+        file = staged.path / _LAST if staged.size else staged.path
+        inode = None
+        if origin is None:
+            file.touch(0o644, exist_ok=False)
+        else:
+            os.link(origin, file)
+            inode = file.stat().st_ino
+        staged.last, staged.last_start, staged.origin = file, staged.size, inode
+        # The content of a linked file is already durable, but its new link count still needs a sync.
+        staged.unsynced = int(origin is not None)
+
+    def _end_file(self, staged: _Staged) -> None:
+        """Sync the last file of a staged page, and turn it into a fragment."""
+        file = staged.last
+        if file is None:
+            return
+        staged.sync()
+        staged.close()
+        name = fragment_name(staged.last_start, staged.size)
+        if staged.size == staged.last_start:
+            file.unlink()  # the first write to it failed
+        elif file == staged.path:
+            self._before_fragments()
+            directory = file.with_suffix(".fragments")
+            directory.mkdir()
+            try:
+                file.rename(directory / name)
+            except OSError:
+                directory.rmdir()
+                raise
+            staged.path = directory
+        else:
+            file.rename(staged.path / name)
+        staged.last = staged.origin = None
+
+    def _opened(self, handle: int, staged: _Staged) -> None:
+        """Open the last file of a staged page. If too many are open, close the least recently used one, after
+        syncing it, because closing an unsynced descriptor could lose a write error."""
+        staged.open()
+        self._open[handle] = staged
+        self._open.move_to_end(handle)
+        if len(self._open) > OPEN_FILES_MAX:
+            _, oldest = self._open.popitem(last=False)
+            oldest.sync()
+            oldest.close()
