@@ -26,10 +26,16 @@ class _Backup(Struct):
 
 
 class SpanBackups:
-    """The backup servers that are assembling a batch. `sources` maps each page's index to its byte ranges."""
+    """The backup servers that are assembling a batch."""
 
-    def __init__(self, servers: Iterable[ServerRef], sources: Mapping[int, SpanSource], now: float) -> None:
-        able = (server for server in servers if server.level >= SPANS_LEVEL)
+    def __init__(self) -> None:
+        self._backups: dict[int, _Backup] = {}
+        self._left_out: set[int] = set()
+
+    def begin(self, servers: Iterable[ServerRef], sources: Mapping[int, SpanSource], now: float) -> None:
+        """Start from the beginning on `servers`, except on those that were left out before. `sources` maps
+        each page's index in the batch to its byte ranges."""
+        able = (it for it in servers if it.level >= SPANS_LEVEL and it.number not in self._left_out)
         self._backups = {server.number: _Backup(server, SpanOutbox(sources), now) for server in able}
 
     @property
@@ -52,4 +58,5 @@ class SpanBackups:
         if is_temporary and now < backup.progress_at + _STALLED_S:
             return True
         del self._backups[number]
+        self._left_out.add(number)
         return False

@@ -109,7 +109,7 @@ class PutBatch(BatchOperation):
         self._committed = False
         self._direct = direct and not self._span_sources
         self._assembles_directly = direct and sum(it.has_parts for it in self._span_sources) == len(items)
-        self._backups = SpanBackups([], {}, 0.0)
+        self._backups = SpanBackups()
         self._with_bytes = False
         """True if the in-flight request to commit the upload also carries the page data."""
         self._unacknowledged: dict[int, float] = {}
@@ -225,15 +225,15 @@ class PutBatch(BatchOperation):
         return super().give_up(error, now) + cleanup
 
     def abort(self) -> list[Send]:
-        return super().abort() + self._unstage()
+        return super().abort() + self._unstage(*self._backups.servers)
 
-    def _unstage(self) -> list[Send]:
-        """Return requests that have the receiving servers discard the uploaded data now. Return none
+    def _unstage(self, *backups: ServerRef) -> list[Send]:
+        """Return requests that have the primary and `backups` discard the uploaded data now. Return none
         once a commit was sent, because only the balancer may abort the batch then."""
         primary = self._primary
         if primary is None or self._outbox is None or self._may_be_decided:
             return []
-        return [self._unstage_on(server) for server in (primary, *self._backups.servers)]
+        return [self._unstage_on(server) for server in (primary, *backups)]
 
     def _unstage_on(self, server: ServerRef) -> Send:
         tag = ("unstaged", self._attempt, self._placement)
@@ -274,7 +274,7 @@ class PutBatch(BatchOperation):
         self.directory.servers.update((backup.number, backup) for backup in message.backups)
         if self._assembles_directly:
             sources = {i: item.source for i, item in enumerate(self._items) if i not in message.skip}
-            self._backups = SpanBackups(message.backups, sources, now)
+            self._backups.begin(message.backups, sources, now)
         elif message.backups:
             return self._commit_direct(self._outbox, message.primary, message.backups, now)
         return self._stage_more(now)
@@ -360,7 +360,7 @@ class PutBatch(BatchOperation):
         else:
             sends = self._stage_more(now)
         assemblers = self._assemblers(outbox)
-        if isinstance(message, Assembled) and any(spans.parts for _, spans in assemblers):
+        if not isinstance(message, Error) and any(spans.parts for _, spans in assemblers):
             # Repeat the last request of the servers that have finished, so that their data does not expire.
             finished = [(other, spans.copied) for other, spans in assemblers if not spans.parts]
             sends += [self._assemble(other, "kept", outbox.version, parts) for other, parts in finished]

@@ -162,6 +162,8 @@ class _Assembly:
                 return
         if self.reading.done and not (self.unlocated or self._waits_for_disk):
             request = self.request
+            if any(self._staged_bytes(part) < part.span.size for part in request.parts):
+                raise NotHeld("the upload was cancelled and begun again while byte ranges were being copied")
             pages = dict.fromkeys(part.page for part in request.parts)
             digests = [(page, self._staging.digest(request.batch, page)) for page in pages]
             self.end(Assembled(self._done_bytes(), digests))

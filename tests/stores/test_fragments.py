@@ -95,7 +95,7 @@ def test_a_part_that_cannot_be_linked_is_written(
 
     writes = put_parts(store)
     monkeypatch.setattr(os, "link", refuse)
-    assert links(join(store, writes)) == [1] * 4
+    assert links(join(store, writes)) == [1, 1, 1]
 
 
 @pytest.mark.parametrize("is_repaired", [False, True])

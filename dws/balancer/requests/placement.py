@@ -121,7 +121,7 @@ class Placement:
         """Return the backups to which a client delivers the batch itself: those of a small batch, and those
         of a completed multipart upload, which they assemble from their copies of the parts."""
         if batch.completes_upload:
-            batch.direct_until = inf
+            batch.direct_until = now + _ASSEMBLED_S if self.holders(batch) else inf
         elif batch.may_be_direct:
             batch.direct_until = now + _DIRECT_S
         else:
