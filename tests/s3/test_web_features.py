@@ -300,6 +300,23 @@ def test_tags_and_settings_outlast_a_restart_and_a_backup(tmp_path) -> None:
         check(cluster)
 
 
+def test_an_object_adopts_its_parts_and_every_reader_crosses_their_borders(
+    cluster: KeyedCluster, s3: Api
+) -> None:
+    parts = [DATA[: MIB + 1], b"small", DATA]
+    whole = b"".join(parts)
+    s3.put_bucket_policy(Policy=policy(s3.bucket))
+    upload(s3, "joined", parts)
+    s3.copy_object(Key="copy", CopySource=f"{s3.bucket}/joined")
+    # On each of two servers, the part, the object and its copy share the file.
+    fragments = cluster.nodes.options.data.glob(f"web-*/pages/*/*/*-{len(whole):010x}")
+    assert [file.stat().st_nlink for file in fragments] == [3] * 4
+    for key in ("joined", "copy"):
+        assert s3.read(key) == visit(cluster, f"{s3.bucket}/{key}").content == whole
+        ranged = visit(cluster, f"{s3.bucket}/{key}", headers={"Range": f"bytes={MIB}-{MIB + 9}"})
+        assert ranged.content == whole[MIB : MIB + 10]
+
+
 def test_tags_of_copies_and_multipart_uploads_and_their_limits(s3: Api) -> None:
     s3.put("a", Tagging="k=v")
     source = {"CopySource": f"{s3.bucket}/a"}

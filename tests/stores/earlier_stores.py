@@ -10,6 +10,7 @@ A change of format adds a file, with the same pages, and keeps the others.
 | page-3-catalog-2 | 0cbe1e1 | the catalog is of one of three balancers |
 | backup-1 | 0cbe1e1 | only `backup`, the directory that `dws backup` made |
 | page-3-catalog-4 | 0.2.0 | a stopped cluster without web-3, which also has HISTORY |
+| page-4 | 0.2.0 | only a stopped `web-1`, in which the page FRAGMENTED is a directory of fragments |
 | backup-2 | 0.2.0 | a backup of that cluster |
 """
 
@@ -25,6 +26,9 @@ OF_SEVERAL = _EARLIER / "page-3-catalog-2.tar.xz"
 BACKUP = _EARLIER / "backup-1.tar.xz"
 WITH_HISTORY = _EARLIER / "page-3-catalog-4.tar.xz"
 BACKUP_WITH_LOCKS = _EARLIER / "backup-2.tar.xz"
+WITH_FRAGMENTS = _EARLIER / "page-4.tar.xz"
+#: The name, version and content of a page made of three parts.
+FRAGMENTED = "/joined", 2, b"a" * 1_100_000 + b"b" * 10 + b"c" * 300_000
 
 PAGES = {
     "/index.html": b"<h1>An earlier release</h1>\n",

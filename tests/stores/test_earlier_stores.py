@@ -24,11 +24,13 @@ from tests.stores.earlier_stores import (
     BACKUP_WITH_LOCKS,
     CURRENT,
     DRAINED,
+    FRAGMENTED,
     HISTORY,
     LEFT_ON_DRAINED,
     OF_SEVERAL,
     PAGES,
     WEBSERVERS,
+    WITH_FRAGMENTS,
     WITH_HISTORY,
     unpack,
 )
@@ -108,6 +110,13 @@ def test_every_locked_version_is_in_the_backup_with_locks(tmp_path: Path) -> Non
     locked = [(archive.read(it.digest), it.lock.object_lock) for it in archive.versions(backup) if it.lock]
     assert locked == [it for versions in HISTORY.values() for it in versions if it and it[1]]
     assert (archive.end(backup).locked_versions, archive.end(backup).omitted_versions) == (2, 4)
+
+
+def test_a_page_of_fragments_is_whole(tmp_path: Path) -> None:
+    unpack(WITH_FRAGMENTS, tmp_path)
+    name, version, data = FRAGMENTED
+    with closing(LmdbPageStore(tmp_path / "web-1", quota_bytes=QUOTA)) as store:
+        assert store.get(name, version) == data and store.check([Part(name, version, 0, 2)]) == [GOOD]
 
 
 # Later formats
