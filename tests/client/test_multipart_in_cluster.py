@@ -77,14 +77,17 @@ def test_both_holders_of_the_parts_adopt_them(
     assert cluster.copies() == 2 and counted == {"adopted": 2 * (sum(sizes) - small), "written": 2 * small}
 
 
-def test_a_slow_holder_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Uploaded((300 * KIB,) * 8)
-    counted = count_writes(monkeypatch)
+def test_the_faster_holder_keeps_its_data_while_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dws.client.spans.ASSEMBLE_MAX_PARTS", 1)
+    cluster = Uploaded((300 * KIB,) * 12)
+    counted, began = count_writes(monkeypatch), cluster.now
     cluster.home[0].disk.fsync_factor = 50
     cluster.finish(cluster.complete())
-    assert cluster.copies() == 2 and not counted["written"]
+    assert cluster.now - began > cluster.options.config.stage_idle_s
+    assert cluster.copies() == 2 and counted == {"adopted": 2 * 12 * 300 * KIB}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", [0, 1])
 @pytest.mark.parametrize("fault", ["dead", "killed", "restarted", "full", "damaged"])
 def test_it_completes_without_one_holder(fault: str, which: int) -> None:
