@@ -370,8 +370,8 @@ def test_time_that_is_over_ends_it_without_a_fault(path: Path, monkeypatch: pyte
 
 
 def test_a_store_of_another_format_is_not_set_aside(path: Path) -> None:
-    change(path, "meta", b"format", b"4")
-    with pytest.raises(Refused, match="format 4"):
+    change(path, "meta", b"format", b"9")
+    with pytest.raises(Refused, match="format 9"):
         walk(path, 5.0)
 
 
