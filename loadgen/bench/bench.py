@@ -20,6 +20,7 @@ from loadgen.bench.history import HISTORY_STAGES
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
+from loadgen.bench.s3_transfers import S3_TRANSFER_STAGES
 from loadgen.bench.stages import STAGES, measure_round
 from loadgen.bench.tenants import TENANT_STAGES
 from loadgen.connecting import own_cluster
@@ -64,7 +65,7 @@ def _measure(run: Run, options: Options) -> None:
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
         web_stages = (*BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES)
-        measure_round(run, (*STAGES, *web_stages, *S3_STAGES, *HISTORY_STAGES))
+        measure_round(run, (*STAGES, *web_stages, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES))
         if run.wants(*table.GROWTH):
             measure_growth(run)
         run.end_round()

@@ -4,22 +4,22 @@ What lives here: requests, which botocore signs. Bodies are not signed, as with 
 computes sums. What must not: servers, and what is measured (s3).
 """
 
-from collections.abc import Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException, HTTPResponse
-from pathlib import Path
 from typing import Final
 from urllib.parse import quote, urlsplit
 from xml.etree import ElementTree
 
-from dws.limits import MIB
 from loadgen.bench.driving import DriverFailed
+from loadgen.bench.large_object import PART_BYTES, LargeObject
 from loadgen.bench.peers import Missing
 
 NAME: Final = "bench"
-#: The defaults of aws-cli and boto3.
-_PART_BYTES: Final = 8 * MIB
+#: The default of aws-cli and boto3.
 _PARTS_AT_ONCE: Final = 10
 _TIMEOUT_S: Final = 60.0
 
@@ -48,36 +48,44 @@ class Bucket:
         with self._answer(method, target, body, {}) as answer:
             return answer.read()
 
-    def upload(self, key: str, path: Path) -> None:
-        """In parts."""
+    def upload(self, key: str, content: LargeObject) -> tuple[float, float]:
+        """Upload an object in parts. Return the seconds that the parts took, and that the completion took."""
+        began_s = time.monotonic()
         begun = ElementTree.fromstring(self.ask("POST", f"{key}?uploads"))
         upload = f"{key}?uploadId={quote(begun.findtext('{*}UploadId', ''), safe='')}"
 
         def send(start: int) -> str:
-            number = start // _PART_BYTES + 1
-            with self._answer("PUT", f"{upload}&partNumber={number}", _part(path, start), {}) as answer:
+            number = start // PART_BYTES + 1
+            with self._answer("PUT", f"{upload}&partNumber={number}", content.part(start), {}) as answer:
                 return f"<Part><PartNumber>{number}</PartNumber><ETag>{answer.headers['ETag']}</ETag></Part>"
 
         with ThreadPoolExecutor(_PARTS_AT_ONCE) as pool:
-            parts = "".join(pool.map(send, range(0, path.stat().st_size, _PART_BYTES)))
+            parts = "".join(pool.map(send, content.part_offsets))
+        sent_s = time.monotonic()
         told = self.ask(
             "POST", upload, f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
         )
         if b"<Error>" in told:
             raise DriverFailed(f"the multipart upload of {key} failed: {told[-300:]!r}")
+        return sent_s - began_s, time.monotonic() - sent_s
 
-    def download(self, key: str, original: Path, *, compare: bool) -> None:
-        """In ranges, which are thrown away."""
+    def download(self, key: str, offsets: range, take: Callable[[bytes], None]) -> None:
+        """Download the ranges that start at `offsets`, and pass them to `take` in order."""
 
-        def fetch(start: int) -> None:
-            wanted = {"Range": f"bytes={start}-{start + _PART_BYTES - 1}"}
+        def fetch(start: int) -> bytes:
+            wanted = {"Range": f"bytes={start}-{start + PART_BYTES - 1}"}
             with self._answer("GET", key, b"", wanted) as answer:
-                content = answer.read()
-            if compare and content != _part(original, start):
-                raise DriverFailed(f"{key} differs from the uploaded data in range {wanted['Range']}")
+                return answer.read()
 
+        pending: deque[Future[bytes]] = deque()
         with ThreadPoolExecutor(_PARTS_AT_ONCE) as pool:
-            list(pool.map(fetch, range(0, original.stat().st_size, _PART_BYTES)))
+            for start in offsets:
+                pending.append(pool.submit(fetch, start))
+                # The queue is longer than the pool, so that one slow range does not leave threads idle.
+                if len(pending) > 2 * _PARTS_AT_ONCE:
+                    take(pending.popleft().result())
+            while pending:
+                take(pending.popleft().result())
 
     def _signed(self, method: str, target: str) -> dict[str, str]:
         from botocore.awsrequest import AWSRequest
@@ -101,9 +109,3 @@ class Bucket:
                     yield answer
         except (OSError, HTTPException) as error:
             raise DriverFailed(f"{method} {path}: {error!r}") from error
-
-
-def _part(path: Path, start: int) -> bytes:
-    with path.open("rb") as file:
-        file.seek(start)
-        return file.read(_PART_BYTES)

@@ -11,8 +11,7 @@ import json
 import os
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -25,13 +24,12 @@ from loadgen.bench import table
 from loadgen.bench.bucket import NAME, Bucket
 from loadgen.bench.driving import Measured
 from loadgen.bench.peers import SeaweedS3, Wrk
+from loadgen.bench.process_usage import Nodes
 from loadgen.bench.quiet import cpu_of, cpu_of_ended
-from loadgen.bench.run import Run, write_noise
+from loadgen.bench.run import Run
 from loadgen.bench.stages import Stages, cpu_since, nodes_of, note_asked
 from loadgen.clients import environment
 from patterns.zeromq import interrupts
-
-Nodes = Sequence[tuple[str, int]]
 
 _CONNECTIONS: Final = 16
 _WARM_UP_OBJECTS: Final = 1000
@@ -46,13 +44,15 @@ _LISTED: Final = {
 
 
 @contextmanager
-def dws_bucket(run: Run, place: Path) -> Iterator[tuple[Bucket, Supervisor]]:
-    """Run a cluster with keys and an S3 gateway. The bucket is not created yet."""
+def dws_bucket(run: Run, place: Path, *, with_keys: bool = True) -> Iterator[tuple[Bucket, Supervisor]]:
+    """Run a cluster with an S3 gateway. The bucket is not created yet."""
     run.result.versions["dws"] = dws.__version__
-    keys = place / KEYS_FILE
+    keys = place / KEYS_FILE if with_keys else None
     options = ClusterOptions(data=place / "dws", webservers=2, port=0, s3_port=0, keys=keys, restart=False)
     with Supervisor(options) as running:
-        yield Bucket(running.node("s3").endpoint, *_access_key(keys)), running
+        # A cluster without keys accepts any access key.
+        access_key = _access_key(keys) if keys else ("any", "any")
+        yield Bucket(running.node("s3").endpoint, *access_key), running
 
 
 @contextmanager
@@ -95,15 +95,6 @@ def _measure_objects(run: Run, who: str, bucket: Bucket, nodes: Nodes, place: Pa
             asked = Wrk(place).send(bucket.url, heads, body_bytes, run.seconds, _CONNECTIONS)
         note_asked(run, key, asked, cpu_since(nodes, before, "wrk", client_s, asked.requests))
 
-    def large(key: str, transfer: Callable[[], None]) -> None:
-        os.sync()
-        with run.watched():
-            began_s = time.monotonic()
-            transfer()
-            elapsed_s = time.monotonic() - began_s
-        if run.wants(key):
-            run.note(key, run.sizes.large_bytes / elapsed_s)
-
     bucket.ask("PUT", "")
     for number in range(_WARM_UP_OBJECTS):
         interrupts.check()
@@ -111,12 +102,6 @@ def _measure_objects(run: Run, who: str, bucket: Bucket, nodes: Nodes, place: Pa
     if run.wants(key := f"{who}-put"):
         heads = [bucket.head_of("PUT", f"put/{number}", size_bytes) for number in range(run.sizes.pages)]
         small(key, heads, size_bytes)
-    if run.wants(f"{who}-up", f"{who}-down"):
-        path = place / "large.bin"
-        write_noise(path, run.sizes.large_bytes)
-        large(f"{who}-up", lambda: bucket.upload("large", path))
-        bucket.download("large", path, compare=True)
-        large(f"{who}-down", lambda: bucket.download("large", path, compare=False))
 
 
 def _fill(running: Supervisor, bucket: Bucket, count: int) -> None:

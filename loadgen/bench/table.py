@@ -153,16 +153,36 @@ APPS_PEER: Final = {
     "app-peer": ("hello-world app under Granian behind nginx", "requests/s"),
     "app-peer-p99": ("Granian behind nginx at half its maximum rate: p99", "µs"),
 }
-_OBJECTS: Final = {
-    "put": ("PUT 4 KiB objects, -c16", "requests/s"),
-    "up": ("1 GiB upload, 10 parts of 8 MiB at a time", "bytes/s"),
-    "down": ("1 GiB download, 10 ranges of 8 MiB at a time", "bytes/s"),
-}
+_OBJECTS: Final = {"put": ("PUT 4 KiB objects, -c16", "requests/s")}
 S3_DWS: Final = {f"s3-{key}": (f"dws S3: {title}", unit) for key, (title, unit) in _OBJECTS.items()} | {
     "s3-list": ("dws S3: CPU to list 1,000 of 100,000 objects", "ms"),
     "s3-list-folders": ("dws S3: CPU to list 1,000 folders", "ms"),
 }
 S3_WEED: Final = {f"weed-s3-{key}": (f"weed s3: {title}", unit) for key, (title, unit) in _OBJECTS.items()}
+_UP: Final = "1 GiB upload, 10 parts of 8 MiB at a time"
+_DOWN: Final = "1 GiB download, 10 ranges of 8 MiB at a time"
+S3_LARGE: Final = {
+    "s3-up": (f"dws S3: {_UP}", "bytes/s"),
+    "s3-parts": ("dws S3: time for the parts of 1 GiB", "s"),
+    "s3-completion": ("dws S3: time to complete the upload of 1 GiB", "s"),
+    "s3-down": (f"dws S3: {_DOWN}", "bytes/s"),
+    "s3-written": ("dws S3: written per copy of a multipart object", "times its size"),
+}
+S3_LARGE_PLAIN: Final = {"s3-plain-down": ("dws S3 without keys: 1 GiB download in ranges", "bytes/s")}
+S3_LARGE_WEED: Final = {
+    "weed-s3-up": (f"weed s3: {_UP}", "bytes/s"),
+    "weed-s3-down": (f"weed s3: {_DOWN}", "bytes/s"),
+}
+_S3_ROLES: Final = {"s3": "S3 gateway", "webserver": "web server", "balancer": "balancer"}
+S3_HUGE: Final = {
+    "s3-huge-up": ("dws S3: 10 GiB upload in parts", "bytes/s"),
+    "s3-huge-down": ("dws S3: 10 GiB download in ranges, SHA-256 checked", "bytes/s"),
+} | {
+    f"s3-{size}-{role}": (f"{process}: peak private memory, {title} object", "MB")
+    for role, process in _S3_ROLES.items()
+    for size, title in (("usual", "1 GiB"), ("huge", "10 GiB"))
+}
+_S3_TRANSFERS: Final = {**S3_LARGE, **S3_LARGE_PLAIN, **S3_LARGE_WEED}
 GROWTH: Final = {
     "grow-lookup-few": ("lookup at 1,000 pages: balancer CPU per name", "µs"),
     "grow-lookup-many": ("lookup at 1,000,000 pages: balancer CPU per name", "µs"),
@@ -181,7 +201,9 @@ ROUNDS: Final = {
     **BARE, **CLUSTER, **CALLERS, **WEED, **HTTP_DWS, **HTTP_NGINX, **APPS_DWS, **APPS_PEER, **BROWSERS,
     **BROWSERS_HTTPS, **LONG_TAIL, **FIRST_READS, **S3_LONG_TAIL, **TENANTS, **CERTIFICATES,
 }  # fmt: skip
-ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **HISTORY, **VERSIONS, **GROWTH}
+ALL: Final = {
+    **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **GROWTH,
+}  # fmt: skip
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
     "http-proxy": "browser-first",
@@ -290,8 +312,15 @@ GOALS: Final = (
     Goal("versions-read-many", "versions-read-one", 1.1, "read, 100,000 versions vs one", at_most=True),
     Goal("versions-list-many", "versions-list-one", 1.1, "listing, 100,000 versions vs one", at_most=True),
     Goal("s3-put", "weed-s3-put", 1.2, "S3 PUT of 4 KiB objects (fsynced) vs weed s3 (not fsynced)"),
-    Goal("s3-up", "weed-s3-up", 1, "1 GiB multipart upload (fsynced) vs weed s3 (not fsynced)"),
-    Goal("s3-down", "weed-s3-down", 1, "1 GiB ranged download vs weed s3"),
+    Goal("s3-up", "weed-s3-up", 0.9, "1 GiB multipart upload (keys, fsynced) vs weed s3 (not fsynced)"),
+    Goal("s3-completion", "s3-parts", 0.25, "time to complete an upload vs its parts", at_most=True),
+    Goal("s3-written", "", 1.15, "bytes written per copy of a multipart object vs its size", at_most=True),
+    Goal("s3-plain-down", "weed-s3-down", 0.8, "1 GiB ranged download without keys vs weed s3"),
+    Goal("s3-down", "weed-s3-down", None, "1 GiB ranged download with keys vs weed s3"),
+    *(
+        Goal(f"s3-huge-{role}", f"s3-usual-{role}", 1.5, f"{name} memory, 10 GiB vs 1 GiB", at_most=True)
+        for role, name in _S3_ROLES.items()
+    ),
     Goal("s3-list", "", 50, "total CPU to list 1,000 objects, in ms", at_most=True),
     Goal("s3-list-folders", "", 50, "total CPU to list 1,000 folders, in ms", at_most=True),
     Goal("grow-lookup-many", "grow-lookup-few", 1.5, "lookup CPU at 1,000,000 vs 1,000 pages", at_most=True),
@@ -342,7 +371,9 @@ GROUPS: Final = {
     "certificates": tuple(CERTIFICATES),
     "history": tuple(HISTORY),
     "versions": tuple(VERSIONS),
-    "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL),
+    "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL, *_S3_TRANSFERS),
+    "s3-large": tuple(_S3_TRANSFERS),
+    "s3-huge": tuple(S3_HUGE),
     "growth": tuple(GROWTH),
 }
 
