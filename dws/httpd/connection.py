@@ -9,6 +9,7 @@ import select
 import ssl
 import struct
 from collections import deque
+from itertools import pairwise
 from socket import SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
@@ -31,7 +32,7 @@ _SHUTDOWN_LINGER_S: Final = 0.5
 #: Input is parsed in slices of this size, which limits the number of queued pipelined requests.
 _SLICE_BYTES: Final = 16 * KIB
 #: Parsing pauses while this much of a request body is buffered.
-_UNREAD_MAX_BYTES: Final = 256 * KIB
+_UNREAD_MAX_BYTES: Final = 128 * KIB
 #: The slices and requests that one connection may process before it yields to the others.
 _TURN_STEPS: Final = range(64)
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
@@ -98,7 +99,10 @@ class Connection(asyncio.Protocol):
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
         if len(data) > _SLICE_BYTES:
-            self._unparsed.extend(data[at : at + _SLICE_BYTES] for at in range(0, len(data), _SLICE_BYTES))
+            # Bytes that are known to belong to a body contain no requests, so they need no slicing.
+            body_bytes = self._parser.body_left_bytes - sum(map(len, self._unparsed))
+            starts = [0, *range(max(_SLICE_BYTES, body_bytes), len(data), _SLICE_BYTES), len(data)]
+            self._unparsed.extend(data[start:end] for start, end in pairwise(starts))
             self._pause(True)
         elif data:
             self._unparsed.append(data)

@@ -146,8 +146,13 @@ class Exchange(Struct, eq=False):
         return part
 
     def add_body(self, part: bytes) -> None:
-        self.unread = self.unread or bytearray()
-        self.unread += part
+        if not self.unread:
+            # A reader that keeps up gets each part without a copy.
+            self.unread = part
+        else:
+            if isinstance(self.unread, bytes):
+                self.unread = bytearray(self.unread)
+            self.unread += part
         if self._arrived is not None:
             self._arrived.set()
 

@@ -42,8 +42,16 @@ class RequestParser:
         self._fields: RawFields = []
         #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
         self._buffered_bytes = 0
+        self._body_bytes = 0
         self._is_upgrade = False
         self._has_ended = False
+
+    @property
+    def body_left_bytes(self) -> int:
+        """The bytes that the current request's Content-Length still announces, or 0 if there is none."""
+        length = self._incoming.headers.get("content-length", "") if self._incoming is not None else ""
+        # httptools has checked that the value is a 64-bit number, but allows any number of leading zeros.
+        return max(0, int(length.lstrip("0") or 0) - self._body_bytes)
 
     def feed(self, data: bytes) -> None:
         """Parse more bytes from the client. Invalid input stops parsing and queues an error response."""
@@ -52,7 +60,7 @@ class RequestParser:
                 self._incoming.add_body(data)
             return
         # curl sends a non-ASCII query unencoded, which httptools would reject.
-        while not data.isascii() and self._incoming is None and not self._has_ended:
+        while self._incoming is None and not data.isascii() and not self._has_ended:
             line, end, data = data.partition(b"\n")
             if _REQUEST_LINE.match(self._line_start + line):
                 line = _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
@@ -163,6 +171,7 @@ class RequestParser:
     def on_body(self, part: bytes) -> None:
         assert self._incoming is not None
         self._buffered_bytes = 0
+        self._body_bytes += len(part)
         self._incoming.add_body(part)
 
     def on_message_complete(self) -> None:
@@ -172,6 +181,6 @@ class RequestParser:
         self._incoming.end_body()
         self._incoming = None
         self._target = self._line_start = b""
-        self._buffered_bytes = 0
+        self._buffered_bytes = self._body_bytes = 0
         if self._fields:
             self._fields = []  # trailer fields

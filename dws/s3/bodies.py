@@ -70,10 +70,10 @@ class RawBody:
 
     async def next(self) -> bytes:
         """Return the next bytes that arrive, or b"" at the end."""
-        return await self._up_to(self._reader.received)
+        return b"".join(await self._up_to(self._reader.received))
 
-    async def block(self) -> bytes:
-        """Return the bytes up to about the next multiple of CHUNK_BYTES."""
+    async def block(self) -> list[bytes]:
+        """Return the bytes up to about the next multiple of CHUNK_BYTES, in the pieces that arrived."""
         return await self._up_to((self._reader.received // CHUNK_BYTES + 1) * CHUNK_BYTES - 1)
 
     async def start_streaming(self) -> None:
@@ -90,9 +90,9 @@ class RawBody:
         if self._has_slot:
             self._limits.streams.release()
 
-    async def _up_to(self, size_bytes: int) -> bytes:
+    async def _up_to(self, size_bytes: int) -> list[bytes]:
         try:
-            return b"".join(await self._reader.up_to(size_bytes, self._count))
+            return await self._reader.up_to(size_bytes, self._count)
         except BodyFailed as error:
             raise S3Error(_CODES[error.status], error.text) from None
 
@@ -141,10 +141,10 @@ class Body:
         return SizedStream(self._stream(first), self.size)
 
     async def _collect(self, size_bytes: int) -> bytes:
-        blocks = []
+        pieces = []
         while not self._has_ended and self._check.decoded_bytes <= size_bytes:
-            blocks.append(await self._block())
-        return b"".join(blocks)
+            pieces += await self._block()
+        return b"".join(pieces)
 
     async def _stream(self, first: bytes) -> AsyncIterator[bytes]:
         yield first
@@ -153,14 +153,21 @@ class Body:
             # A put may stop reading at the declared size, so verify the body before the last block.
             while self._check.decoded_bytes == self.size and not self._raw.is_complete:
                 await self._block()
-            yield block
+            # The put joins the pieces into messages, so joining them here would copy them twice.
+            for piece in block:
+                yield piece
 
-    async def _block(self) -> bytes:
+    async def _block(self) -> list[bytes]:
         """Read and decode about CHUNK_BYTES of the body. The last block is returned only if the body is
         valid."""
-        data, feed = await self._raw.block(), self._check.feed
-        block = feed(data) if len(data) < _THREAD_BYTES else await asyncio.to_thread(feed, data)
+        # A form's decoder may hold the whole file already, and returns it from the next call.
+        pieces = await self._raw.block() or [b""]
+        is_small = sum(map(len, pieces)) < _THREAD_BYTES
+        block = self._decode(pieces) if is_small else await asyncio.to_thread(self._decode, pieces)
         if self._raw.is_complete:
             self._check.end()
             self._has_ended = True
         return block
+
+    def _decode(self, pieces: list[bytes]) -> list[bytes]:
+        return [self._check.feed(piece) for piece in pieces]
