@@ -31,8 +31,8 @@ LINGER_S: Final = 5.0
 _SHUTDOWN_LINGER_S: Final = 0.5
 #: Input is parsed in slices of this size, which limits the number of queued pipelined requests.
 _SLICE_BYTES: Final = 16 * KIB
-#: Parsing pauses while this much of a request body is buffered.
-_UNREAD_MAX_BYTES: Final = 128 * KIB
+#: Parsing pauses while this much of a request body is buffered. It is the size of one read in uvloop.
+_UNREAD_MAX_BYTES: Final = 250 * KIB
 #: The slices and requests that one connection may process before it yields to the others.
 _TURN_STEPS: Final = range(64)
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
@@ -101,7 +101,8 @@ class Connection(asyncio.Protocol):
         if len(data) > _SLICE_BYTES:
             # Bytes that are known to belong to a body contain no requests, so they need no slicing.
             body_bytes = self._parser.body_left_bytes - sum(map(len, self._unparsed))
-            starts = [0, *range(max(_SLICE_BYTES, body_bytes), len(data), _SLICE_BYTES), len(data)]
+            first_bytes = max(_SLICE_BYTES, min(body_bytes, _UNREAD_MAX_BYTES))
+            starts = [0, *range(first_bytes, len(data), _SLICE_BYTES), len(data)]
             self._unparsed.extend(data[start:end] for start, end in pairwise(starts))
             self._pause(True)
         elif data:

@@ -16,6 +16,7 @@ from typing import Final
 from dws.limits import MIB
 from dws.stores.page_layout import FileSlice, delete, fragment_name
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
+from dws.stores.writeback import start_writeback
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
 # A staged file is synced as it grows, so that its commit has at most this much left to sync.
@@ -107,6 +108,9 @@ class StagedFiles:
             staged.size = max(staged.size, offset)
         if staged.unsynced >= SYNC_EVERY_BYTES:
             staged.sync()
+        elif offset // MIB > size // MIB:
+            # The disk works while more data arrives, so the sync delays other uploads for less time.
+            start_writeback(staged.descriptor)
 
     def share(self, handle: int, source: FileSlice) -> bool:
         """Append a slice of a stored page's file without copying it. Return False if the slice neither begins
