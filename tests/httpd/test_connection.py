@@ -268,6 +268,20 @@ def test_a_body_is_read_no_faster_than_it_is_taken(wire: Wire) -> None:
     assert (wire.send(), wire.is_paused) == ("", False)
 
 
+@pytest.mark.parametrize("length", ["{}", "{} ", "0" * 5000 + "{}"], ids=["plain", "space", "zeros"])
+def test_a_large_body_is_passed_on_as_it_was_read(wire: Wire, length: str) -> None:
+    wire.send(ask("PUT /", "Content-Length: 20000", body="a" * 20_000))
+    wire.send(ask("PUT /held", "Content-Length: " + length.format(200 * KIB)), "a" * 200 * KIB)
+    # Several slices would have been collected in a bytearray.
+    assert type(wire.app.held[0].unread) is bytes and wire.app.held[0].is_received
+
+
+def test_requests_behind_a_large_body_are_parsed_in_slices(wire: Wire) -> None:
+    wire.send(ask("PUT /held", f"Content-Length: {100 * KIB}"), "a" * 50 * KIB, "a" * 50 * KIB + NOW * 5000)
+    assert len(wire.app.held[0].unread) == 100 * KIB
+    assert 0 < len(wire.connection._parser.requests) <= 16 * KIB // len(NOW)
+
+
 def test_requests_wait_while_answers_are_not_taken(wire: Wire) -> None:
     wire.connection.pause_writing()
     wire.send(ask("GET /large"), NOW * 200, NOW)

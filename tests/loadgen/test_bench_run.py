@@ -40,6 +40,7 @@ def small(data: Path, *more: str) -> list[str]:
 def test_a_small_run_measures_all_and_believes_nothing(tmp_path: Path) -> None:
     made = tmp_path / "bench.json"
     keys = ["echo", "lookup-1", "lookup-10", "read-10", "put-100", "up", "down", "tasks-put", "threads-read"]
+    keys.append("s3-written")
     only = [word for key in keys for word in ("--only", key)]
     # Long enough for each to get something done on a machine that is busy.
     files = ["--json", str(made), "--html", str(tmp_path / "bench.html")]

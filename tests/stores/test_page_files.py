@@ -131,6 +131,13 @@ def test_staged_bytes_are_synced_as_they_grow(store: LmdbPageStore, monkeypatch:
     assert len(synced) == 4
 
 
+def test_writeback_starts_after_each_mib(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes: list[int] = []
+    monkeypatch.setattr(staged_files, "start_writeback", lambda fd: sizes.append(os.fstat(fd).st_size))
+    store.commit(staging(1, bytes(5 << 19), 1 << 18))
+    assert sizes == [1 << 20, 2 << 20]
+
+
 def test_a_file_deleted_under_a_reader_serves_it_to_the_end(tmp_path: Path) -> None:
     files = PageFiles(tmp_path / "pages")
     key = bytes(range(24))
