@@ -5,8 +5,10 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
+from msgspec import Raw
+
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.replica_map.entries import decode_entry
+from dws.balancer.replica_map.entries import decode_entry, decode_rows
 from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replica_map.saving import MapSaver, SaveSettings
 from dws.messages import encode
@@ -74,8 +76,11 @@ class SavedMap:
     def _falsified(self, encoded: bytes) -> bytes:
         """Return an entry that may name the wrong servers and change numbers, and may lack deletions."""
         entry, rng = decode_entry(encoded), self._rng
-        for replicas in entry.replicas:
-            replicas.holders = tuple(number + rng.choice(_SHIFTS) for number in replicas.holders)
+        if entry.rows is not None:
+            rows = decode_rows(entry.rows.encoded)
+            for row in rows.values():
+                row.holders = tuple(number + rng.choice(_SHIFTS) for number in row.holders)
+            entry.rows.encoded = Raw(encode(rows))
         entry.held = {number + rng.choice(_SHIFTS): each for number, each in entry.held.items()}
         entry.released = {number: each for number, each in entry.released.items() if rng.random() < 0.5}
         for number in entry.change_numbers:

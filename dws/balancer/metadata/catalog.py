@@ -14,7 +14,7 @@ are found without a full scan.
 from array import array
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import filterfalse, islice
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -45,6 +45,9 @@ _MASK_64 = (1 << 64) - 1
 _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
 #: A pending move of pages between groups: (old group, new group, page slots, page sizes).
 _Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
+#: An entry's holders, and its record hash or 0.
+Placed = tuple[tuple[int, ...], int]
+UNPLACED: Final[Placed] = ((), 0)
 
 
 class SavedCopy(Struct, array_like=True, gc=False):
@@ -87,16 +90,13 @@ class Inventory:
         self.change_number = -1
         self.unsaved: dict[tuple[str, int], bool] = {}
 
-    def account(self, name: str, version: int, sign: int = 1) -> None:
-        """Add a record to the checksums and the count, or subtract it if `sign` is -1."""
+    def account(self, name: str, version: int) -> None:
         sums, bucket = self.sums, bucket_of(version)
-        sums[bucket] = (sums[bucket] + sign * record_hash(page_key(name), version)) & _MASK_64
-        self.count += sign
+        sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & _MASK_64
+        self.count += 1
 
-    def account_many(self, sums: list[int], count: int) -> None:
-        """Add `count` records whose hashes add up to `sums`, by bucket."""
+    def add_sums(self, sums: list[int]) -> None:
         self.sums = [(own + added) & _MASK_64 for own, added in zip(self.sums, sums, strict=True)]
-        self.count += count
 
 
 class _BulkMove:
@@ -156,24 +156,23 @@ class Catalog:
         self.is_saved = False
         """True while a MapSaver collects the `unsaved` changes of the inventories."""
         self._order: NameIndex | None = None
-        self.load(entries, lambda key, record: False)
+        self.load(entries, lambda key, record: UNPLACED)
 
-    def load(self, entries: Iterable[CatalogEntry], fill: Callable[[str, Record], bool]) -> None:
+    def load(self, entries: Iterable[CatalogEntry], place: Callable[[str, Record], Placed]) -> None:
         """Add the entries of the on-disk catalog to this catalog, which must have none yet.
 
         Args:
-            fill: Called with each key and record first. Returns True if it has put them into `packed`.
+            place: Called with each key and record. The caller must add the copies to the inventories.
         """
         for entry in entries:
             if isinstance(entry, Record):
-                if not fill(entry.name, entry):
-                    self._enter(entry.name, entry, ())
+                self._enter(entry.name, entry, place(entry.name, entry))
                 self._count_visible(entry.name, entry)
                 continue
             self.history.add(entry.name, entry.revision)
             if (record := entry.record) is not None:
-                if not fill(key := kept_key(record.name, record.version), record):
-                    self._enter(key, record, ())
+                key = kept_key(record.name, record.version)
+                self._enter(key, record, place(key, record))
                 self._count_kept(record.name, record.size, 1)
         self.history.finish_loading()
 
@@ -245,14 +244,15 @@ class Catalog:
 
     def _insert(self, name: str, record: Record, holders: tuple[int, ...]) -> None:
         is_new = name not in self.packed
-        self._enter(name, record, holders)
+        self._enter(name, record, (holders, 0))
         self._count_visible(name, record)
         if self._order is not None and is_new:
             self._order.note(name, True)
 
-    def _enter(self, key: str, record: Record, holders: tuple[int, ...]) -> None:
+    def _enter(self, key: str, record: Record, placed: Placed) -> None:
+        holders, known_hash = placed
         group = self.groups.of(record.copies, holders)
-        self.packed[key] = pack(record, group.number, self.groups.add(key, record.size, group))
+        self.packed[key] = pack(record, group.number, self.groups.add(key, record.size, group), known_hash)
 
     def _count_visible(self, name: str, record: Record) -> None:
         self.bytes_visible += record.size
@@ -463,15 +463,14 @@ class Catalog:
         self.packed[name] = regroup(packed, new.number, known_hash)
         self.groups.move([slot], size, old, new)
 
-    def order_names(self) -> bool:
-        """Do one step of sorting the page names for listings. Return True if the index is up to date.
+    def index_names(self, names: Iterable[str]) -> NameIndex:
+        """Create the index for listings from all visible names. This is quick if they are nearly sorted."""
+        self._order = NameIndex(self.packed, sorted(names))
+        return self._order
 
-        The first call sorts all names. That is quick for those that were loaded from a saved replica map.
-        """
-        if self._order is None:
-            names = filterfalse(is_kept, self.packed) if self.kept_versions else self.packed
-            self._order = NameIndex(self.packed, sorted(names))
-        return self._order.work()
+    def order_names(self) -> bool:
+        """Do one step of sorting the page names for listings. Return True if the index is up to date."""
+        return (self._order or self.index_names(filterfalse(is_kept, self.packed))).work()
 
     def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:
         """Return sorted page names that start with `prefix` and follow `after`, and whether there are more.

@@ -5,15 +5,21 @@ The catalog alone says which version of a page is visible, so the map need not b
 
 A map that was rewritten begins with a snapshot, whose parts alternate with the changes that happened
 meanwhile. Only changes follow the snapshot.
+
+The snapshot's rows are partitioned by storage key, which is the order in which the catalog is loaded. The
+loader therefore works in one small partition at a time. Random access to millions of rows would miss the
+CPU's caches, and take as long as loading the catalog itself.
 """
 
 from enum import IntEnum
 from typing import Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Raw, Struct
 
 from dws.balancer.metadata.catalog import SavedCopy
+
+PARTITIONS: Final = 256
 
 
 class Kind(IntEnum):
@@ -22,28 +28,45 @@ class Kind(IntEnum):
     SNAPSHOT_END = 2
 
 
-class Replicas(Struct, array_like=True):
-    """Catalog entries of one placement group, in columns. `hashes` are those of `names.record_hash`."""
+class Row(Struct, array_like=True, gc=False):
+    """An entry of the catalog in a snapshot. `rank` is its position in the order of the page names."""
 
-    copies: int
+    version: int
+    record_hash: int
+    rank: int
     holders: tuple[int, ...]
-    keys: list[str] = []
-    versions: list[int] = []
-    hashes: list[int] = []
+
+
+class Rows(Struct, array_like=True):
+    """Rows of one partition. No catalog key appears twice in a map.
+
+    Attributes:
+        ranks: A number that exceeds the rank of each row.
+        encoded: The mapping from catalog key to Row, which has `count` items.
+    """
+
+    partition: int
+    count: int
+    ranks: int
+    encoded: Raw
+
+
+def partition_of(storage_key: bytes) -> int:
+    return storage_key[0]
 
 
 class MapEntry(Struct, array_like=True):
     """One entry of the saved replica map. The keys of the mappings are server numbers.
 
     Attributes:
-        replicas: The next entries of the catalog, in a snapshot. No key appears twice in a map.
+        rows: Entries of the catalog and their holders, in a snapshot.
         held: Other page versions that each server stores.
         released: The (name, version) pairs that each server has deleted.
         change_numbers: The last change of each server's store that the map includes.
     """
 
     kind: Kind
-    replicas: list[Replicas] = []
+    rows: Rows | None = None
     held: dict[int, list[SavedCopy]] = {}
     released: dict[int, list[tuple[str, int]]] = {}
     change_numbers: dict[int, int] = {}
@@ -56,7 +79,7 @@ class MapSize(Struct):
     changes: int = 0
 
     def add(self, entry: MapEntry) -> None:
-        rows = sum(len(each.keys) for each in entry.replicas)
+        rows = entry.rows.count if entry.rows else 0
         rows += sum(map(len, entry.held.values())) + sum(map(len, entry.released.values()))
         if entry.kind == Kind.CHANGES:
             self.changes += rows
@@ -65,3 +88,4 @@ class MapSize(Struct):
 
 
 decode_entry: Final = msgspec.msgpack.Decoder(MapEntry).decode
+decode_rows: Final = msgspec.msgpack.Decoder(dict[str, Row]).decode

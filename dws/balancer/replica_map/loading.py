@@ -1,29 +1,33 @@
 """Builds a starting balancer's in-memory catalog from the on-disk catalog and the saved replica map.
 
-The snapshot is read first, and lays out the placement groups in bulk. Each catalog entry then takes the slot
-that was prepared for it, which costs little more than loading the catalog alone. The map's changes come last.
+The snapshot is read first but stays encoded. Each catalog entry is then added with the holders that the
+snapshot lists for it. The map's changes are applied last.
 
 The result is not trusted. A server's replicas count only after its checksums have matched (anti_entropy.py).
 """
 
-from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain, repeat
-from struct import Struct as Layout
-from typing import Final
 
-from dws.balancer.metadata.catalog import Catalog, SavedCopy
-from dws.balancer.metadata.entries import name_in, pack
-from dws.balancer.metadata.version_listing import order_names
-from dws.balancer.replica_map.entries import Kind, MapEntry, MapSize, Replicas, decode_entry
+from msgspec import Raw
+
+from dws.balancer.metadata.catalog import UNPLACED, Catalog, Placed, SavedCopy
+from dws.balancer.metadata.entries import name_in
+from dws.balancer.replica_map.entries import (
+    PARTITIONS,
+    Kind,
+    MapEntry,
+    MapSize,
+    Row,
+    decode_entry,
+    decode_rows,
+    partition_of,
+)
 from dws.limits import MANIFEST_BUCKETS
 from dws.messages import Record
-from dws.names import bucket_of
+from dws.names import bucket_of, page_key
 from dws.stores.interface import CatalogEntry, CatalogHead
-
-#: Stands in for a catalog entry until it is loaded: (version, record hash, group number, slot).
-_PLACEHOLDER: Final = Layout("<QQII")
 
 
 def load_catalog(
@@ -34,12 +38,12 @@ def load_catalog(
     for server in head.servers:
         catalog.add_server(server.number)
     entries = _counted(map(decode_entry, saved_map), size)
-    slots = _PreparedSlots(catalog)
-    postponed = slots.read_snapshot(entries)
-    catalog.load(records, slots.fill)
-    for entry in chain([slots.unused()], postponed, entries):
+    snapshot = _Snapshot(catalog)
+    postponed = snapshot.read(entries)
+    catalog.load(records, snapshot.place)
+    for entry in chain([snapshot.finish()], postponed, entries):
         _apply(catalog, entry, now)
-    order_names(catalog)
+    catalog.history.order_names()
     return catalog, size
 
 
@@ -59,76 +63,79 @@ def _apply(catalog: Catalog, entry: MapEntry, now: float) -> None:
         inventory.change_number = entry.change_numbers.get(number, inventory.change_number)
 
 
-class _PreparedSlots:
-    """Prepares an empty catalog for the entries that a snapshot lists, with a placeholder for each."""
+class _Snapshot:
+    """Looks up the entries of a catalog that is being loaded in the snapshot of a saved map."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._waiting = 0
-        # Group number → the sums of its record hashes, by bucket.
-        self._sums: defaultdict[int, list[int]] = defaultdict(lambda: [0] * MANIFEST_BUCKETS)
-        self._displaced: defaultdict[int, list[SavedCopy]] = defaultdict(list)
+        self._encoded: defaultdict[int, list[Raw]] = defaultdict(list)
+        # The rows that no catalog entry has taken yet, in the partitions that have been decoded.
+        self._decoded: defaultdict[int, dict[str, Row]] = defaultdict(dict)
+        self._current: dict[str, Row] = {}
+        # Saved holders → (those that the catalog knows, the sums of their record hashes by bucket).
+        self._totals: dict[tuple[int, ...], tuple[tuple[int, ...], list[int]]] = {}
+        self._unmatched: defaultdict[int, list[SavedCopy]] = defaultdict(list)
+        # The visible pages by rank, with "" for gaps. Pages that the snapshot lacks are appended.
+        self._names: list[str] = []
 
-    def read_snapshot(self, entries: Iterator[MapEntry]) -> list[MapEntry]:
+    def read(self, entries: Iterator[MapEntry]) -> list[MapEntry]:
         """Read entries up to the end of the snapshot, if there is one. Return what else they contain."""
-        placeholders: list[Iterator[tuple[str, bytes]]] = []
         postponed: list[MapEntry] = []
         for entry in entries:
-            placeholders += map(self._prepare, entry.replicas)
-            entry.replicas = []
+            if (rows := entry.rows) is not None:
+                self._encoded[rows.partition].append(rows.encoded)
+                self._names += repeat("", rows.ranks - len(self._names))
+                entry.rows = None
             postponed.append(entry)
             if entry.kind == Kind.SNAPSHOT_END or postponed[0].kind != Kind.SNAPSHOT:
                 break
-        catalog = self._catalog
-        for group in catalog.groups.values():
-            for server in group.holders:
-                catalog.inventories[server].account_many(self._sums[group.number], group.pages)
-        # Allocated among the names, the placeholders would leave gaps that the process cannot give back.
-        catalog.packed.update(chain.from_iterable(placeholders))
-        self._waiting = len(catalog.packed)
         return postponed
 
-    def _prepare(self, replicas: Replicas) -> Iterator[tuple[str, bytes]]:
-        """Add entries to their placement group. Return their placeholders, lazily."""
-        catalog = self._catalog
-        holders = tuple(sorted(catalog.inventories.keys() & replicas.holders))
-        group = catalog.groups.of(replicas.copies, holders)
-        slots = catalog.groups.extend(replicas.keys, group)
-        sums = self._sums[group.number]
-        for bucket, known_hash in zip(map(bucket_of, replicas.versions), replicas.hashes, strict=True):
-            sums[bucket] += known_hash
-        columns = array("Q", replicas.versions), array("Q", replicas.hashes), repeat(group.number), slots
-        return zip(replicas.keys, map(_PLACEHOLDER.pack, *columns), strict=True)
+    def place(self, key: str, record: Record) -> Placed:
+        """Return the holders and the record hash of a catalog entry, and note its rank and checksum."""
+        row = self._current.pop(key, None)
+        if row is None and (self._encoded or self._decoded):
+            self._current = self._partition(partition_of(page_key(record.name)))
+            row = self._current.pop(key, None)
+        if row is None:
+            if key is record.name:
+                self._names.append(key)
+            return UNPLACED
+        if key is record.name:
+            self._names[row.rank] = key
+        if row.version != record.version:
+            self._note_unmatched(key, row)
+            return UNPLACED
+        holders, sums = self._totals.get(row.holders) or self._add_total(row.holders)
+        sums[bucket_of(row.version)] += row.record_hash
+        return holders, row.record_hash
 
-    def fill(self, key: str, record: Record) -> bool:
-        """Store a catalog entry in its prepared slot. Return False if the snapshot lacks this version."""
+    def finish(self) -> MapEntry:
+        """Complete the catalog's checksums and its index. Return the copies that matched no catalog entry."""
         catalog = self._catalog
-        placeholder = catalog.packed.get(key)
-        if placeholder is None:
-            return False
-        version, known_hash, number, slot = _PLACEHOLDER.unpack(placeholder)
-        group = catalog.groups.numbered[number]
-        if version != record.version or group.copies != record.copies:
-            self._displace(key)
-            return False
-        catalog.packed[key] = pack(record, number, slot, known_hash)
-        group.size_bytes += record.size
-        self._waiting -= 1
-        return True
+        for holders, sums in self._totals.values():
+            for server in holders:
+                catalog.inventories[server].add_sums(sums)
+        for group in catalog.groups.values():
+            for server in group.holders:
+                catalog.inventories[server].count += group.pages
+        catalog.index_names(filter(None, self._names))
+        for partition in range(PARTITIONS):
+            for key, row in self._partition(partition).items():
+                self._note_unmatched(key, row)
+        return MapEntry(Kind.SNAPSHOT, held=self._unmatched)
 
-    def unused(self) -> MapEntry:
-        """Remove the remaining placeholders. Return an entry with all copies that had no matching entry."""
-        if self._waiting:
-            for key in [key for key, it in self._catalog.packed.items() if len(it) == _PLACEHOLDER.size]:
-                self._displace(key)
-        return MapEntry(Kind.SNAPSHOT, held=self._displaced)
+    def _partition(self, partition: int) -> dict[str, Row]:
+        rows = self._decoded[partition]
+        for encoded in self._encoded.pop(partition, ()):
+            rows.update(decode_rows(encoded))
+        return rows
 
-    def _displace(self, key: str) -> None:
-        catalog = self._catalog
-        version, _, number, slot = _PLACEHOLDER.unpack(catalog.packed.pop(key))
-        group = catalog.groups.numbered[number]
-        catalog.groups.remove(slot, 0, group)
-        for server in group.holders:
-            catalog.inventories[server].account(name_in(key), version, -1)
-            self._displaced[server].append(SavedCopy(name_in(key), version))
-        self._waiting -= 1
+    def _add_total(self, saved: tuple[int, ...]) -> tuple[tuple[int, ...], list[int]]:
+        known = tuple(sorted(self._catalog.inventories.keys() & saved))
+        total = self._totals[saved] = known, [0] * MANIFEST_BUCKETS
+        return total
+
+    def _note_unmatched(self, key: str, row: Row) -> None:
+        for server in row.holders:
+            self._unmatched[server].append(SavedCopy(name_in(key), row.version))

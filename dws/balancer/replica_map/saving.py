@@ -5,14 +5,15 @@ add up to a large share of the map, the map is rewritten in small steps between 
 rewrite go to both files, so the balancer can be killed at any time.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
 
-from msgspec import Struct
+from msgspec import Raw, Struct
 
 from dws.balancer.metadata.catalog import Catalog, SavedCopy
-from dws.balancer.metadata.entries import kept_key, name_in, unpack_page
+from dws.balancer.metadata.entries import kept_key, unpack_head
 from dws.balancer.metadata.version_listing import names_from, order_names
-from dws.balancer.replica_map.entries import Kind, MapEntry, MapSize, Replicas
+from dws.balancer.replica_map.entries import Kind, MapEntry, MapSize, Row, Rows, partition_of
 from dws.messages import encode
 from dws.names import page_key, record_hash
 from dws.stores.interface import MapWrite
@@ -145,38 +146,42 @@ class MapSaver:
 
     def _entries(self) -> Iterator[MapEntry]:
         """Yield a snapshot of the replica map in steps. The catalog may change between any two of them."""
-        catalog, limit = self._catalog, self._settings.step_pages
         yield MapEntry(Kind.SNAPSHOT, change_numbers=self._change_numbers())
         # A stray can become visible behind the scan, and a page ahead of it can become a stray, without any
         # change on a server. Saving the strays both before and after the scan covers these.
         yield from self._strays()
-        after = ""
-        while True:
-            if not order_names(catalog):
-                yield MapEntry(Kind.SNAPSHOT)
-            elif names := names_from(catalog, "", after, limit):
-                yield MapEntry(Kind.SNAPSHOT, self._replicas(names))
-                after = names[-1]
-            else:
-                break
+        yield from self._scan()
         yield from self._strays()
         yield MapEntry(Kind.SNAPSHOT_END)
 
-    def _replicas(self, names: list[str]) -> list[Replicas]:
-        """Return the current and the kept versions of these pages, by placement group."""
+    def _scan(self) -> Iterator[MapEntry]:
+        """Scan the catalog in the order of the names. Each step saves the partition that waited longest."""
+        catalog = self._catalog
+        waiting: defaultdict[int, dict[str, Row]] = defaultdict(dict)
+        after, ranks, has_more = "", 0, True
+        while has_more or waiting:
+            if has_more and order_names(catalog):
+                names = names_from(catalog, "", after, self._settings.step_pages)
+                self._add_rows(names, ranks, waiting)
+                after, ranks, has_more = max(names, default=""), ranks + len(names), bool(names)
+            entry = MapEntry(Kind.SNAPSHOT)
+            if waiting:
+                rows = waiting.pop(partition := next(iter(waiting)))
+                entry.rows = Rows(partition, len(rows), ranks, Raw(encode(rows)))
+            yield entry
+
+    def _add_rows(self, names: list[str], first_rank: int, waiting: defaultdict[int, dict[str, Row]]) -> None:
+        """Add the current and the kept versions of these pages to their partitions."""
         catalog, past = self._catalog, self._catalog.history.past
-        keys = names + [kept_key(name, version) for name in names if name in past for version in past[name]]
-        by_group: dict[int, Replicas] = {}
-        for key, packed in zip(keys, list(map(catalog.packed.get, keys)), strict=True):
-            if packed is None:
-                continue  # a removed page, or a delete marker
-            version, _, _, _, number, known_hash, _ = unpack_page(packed)
-            if (replicas := by_group.get(number)) is None:
-                replicas = by_group[number] = Replicas(*catalog.groups.numbered[number].key)
-            replicas.keys.append(key)
-            replicas.versions.append(version)
-            replicas.hashes.append(known_hash or record_hash(page_key(name_in(key)), version))
-        return list(by_group.values())
+        for rank, name in enumerate(names, first_rank):
+            storage_key = page_key(name)
+            for key in (name, *(kept_key(name, it) for it in past[name])) if name in past else (name,):
+                # A removed page and a delete marker have no entry.
+                if (packed := catalog.packed.get(key)) is not None:
+                    version, _, _, _, group = unpack_head(packed)
+                    holders = catalog.groups.numbered[group].holders
+                    row = Row(version, record_hash(storage_key, version), rank, holders)
+                    waiting[partition_of(storage_key)][key] = row
 
     def _strays(self) -> Iterator[MapEntry]:
         limit = self._settings.step_pages
