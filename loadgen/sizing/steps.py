@@ -22,6 +22,7 @@ import psutil
 from msgspec import Struct
 
 from dws.balancer.metadata.catalog import Catalog
+from dws.config import Config
 from dws.errors import DwsError, OutcomeUnknown, TimedOut, TryAgain, Unavailable, Unreachable
 from dws.limits import BATCH_MAX_PAGES
 from dws.messages import LEADING
@@ -43,6 +44,8 @@ _POLL_S: Final = 0.02
 _WAIT_S: Final = 3_600.0
 _WRITE_BEFORE_S: Final = 1.0
 _BALANCERS: Final = 3
+#: A new cluster begins with its daily scrub, which would take half of a small host's CPU during every step.
+_CONFIG: Final = Config(scrub_bytes_s=0)
 _NOT_YET: Final = (OutcomeUnknown, TimedOut, TryAgain, Unavailable, Unreachable)
 
 _Result = TypeVar("_Result")
@@ -66,7 +69,7 @@ class Sizing(Struct, frozen=True):
     ) -> Supervisor:
         options = ClusterOptions(
             data=self.data, webservers=webservers, balancers=balancers, port=0, restart_first_s=_POLL_S,
-            restart_most_s=_POLL_S, start_timeout_s=_WAIT_S, restart=restart,
+            restart_most_s=_POLL_S, start_timeout_s=_WAIT_S, restart=restart, config=_CONFIG,
         )  # fmt: skip
         return Supervisor(options)
 

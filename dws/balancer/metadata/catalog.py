@@ -14,7 +14,7 @@ are found without a full scan.
 from array import array
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import filterfalse, islice
-from typing import ClassVar, Final
+from typing import ClassVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -45,9 +45,6 @@ _MASK_64 = (1 << 64) - 1
 _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
 #: A pending move of pages between groups: (old group, new group, page slots, page sizes).
 _Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
-#: An entry's holders, and its record hash or 0.
-Placed = tuple[tuple[int, ...], int]
-UNPLACED: Final[Placed] = ((), 0)
 
 
 class SavedCopy(Struct, array_like=True, gc=False):
@@ -156,23 +153,25 @@ class Catalog:
         self.is_saved = False
         """True while a MapSaver collects the `unsaved` changes of the inventories."""
         self._order: NameIndex | None = None
-        self.load(entries, lambda key, record: UNPLACED)
+        self.load(entries, lambda key, record: ())
 
-    def load(self, entries: Iterable[CatalogEntry], place: Callable[[str, Record], Placed]) -> None:
+    def load(
+        self, entries: Iterable[CatalogEntry], holders: Callable[[str, Record], tuple[int, ...]]
+    ) -> None:
         """Add the entries of the on-disk catalog to this catalog, which must have none yet.
 
         Args:
-            place: Called with each key and record. The caller must add the copies to the inventories.
+            holders: Returns the servers for a key and its record. The caller must update their inventories.
         """
         for entry in entries:
             if isinstance(entry, Record):
-                self._enter(entry.name, entry, place(entry.name, entry))
+                self._enter(entry.name, entry, holders(entry.name, entry))
                 self._count_visible(entry.name, entry)
                 continue
             self.history.add(entry.name, entry.revision)
             if (record := entry.record) is not None:
                 key = kept_key(record.name, record.version)
-                self._enter(key, record, place(key, record))
+                self._enter(key, record, holders(key, record))
                 self._count_kept(record.name, record.size, 1)
         self.history.finish_loading()
 
@@ -244,15 +243,14 @@ class Catalog:
 
     def _insert(self, name: str, record: Record, holders: tuple[int, ...]) -> None:
         is_new = name not in self.packed
-        self._enter(name, record, (holders, 0))
+        self._enter(name, record, holders)
         self._count_visible(name, record)
         if self._order is not None and is_new:
             self._order.note(name, True)
 
-    def _enter(self, key: str, record: Record, placed: Placed) -> None:
-        holders, known_hash = placed
+    def _enter(self, key: str, record: Record, holders: tuple[int, ...]) -> None:
         group = self.groups.of(record.copies, holders)
-        self.packed[key] = pack(record, group.number, self.groups.add(key, record.size, group), known_hash)
+        self.packed[key] = pack(record, group.number, self.groups.add(key, record.size, group))
 
     def _count_visible(self, name: str, record: Record) -> None:
         self.bytes_visible += record.size

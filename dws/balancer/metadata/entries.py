@@ -96,10 +96,10 @@ class PageEntry(Struct, gc=False):
         )  # fmt: skip
 
 
-def pack(record: Record, group: int, slot: int, known_hash: int = 0) -> bytes:
+def pack(record: Record, group: int, slot: int) -> bytes:
     assert len(record.batch) == _BATCH_BYTES
     list_digest = record.list_digest
-    head = _HEAD.pack(record.version, record.size, record.digest, len(list_digest), group, known_hash, slot)
+    head = _HEAD.pack(record.version, record.size, record.digest, len(list_digest), group, 0, slot)
     fields = record.content_type, record.modified, record.format
     if record.packed_extra:
         rest = encode((*fields, record.expires, record.packed_extra))

@@ -41,13 +41,11 @@ class Rows(Struct, array_like=True):
     """Rows of one partition. No catalog key appears twice in a map.
 
     Attributes:
-        ranks: A number that exceeds the rank of each row.
         encoded: The mapping from catalog key to Row, which has `count` items.
     """
 
     partition: int
     count: int
-    ranks: int
     encoded: Raw
 
 

@@ -6,13 +6,15 @@ snapshot lists for it. The map's changes are applied last.
 The result is not trusted. A server's replicas count only after its checksums have matched (anti_entropy.py).
 """
 
-from collections import defaultdict
+from array import array
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
-from itertools import chain, repeat
+from itertools import chain, compress
+from typing import Final
 
 from msgspec import Raw
 
-from dws.balancer.metadata.catalog import UNPLACED, Catalog, Placed, SavedCopy
+from dws.balancer.metadata.catalog import Catalog, SavedCopy
 from dws.balancer.metadata.entries import name_in
 from dws.balancer.replica_map.entries import (
     PARTITIONS,
@@ -29,6 +31,9 @@ from dws.messages import Record
 from dws.names import bucket_of, page_key
 from dws.stores.interface import CatalogEntry, CatalogHead
 
+#: The rank of a page that the snapshot lacks. As an index, it is a spare place at the end of the list.
+_NO_RANK: Final = -1
+
 
 def load_catalog(
     head: CatalogHead, records: Iterable[CatalogEntry], saved_map: Iterable[bytes], now: float
@@ -40,7 +45,7 @@ def load_catalog(
     entries = _counted(map(decode_entry, saved_map), size)
     snapshot = _Snapshot(catalog)
     postponed = snapshot.read(entries)
-    catalog.load(records, snapshot.place)
+    catalog.load(records, snapshot.holders)
     for entry in chain([snapshot.finish()], postponed, entries):
         _apply(catalog, entry, now)
     catalog.history.order_names()
@@ -75,8 +80,8 @@ class _Snapshot:
         # Saved holders → (those that the catalog knows, the sums of their record hashes by bucket).
         self._totals: dict[tuple[int, ...], tuple[tuple[int, ...], list[int]]] = {}
         self._unmatched: defaultdict[int, list[SavedCopy]] = defaultdict(list)
-        # The visible pages by rank, with "" for gaps. Pages that the snapshot lacks are appended.
         self._names: list[str] = []
+        self._ranks = array("q")
 
     def read(self, entries: Iterator[MapEntry]) -> list[MapEntry]:
         """Read entries up to the end of the snapshot, if there is one. Return what else they contain."""
@@ -84,31 +89,29 @@ class _Snapshot:
         for entry in entries:
             if (rows := entry.rows) is not None:
                 self._encoded[rows.partition].append(rows.encoded)
-                self._names += repeat("", rows.ranks - len(self._names))
                 entry.rows = None
             postponed.append(entry)
             if entry.kind == Kind.SNAPSHOT_END or postponed[0].kind != Kind.SNAPSHOT:
                 break
         return postponed
 
-    def place(self, key: str, record: Record) -> Placed:
-        """Return the holders and the record hash of a catalog entry, and note its rank and checksum."""
+    def holders(self, key: str, record: Record) -> tuple[int, ...]:
+        """Return the holders of a catalog entry, and note its rank and its record hash."""
         row = self._current.pop(key, None)
         if row is None and (self._encoded or self._decoded):
             self._current = self._partition(partition_of(page_key(record.name)))
             row = self._current.pop(key, None)
+        if key == record.name:
+            self._names.append(key)
+            self._ranks.append(_NO_RANK if row is None else row.rank)
         if row is None:
-            if key is record.name:
-                self._names.append(key)
-            return UNPLACED
-        if key is record.name:
-            self._names[row.rank] = key
+            return ()
         if row.version != record.version:
             self._note_unmatched(key, row)
-            return UNPLACED
+            return ()
         holders, sums = self._totals.get(row.holders) or self._add_total(row.holders)
         sums[bucket_of(row.version)] += row.record_hash
-        return holders, row.record_hash
+        return holders
 
     def finish(self) -> MapEntry:
         """Complete the catalog's checksums and its index. Return the copies that matched no catalog entry."""
@@ -119,11 +122,19 @@ class _Snapshot:
         for group in catalog.groups.values():
             for server in group.holders:
                 catalog.inventories[server].count += group.pages
-        catalog.index_names(filter(None, self._names))
+        catalog.index_names(self._nearly_sorted_names())
         for partition in range(PARTITIONS):
             for key, row in self._partition(partition).items():
                 self._note_unmatched(key, row)
         return MapEntry(Kind.SNAPSHOT, held=self._unmatched)
+
+    def _nearly_sorted_names(self) -> Iterator[str]:
+        """Return the visible pages in the order of their ranks, followed by those that the snapshot lacks."""
+        ranked = [""] * (max(self._ranks, default=0) + 2)
+        # Loops in C let the CPU's cache misses overlap.
+        deque(map(ranked.__setitem__, self._ranks, self._names), maxlen=0)
+        del ranked[_NO_RANK]
+        return chain(filter(None, ranked), compress(self._names, map(_NO_RANK.__eq__, self._ranks)))
 
     def _partition(self, partition: int) -> dict[str, Row]:
         rows = self._decoded[partition]

@@ -167,7 +167,7 @@ class MapSaver:
             entry = MapEntry(Kind.SNAPSHOT)
             if waiting:
                 rows = waiting.pop(partition := next(iter(waiting)))
-                entry.rows = Rows(partition, len(rows), ranks, Raw(encode(rows)))
+                entry.rows = Rows(partition, len(rows), Raw(encode(rows)))
             yield entry
 
     def _add_rows(self, names: list[str], first_rank: int, waiting: defaultdict[int, dict[str, Row]]) -> None:
