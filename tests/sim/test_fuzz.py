@@ -9,7 +9,6 @@ import re
 import subprocess
 import sys
 from collections import Counter
-from math import inf
 from random import Random
 from typing import Any
 
@@ -17,7 +16,8 @@ import pytest
 
 from dws.balancer.ha.election import LeaderElection
 from dws.errors import ConfigError
-from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, run, settle
+from dws.messages import Ping, encode
+from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, run, settle, unrest
 from dws.sim.observer import BrokenInvariant, ClientCall, SimObserver
 from dws.sim.options import ETCD, FAULTS, OLD_CATALOG, Options, drawn
 from dws.sim.oracle import Oracle
@@ -227,10 +227,13 @@ def test_a_cluster_that_does_not_come_to_rest_is_told_apart() -> None:
 
 
 def test_no_rest_before_the_requests_of_calls_that_have_ended_arrived() -> None:
-    """In this run a client gave up a removal, whose request was so late that it came during the last read."""
-    found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf, apps=0, holders=0, callers=0))
-    assert found.kind == OK, found.text
-    assert any("/page-5 removed" in line for line in found.log[:-1]) and "converged" in found.log[-1]
+    """A removal that its client has given up can still take effect, for example during the last read."""
+    world = World(1, Options())
+    world.start()
+    settle(world)
+    assert unrest(world) == ""
+    world.clients[0].calls.call(world.balancer.clients_endpoint, encode(Ping()), None, world.now + 1)
+    assert "still in flight" in unrest(world)
 
 
 @pytest.mark.parametrize("options", [Options(hwm=1), Options(line_bytes_s=64e3)], ids=["queue", "line"])

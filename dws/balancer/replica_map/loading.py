@@ -126,6 +126,7 @@ class _Snapshot:
         for partition in range(PARTITIONS):
             for key, row in self._partition(partition).items():
                 self._note_unmatched(key, row)
+            del self._decoded[partition]
         return MapEntry(Kind.SNAPSHOT, held=self._unmatched)
 
     def _nearly_sorted_names(self) -> Iterator[str]:
@@ -148,5 +149,5 @@ class _Snapshot:
         return total
 
     def _note_unmatched(self, key: str, row: Row) -> None:
-        for server in row.holders:
+        for server in self._catalog.inventories.keys() & row.holders:
             self._unmatched[server].append(SavedCopy(name_in(key), row.version))

@@ -7,10 +7,11 @@ rewrite go to both files, so the balancer can be killed at any time.
 
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import takewhile
 
 from msgspec import Raw, Struct
 
-from dws.balancer.metadata.catalog import Catalog, SavedCopy
+from dws.balancer.metadata.catalog import Catalog, Inventory, SavedCopy
 from dws.balancer.metadata.entries import kept_key, unpack_head
 from dws.balancer.metadata.version_listing import names_from, order_names
 from dws.balancer.replica_map.entries import Kind, MapEntry, MapSize, Row, Rows, partition_of
@@ -136,7 +137,7 @@ class MapSaver:
         if self._snapshot is None:
             if not self._needs_rewrite():
                 return
-            self._snapshot, self._new_size, write.begins = self._entries(), MapSize(), True
+            self._snapshot, self._new_size, write.begins = self._entries(now), MapSize(), True
         self._step_at = now + self._settings.step_s
         entry = next(self._snapshot)
         self._new_size.add(entry)
@@ -144,14 +145,15 @@ class MapSaver:
         if entry.kind == Kind.SNAPSHOT_END:
             self._snapshot, self._size, write.ends = None, self._new_size, True
 
-    def _entries(self) -> Iterator[MapEntry]:
+    def _entries(self, began: float) -> Iterator[MapEntry]:
         """Yield a snapshot of the replica map in steps. The catalog may change between any two of them."""
         yield MapEntry(Kind.SNAPSHOT, change_numbers=self._change_numbers())
         # A stray can become visible behind the scan, and a page ahead of it can become a stray, without any
-        # change on a server. Saving the strays both before and after the scan covers these.
-        yield from self._strays()
+        # change on a server. Saving all strays before the scan, and the new ones after it, covers both.
+        inventories = self._catalog.inventories
+        yield from self._strays({number: list(it.strays) for number, it in inventories.items()})
         yield from self._scan()
-        yield from self._strays()
+        yield from self._strays({number: _found_since(it, began) for number, it in inventories.items()})
         yield MapEntry(Kind.SNAPSHOT_END)
 
     def _scan(self) -> Iterator[MapEntry]:
@@ -183,9 +185,8 @@ class MapSaver:
                     row = Row(version, record_hash(storage_key, version), rank, holders)
                     waiting[partition_of(storage_key)][key] = row
 
-    def _strays(self) -> Iterator[MapEntry]:
+    def _strays(self, listed: dict[int, list[tuple[str, int]]]) -> Iterator[MapEntry]:
         limit = self._settings.step_pages
-        listed = {number: list(it.strays) for number, it in self._catalog.inventories.items()}
         for number, strays in listed.items():
             for start in range(0, len(strays), limit):
                 held = [SavedCopy(*it) for it in strays[start : start + limit] if self._is_intact(number, it)]
@@ -198,3 +199,8 @@ class MapSaver:
         if copy not in inventory.strays:
             return catalog.holds(number, *copy)
         return copy in inventory.disowned or catalog.key_of(*copy) is None
+
+
+def _found_since(inventory: Inventory, since: float) -> list[tuple[str, int]]:
+    newest_first = reversed(inventory.strays.items())
+    return [copy for copy, _ in takewhile(lambda stray: stray[1] >= since, newest_first)]
