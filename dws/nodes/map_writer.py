@@ -17,6 +17,7 @@ from dws.balancer.replica_map.saving import MapSaver, SaveSettings
 from dws.stores.interface import CatalogStore, MapWrite
 from dws.stores.replica_map_file import ReplicaMapFile
 from dws.stores.store_directory import SyncFailed
+from patterns.zeromq.process import release_freed_memory
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.writer import Writer
 
@@ -39,6 +40,8 @@ class MapWriter:
         finally:
             gc.freeze()
             gc.enable()
+        # The whole map was in memory, and would otherwise count towards the process for good.
+        release_freed_memory()
         self._saver = MapSaver(self.catalog, size, SaveSettings(), time.monotonic())
 
     def attend(self, context: "zmq.Context[zmq.Socket[bytes]]", reactor: Reactor) -> None:

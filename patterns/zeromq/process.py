@@ -60,6 +60,12 @@ def keep_freed_memory() -> bool:
     return bool(mallopt(_M_MMAP_THRESHOLD, IN_HEAP_BYTES)) and bool(mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES))
 
 
+def release_freed_memory() -> None:
+    """Return the free memory inside malloc's heaps to the kernel. Do nothing if libc is not glibc."""
+    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        malloc_trim(0)
+
+
 def open_many_files() -> int:
     """Raise the soft limit on open files to the hard limit, and return that limit."""
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
