@@ -205,6 +205,7 @@ PLANTED = [
         "                self._catalog.show(record, [number], now)\n"
         "        if not session.cursor",
         found_by={"conflict", "located", "revived"},
+        first=2,
         said={"faults": ("crash",), "fault_s": 0.4},
     ),
     Planted(
