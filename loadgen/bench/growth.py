@@ -12,6 +12,7 @@ import psutil
 
 from dws.config import Config
 from dws.errors import DwsError
+from dws.stores.replica_map_file import ReplicaMapFile
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen.bench.driving import DriverFailed, Measured, drive
@@ -112,6 +113,8 @@ def _restart_balancer(run: Run, running: Supervisor) -> float:
     """Seconds from its first answer until it knows every copy on every server again."""
     before = running.node("balancer").pid
     running.kill("balancer")
+    # With its saved replica map, the balancer would have no copies to synchronize.
+    ReplicaMapFile(running.options.data / "balancer").remove()
     until_s = time.monotonic() + _SYNCED_WITHIN_S
     began_s = 0.0
     with run.watched():
