@@ -7,8 +7,7 @@ A map that was rewritten begins with a snapshot, whose parts alternate with the 
 meanwhile. Only changes follow the snapshot.
 
 The snapshot's rows are partitioned by storage key, which is the order in which the catalog is loaded. The
-loader therefore works in one small partition at a time. Random access to millions of rows would miss the
-CPU's caches, and take as long as loading the catalog itself.
+loader therefore decodes one small partition at a time, which fits in the CPU's caches.
 """
 
 from enum import IntEnum
