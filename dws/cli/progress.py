@@ -41,7 +41,7 @@ class Amount(NamedTuple):
     size_bytes: float = 0
 
     def weight(self, total: "Amount") -> float:
-        """Return the work that this amount stands for, in those measures whose total is known."""
+        """Return the items and bytes as one number. A measure counts only if its total is known."""
         return self.items * _PAGE_BYTES * bool(total.items) + self.size_bytes * bool(total.size_bytes)
 
 

@@ -126,7 +126,7 @@ def restore(
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
     end = archive.end(backup)
-    # The manifest does not say how much of it is below a prefix.
+    # The manifest has totals only for the whole backup, so they are unknown when prefixes are given.
     totals = (0, 0) if prefixes else (end.pages, end.bytes + end.locked_bytes)
     with session.client() as client, ProgressBar("restore", *totals, prints_data=dry_run) as bar:
         config = ConfigRestore(session, client, archive, backup, is_wanted, dry_run)
