@@ -3,6 +3,7 @@
 A balancer that loses leadership reopens its catalog and starts over as a standby.
 """
 
+import gc
 import logging
 import os
 import random
@@ -58,6 +59,10 @@ def serve_ha(settings: BalancerSettings) -> int:
         settings.port = incarnation.port
         if left.copy and not _copy_from(settings, incarnation.leader):
             return 0
+        # Free the old catalog before the next one is loaded. It is part of cycles that the node has frozen.
+        del incarnation
+        gc.unfreeze()
+        gc.collect()
 
 
 def _copy_from(settings: BalancerSettings, leader: str) -> bool:
