@@ -15,7 +15,7 @@ from dws.limits import COUNTER_BITS, EPOCH_BITS, MANIFEST_BUCKETS, NAME_MAX_BYTE
 
 _COUNTER_MASK: Final = (1 << COUNTER_BITS) - 1
 _BUCKET_MASK: Final = MANIFEST_BUCKETS - 1
-_MASK_64: Final = (1 << 64) - 1
+MASK_64: Final = (1 << 64) - 1
 _SUMS: Final = struct.Struct(f">{MANIFEST_BUCKETS}Q")
 _unpack_tail: Final = struct.Struct(">Q").unpack_from
 _GOLDEN: Final = 0x9E3779B97F4A7C15
@@ -177,7 +177,7 @@ def record_hash(key: bytes, version: int) -> int:
     """Hash a page's storage key and version to 64 bits, for the checksum of a web server's page list."""
     (tail,) = _unpack_tail(key, 8)
     # `key` is itself a hash, so one multiplication (Fibonacci hashing) is enough to mix in the version.
-    mixed: int = (tail ^ (version * _GOLDEN)) * _GOLDEN & _MASK_64
+    mixed: int = (tail ^ (version * _GOLDEN)) * _GOLDEN & MASK_64
     return mixed ^ (mixed >> 29)
 
 

@@ -74,13 +74,15 @@ class SavedMap:
         return damage
 
     def _falsified(self, encoded: bytes) -> bytes:
-        """Return an entry that may name the wrong servers and change numbers, and may lack deletions."""
+        """Return an entry that may have wrong ranks, servers and change numbers, and may lack deletions."""
         entry, rng = decode_entry(encoded), self._rng
         if entry.rows is not None:
             rows = decode_rows(entry.rows.encoded)
             for row in rows.values():
-                row.holders = tuple(number + rng.choice(_SHIFTS) for number in row.holders)
+                row.rank = rng.choice((row.rank, rng.randint(0, row.rank)))
             entry.rows.encoded = Raw(encode(rows))
+        for each in entry.summary.holder_sets if entry.summary else ():
+            each.servers = tuple(number + rng.choice(_SHIFTS) for number in each.servers)
         entry.held = {number + rng.choice(_SHIFTS): each for number, each in entry.held.items()}
         entry.released = {number: each for number, each in entry.released.items() if rng.random() < 0.5}
         for number in entry.change_numbers:

@@ -41,5 +41,5 @@ def read_checked(path: Path, key: bytes, after: int) -> Iterator[tuple[bytes, in
 
 
 def _head(key: bytes, number: int, payload: bytes) -> bytes:
-    digest: bytes = blake3(key + number.to_bytes(8) + payload).digest(_DIGEST_BYTES)
+    digest: bytes = blake3(key + number.to_bytes(8)).update(payload).digest(_DIGEST_BYTES)
     return digest + len(payload).to_bytes(4)

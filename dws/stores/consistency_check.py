@@ -32,7 +32,7 @@ import dws
 from dws.errors import DwsError, Refused
 from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.messages import Record, decode_change, decode_record
-from dws.names import bucket_of, record_hash
+from dws.names import MASK_64, bucket_of, record_hash
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.page_files import PageFiles
 from dws.stores.page_layout import has_size
@@ -57,7 +57,6 @@ LAST_BYTES: Final = 64 * MIB
 LAST_PAGES: Final = 10_000
 #: The maximum number of damaged pages to report. The scrubber finds the rest.
 DAMAGED_MAX: Final = 1000
-_MASK_64: Final = (1 << 64) - 1
 #: Signals that mean a process crashed, rather than being killed by another process.
 FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT)
 #: A child that overruns its time limit by this much is assumed to hang on the disk.
@@ -222,7 +221,7 @@ class _Checker:
                     return "", False
             small = txn.stat(self._tables.inline)["entries"] + txn.stat(self._tables.places)["entries"]
             lists = txn.stat(self._tables.lists)["entries"]
-        counters = (self._seen, size_bytes, [each & _MASK_64 for each in sums])
+        counters = (self._seen, size_bytes, [each & MASK_64 for each in sums])
         if counters != (state.pages, state.bytes, list(state.sums)):
             return "the store's records do not match its counters", True
         if (small, lists) != (self._seen - large, large):

@@ -15,7 +15,7 @@ import lmdb
 
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record, decode_record
-from dws.names import bucket_of, record_hash
+from dws.names import MASK_64, bucket_of, record_hash
 from dws.stores.page_tables import PageTables, StoreState, change_key, inline_key, page_key_of
 from dws.stores.segments import unpack_extent
 
@@ -27,7 +27,6 @@ _TRIM_CHANGES: Final = 64
 LOG_MAX_BYTES: Final = 64 * MIB
 #: The approximate size of one page's metadata in a frame.
 METADATA_BYTES: Final = 200
-_MASK_64: Final = (1 << 64) - 1
 
 #: Updated values by key. None marks a deleted key.
 Layer = dict[bytes, bytes | None]
@@ -174,7 +173,7 @@ class Edits:
     def _count(self, key: bytes, record: Record, sign: int) -> None:
         bucket = bucket_of(record.version)
         change = sign * record_hash(page_key_of(key), record.version)
-        self._sums[bucket] = (self._sums[bucket] + change) & _MASK_64
+        self._sums[bucket] = (self._sums[bucket] + change) & MASK_64
         self._pages += sign
         self._bytes += sign * record.size
 

@@ -15,7 +15,7 @@ from dws.stores.store_directory import sync_file
 MAP_NAME: Final = "replica-map"
 _REWRITING_NAME: Final = f"{MAP_NAME}.rewriting"
 #: Part of every checksum. Change it with the format of the entries, so that other formats are ignored.
-_KEY: Final = b"dws replica map 1"
+_KEY: Final = b"dws replica map 2"
 
 
 class _Appender:

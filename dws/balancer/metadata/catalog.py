@@ -12,6 +12,7 @@ are found without a full scan.
 """
 
 from array import array
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import filterfalse, islice
 from typing import ClassVar
@@ -37,14 +38,16 @@ from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup, Pla
 from dws.balancer.metadata.tenants import Tenants
 from dws.limits import MANIFEST_BUCKETS
 from dws.messages import Record
-from dws.names import RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
-from dws.stores.interface import CatalogEntry, Decision, PageChange
+from dws.names import MASK_64, RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
+from dws.stores.interface import CatalogEntry, Decision, PageChange, StoredRevision
 
-_MASK_64 = (1 << 64) - 1
+#: The entries that `load` handles together. They should fit in the CPU's caches.
+_LOAD_ENTRIES = 1_000
 #: Stands in for the result of unpack_page when a page is not in the catalog. No real version is 0.
 _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
 #: A pending move of pages between groups: (old group, new group, page slots, page sizes).
 _Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
+_Holders = Callable[[list[str], list[Record]], list[tuple[int, ...]]]
 
 
 class SavedCopy(Struct, array_like=True, gc=False):
@@ -89,11 +92,12 @@ class Inventory:
 
     def account(self, name: str, version: int) -> None:
         sums, bucket = self.sums, bucket_of(version)
-        sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & _MASK_64
+        sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & MASK_64
         self.count += 1
 
-    def add_sums(self, sums: list[int]) -> None:
-        self.sums = [(own + added) & _MASK_64 for own, added in zip(self.sums, sums, strict=True)]
+    def add_sums(self, sums: Mapping[int, int]) -> None:
+        for bucket, added in sums.items():
+            self.sums[bucket] = (self.sums[bucket] + added) & MASK_64
 
 
 class _BulkMove:
@@ -153,27 +157,53 @@ class Catalog:
         self.is_saved = False
         """True while a MapSaver collects the `unsaved` changes of the inventories."""
         self._order: NameIndex | None = None
-        self.load(entries, lambda key, record: ())
+        self.load(entries, lambda keys, records: [()] * len(keys))
 
-    def load(
-        self, entries: Iterable[CatalogEntry], holders: Callable[[str, Record], tuple[int, ...]]
-    ) -> None:
+    def load(self, entries: Iterable[CatalogEntry], holders: _Holders) -> None:
         """Add the entries of the on-disk catalog to this catalog, which must have none yet.
 
         Args:
-            holders: Returns the servers for a key and its record. The caller must update their inventories.
+            holders: Returns the servers for each of some keys and their records. The caller must update the
+                servers' inventories.
         """
-        for entry in entries:
-            if isinstance(entry, Record):
-                self._enter(entry.name, entry, holders(entry.name, entry))
-                self._count_visible(entry.name, entry)
-                continue
-            self.history.add(entry.name, entry.revision)
-            if (record := entry.record) is not None:
-                key = kept_key(record.name, record.version)
-                self._enter(key, record, holders(key, record))
-                self._count_kept(record.name, record.size, 1)
+        remaining = iter(entries)
+        while chunk := list(islice(remaining, _LOAD_ENTRIES)):
+            current = [entry for entry in chunk if isinstance(entry, Record)]
+            self._load_current(current, holders)
+            if len(current) < len(chunk):
+                self._load_history([entry for entry in chunk if isinstance(entry, StoredRevision)], holders)
         self.history.finish_loading()
+
+    def _load_current(self, records: list[Record], holders: _Holders) -> None:
+        self._load_entries([record.name for record in records], records, holders)
+        self.bytes_visible += sum([record.size for record in records])
+        self.tenants.add_all(records)
+        for record in records:
+            # Most pages are in neither index, and this test is cheaper than the call.
+            if record.expires or RESERVATIONS_PREFIX in record.name:
+                self._index(record.name, record)
+
+    def _load_history(self, entries: list[StoredRevision], holders: _Holders) -> None:
+        for entry in entries:
+            self.history.add(entry.name, entry.revision)
+        kept = [entry.record for entry in entries if entry.record is not None]
+        self._load_entries([kept_key(record.name, record.version) for record in kept], kept, holders)
+        for record in kept:
+            self._count_kept(record.name, record.size, 1)
+
+    def _load_entries(self, keys: list[str], records: list[Record], holders: _Holders) -> None:
+        if not keys:
+            return
+        by_group: defaultdict[tuple[int, tuple[int, ...]], list[int]] = defaultdict(list)
+        for index, servers in enumerate(holders(keys, records)):
+            by_group[records[index].copies, servers].append(index)
+        for (copies, servers), indexes in by_group.items():
+            group = self.groups.of(copies, servers)
+            own_keys, own = [keys[index] for index in indexes], [records[index] for index in indexes]
+            slots = self.groups.extend(own_keys, sum([record.size for record in own]), group)
+            # With all values ready, the cache misses of the insertions overlap.
+            values = [pack(record, group.number, slot) for record, slot in zip(own, slots, strict=True)]
+            self.packed.update(zip(own_keys, values, strict=True))
 
     @property
     def page_count(self) -> int:
@@ -243,18 +273,15 @@ class Catalog:
 
     def _insert(self, name: str, record: Record, holders: tuple[int, ...]) -> None:
         is_new = name not in self.packed
-        self._enter(name, record, holders)
-        self._count_visible(name, record)
+        group = self.groups.of(record.copies, holders)
+        self.packed[name] = pack(record, group.number, self.groups.add(name, record.size, group))
+        self.bytes_visible += record.size
+        self.tenants.add(record)
+        self._index(name, record)
         if self._order is not None and is_new:
             self._order.note(name, True)
 
-    def _enter(self, key: str, record: Record, holders: tuple[int, ...]) -> None:
-        group = self.groups.of(record.copies, holders)
-        self.packed[key] = pack(record, group.number, self.groups.add(key, record.size, group))
-
-    def _count_visible(self, name: str, record: Record) -> None:
-        self.bytes_visible += record.size
-        self.tenants.add(record)
+    def _index(self, name: str, record: Record) -> None:
         if name.startswith(RESERVATIONS_PREFIX):
             self.reservations.add(name)
         if record.expires:
@@ -371,7 +398,7 @@ class Catalog:
                 unsaved[name, version] = True
             inventory.count += 1
             bucket = bucket_of(version)
-            sums[bucket] = (sums[bucket] + known_hash) & _MASK_64
+            sums[bucket] = (sums[bucket] + known_hash) & MASK_64
         moves.end()
         return inventory.count - known
 
@@ -394,7 +421,7 @@ class Catalog:
             unsaved[name, version] = False
             inventory.count -= 1
             bucket = bucket_of(version)
-            sums[bucket] = (sums[bucket] - record_hash(page_key(name), version)) & _MASK_64
+            sums[bucket] = (sums[bucket] - record_hash(page_key(name), version)) & MASK_64
         return known - inventory.count
 
     def holds(self, server: int, name: str, version: int) -> bool:
@@ -462,13 +489,13 @@ class Catalog:
         self.groups.move([slot], size, old, new)
 
     def index_names(self, names: Iterable[str]) -> NameIndex:
-        """Create the index for listings from all visible names. This is quick if they are nearly sorted."""
-        self._order = NameIndex(self.packed, sorted(names))
+        """Create the index for listings from all visible names, which must be sorted."""
+        self._order = NameIndex(self.packed, names)
         return self._order
 
     def order_names(self) -> bool:
         """Do one step of sorting the page names for listings. Return True if the index is up to date."""
-        return (self._order or self.index_names(filterfalse(is_kept, self.packed))).work()
+        return (self._order or self.index_names(sorted(filterfalse(is_kept, self.packed)))).work()
 
     def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:
         """Return sorted page names that start with `prefix` and follow `after`, and whether there are more.

@@ -11,7 +11,8 @@ item of a list unless the list already existed at `gc.freeze()`.
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable
+from itertools import islice
 from typing import Final
 
 from dws.limits import NAME_MAX_BYTES
@@ -37,14 +38,17 @@ class NameIndex:
         names: The names that exist now, sorted.
     """
 
-    def __init__(self, pages: Container[str], names: Sequence[str]) -> None:
+    def __init__(self, pages: Container[str], names: Iterable[str]) -> None:
         self._pages = pages
-        size = _MANY // 2
-        # Only the first block may be short, so it gets the remainder.
-        starts = range(len(names) % size, len(names), size)
-        self._blocks = [tuple(names[: starts.start]), *(tuple(names[at : at + size]) for at in starts)]
+        remaining = iter(names)
+        self._blocks: list[tuple[str, ...]] = [()]
+        while block := tuple(islice(remaining, _MANY // 2)):
+            if len(block) < _FEW or not self._blocks[-1]:
+                self._blocks[-1] += block
+            else:
+                self._blocks.append(block)
         self._buffers: list[list[str]] = [[] for _ in self._blocks]
-        self._firsts = ["", *(names[at] for at in starts)]
+        self._firsts = ["", *(block[0] for block in self._blocks[1:])]
         """The lower bound of each sorted block of names. All names in the previous block sort before it."""
         self._needs_check = [False] * len(self._blocks)
         """For each block of names, True if its pending changes may include removals or duplicates."""

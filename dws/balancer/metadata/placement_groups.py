@@ -78,6 +78,19 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         group.size_bytes += size
         return slot
 
+    def extend(self, names: Sequence[str], size_bytes: int, group: PlacementGroup) -> range:
+        """Add one or more new pages to a group, and return their slots. Free slots are not reused."""
+        slots = range(len(self._names), len(self._names) + len(names))
+        ring = group.number
+        last = self._previous[ring]
+        self._names += names
+        self._next.extend((*slots[1:], ring))
+        self._previous.extend((last, *slots[:-1]))
+        self._next[last], self._previous[ring] = slots[0], slots[-1]
+        group.pages += len(names)
+        group.size_bytes += size_bytes
+        return slots
+
     def remove(self, slot: int, size: int, group: PlacementGroup) -> str:
         """Remove the page in `slot` from its group of pages on the same servers, and return its name."""
         before, after = self._previous[slot], self._next[slot]

@@ -1,5 +1,6 @@
 """The catalog's index of buckets: their settings, and how much each top-level folder stores."""
 
+from collections import defaultdict
 from typing import Final
 
 from msgspec.structs import replace
@@ -48,6 +49,20 @@ class Tenants:
                 self._policies.clear()
                 if (policy := history_of({bucket.name: bucket}, bucket.name)).is_tracked:
                     self.tracked[bucket.name] = policy
+
+    def add_all(self, records: list[Record]) -> None:
+        """Add many pages. Those that count towards the same folder are counted together."""
+        by_top_folder: defaultdict[str, list[Record]] = defaultdict(list)
+        for record in records:
+            name = record.name
+            if name.endswith(_CONTROL_PAGES):
+                self.add(record)
+            else:
+                by_top_folder[name[: name.find("/", 1) + 1]].append(record)
+        for record in by_top_folder.pop(RESERVED_PREFIX, ()):
+            self.add(record)
+        for same in by_top_folder.values():
+            self._count(same[0].name, sum([record.size for record in same]), len(same))
 
     def remove(self, name: str, version: int, size_bytes: int) -> None:
         self._count(name, -size_bytes, -1)

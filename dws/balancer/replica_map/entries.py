@@ -28,12 +28,30 @@ class Kind(IntEnum):
 
 
 class Row(Struct, array_like=True, gc=False):
-    """An entry of the catalog in a snapshot. `rank` is its position in the order of the page names."""
+    """An entry of the catalog in a snapshot.
+
+    Attributes:
+        rank: The position of the entry's page in the order of the names.
+        holder_set: The index of the entry's servers in the snapshot's Summary.
+    """
 
     version: int
-    record_hash: int
     rank: int
-    holders: tuple[int, ...]
+    holder_set: int
+
+
+class HolderSet(Struct, array_like=True):
+    """Servers that have rows in common, and the sums of those rows' record hashes by bucket."""
+
+    servers: tuple[int, ...]
+    sums: dict[int, int] = {}
+
+
+class Summary(Struct, array_like=True):
+    """What the rows of a snapshot refer to. Without it, they cannot be used."""
+
+    rank_count: int = 0
+    holder_sets: list[HolderSet] = []
 
 
 class Rows(Struct, array_like=True):
@@ -60,6 +78,7 @@ class MapEntry(Struct, array_like=True):
         held: Other page versions that each server stores.
         released: The (name, version) pairs that each server has deleted.
         change_numbers: The last change of each server's store that the map includes.
+        summary: Set in the last entry of a snapshot.
     """
 
     kind: Kind
@@ -67,6 +86,7 @@ class MapEntry(Struct, array_like=True):
     held: dict[int, list[SavedCopy]] = {}
     released: dict[int, list[tuple[str, int]]] = {}
     change_numbers: dict[int, int] = {}
+    summary: Summary | None = None
 
 
 class MapSize(Struct):

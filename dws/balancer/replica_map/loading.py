@@ -6,33 +6,35 @@ snapshot lists for it. The map's changes are applied last.
 The result is not trusted. A server's replicas count only after its checksums have matched (anti_entropy.py).
 """
 
-from array import array
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import chain, compress
+from contextlib import suppress
+from itertools import chain
 from typing import Final
 
 from msgspec import Raw
 
 from dws.balancer.metadata.catalog import Catalog, SavedCopy
-from dws.balancer.metadata.entries import name_in
+from dws.balancer.metadata.entries import is_kept, name_in
+from dws.balancer.metadata.version_listing import order_names
 from dws.balancer.replica_map.entries import (
     PARTITIONS,
     Kind,
     MapEntry,
     MapSize,
     Row,
+    Summary,
     decode_entry,
     decode_rows,
     partition_of,
 )
-from dws.limits import MANIFEST_BUCKETS
+from dws.balancer.replica_map.name_order import NO_RANK, NameOrder, WrongRanks
 from dws.messages import Record
-from dws.names import bucket_of, page_key
+from dws.names import bucket_of, page_key, record_hash
 from dws.stores.interface import CatalogEntry, CatalogHead
 
-#: The rank of a page that the snapshot lacks. As an index, it is a spare place at the end of the list.
-_NO_RANK: Final = -1
+#: Stands in for the row of an entry that the snapshot lacks. No real version is 0.
+_NO_ROW: Final = Row(0, NO_RANK, 0)
 
 
 def load_catalog(
@@ -43,12 +45,12 @@ def load_catalog(
     for server in head.servers:
         catalog.add_server(server.number)
     entries = _counted(map(decode_entry, saved_map), size)
-    snapshot = _Snapshot(catalog)
-    postponed = snapshot.read(entries)
+    first_entries = _read_snapshot(entries)
+    snapshot = _Snapshot(catalog, first_entries)
     catalog.load(records, snapshot.holders)
-    for entry in chain([snapshot.finish()], postponed, entries):
+    for entry in chain([snapshot.finish()], first_entries, entries):
         _apply(catalog, entry, now)
-    catalog.history.order_names()
+    order_names(catalog)
     return catalog, size
 
 
@@ -56,6 +58,16 @@ def _counted(entries: Iterable[MapEntry], size: MapSize) -> Iterator[MapEntry]:
     for entry in entries:
         size.add(entry)
         yield entry
+
+
+def _read_snapshot(entries: Iterator[MapEntry]) -> list[MapEntry]:
+    """Take the entries up to the end of the snapshot, or only the first one if the map has no snapshot."""
+    taken: list[MapEntry] = []
+    for entry in entries:
+        taken.append(entry)
+        if entry.kind == Kind.SNAPSHOT_END or taken[0].kind != Kind.SNAPSHOT:
+            break
+    return taken
 
 
 def _apply(catalog: Catalog, entry: MapEntry, now: float) -> None:
@@ -69,85 +81,76 @@ def _apply(catalog: Catalog, entry: MapEntry, now: float) -> None:
 
 
 class _Snapshot:
-    """Looks up the entries of a catalog that is being loaded in the snapshot of a saved map."""
+    """Looks up the entries of a catalog that is being loaded in the snapshot of a saved map.
 
-    def __init__(self, catalog: Catalog) -> None:
+    The rows are taken out of `entries`, so that their memory is freed as they are used.
+    """
+
+    def __init__(self, catalog: Catalog, entries: list[MapEntry]) -> None:
         self._catalog = catalog
-        self._encoded: defaultdict[int, list[Raw]] = defaultdict(list)
-        # The rows that no catalog entry has taken yet, in the partitions that have been decoded.
-        self._decoded: defaultdict[int, dict[str, Row]] = defaultdict(dict)
-        self._current: dict[str, Row] = {}
-        # Saved holders → (those that the catalog knows, the sums of their record hashes by bucket).
-        self._totals: dict[tuple[int, ...], tuple[tuple[int, ...], list[int]]] = {}
-        self._unmatched: defaultdict[int, list[SavedCopy]] = defaultdict(list)
-        self._names: list[str] = []
-        self._ranks = array("q")
-
-    def read(self, entries: Iterator[MapEntry]) -> list[MapEntry]:
-        """Read entries up to the end of the snapshot, if there is one. Return what else they contain."""
-        postponed: list[MapEntry] = []
+        summary = entries[-1].summary if entries else None
+        self._encoded: dict[int, list[Raw]] = {}
         for entry in entries:
-            if (rows := entry.rows) is not None:
-                self._encoded[rows.partition].append(rows.encoded)
-                entry.rows = None
-            postponed.append(entry)
-            if entry.kind == Kind.SNAPSHOT_END or postponed[0].kind != Kind.SNAPSHOT:
-                break
-        return postponed
+            if entry.rows is not None and summary is not None:
+                self._encoded.setdefault(entry.rows.partition, []).append(entry.rows.encoded)
+            entry.rows = None
+        summary = summary or Summary()
+        self._holder_sets = summary.holder_sets
+        # The servers of each holder set that the catalog still knows.
+        self._known = [tuple(sorted(catalog.inventories.keys() & it.servers)) for it in summary.holder_sets]
+        # The decoded rows that no catalog entry has taken yet.
+        self._rows: dict[str, Row] = {}
+        self._unmatched: defaultdict[int, list[SavedCopy]] = defaultdict(list)
+        self._order = NameOrder(summary.rank_count)
 
-    def holders(self, key: str, record: Record) -> tuple[int, ...]:
-        """Return the holders of a catalog entry, and note its rank and its record hash."""
-        row = self._current.pop(key, None)
-        if row is None and (self._encoded or self._decoded):
-            self._current = self._partition(partition_of(page_key(record.name)))
-            row = self._current.pop(key, None)
-        if key == record.name:
-            self._names.append(key)
-            self._ranks.append(_NO_RANK if row is None else row.rank)
-        if row is None:
-            return ()
-        if row.version != record.version:
-            self._note_unmatched(key, row)
-            return ()
-        holders, sums = self._totals.get(row.holders) or self._add_total(row.holders)
-        sums[bucket_of(row.version)] += row.record_hash
-        return holders
+    def holders(self, keys: list[str], records: list[Record]) -> list[tuple[int, ...]]:
+        """Return the holders of catalog entries, which are either all current or all kept versions."""
+        # The catalog's file is in the order of the partitions, so this decodes the next one in time.
+        self._decode(partition_of(page_key(records[-1].name)))
+        take, known = self._rows.pop, self._known
+        rows = [self._find(key) if (row := take(key, None)) is None else row for key in keys]
+        if not is_kept(keys[0]):
+            self._order.add(keys, [row.rank for row in rows])
+        return [
+            known[row.holder_set] if row.version == record.version else self._mismatch(key, row)
+            for key, record, row in zip(keys, records, rows, strict=True)
+        ]
 
     def finish(self) -> MapEntry:
         """Complete the catalog's checksums and its index. Return the copies that matched no catalog entry."""
         catalog = self._catalog
-        for holders, sums in self._totals.values():
-            for server in holders:
-                catalog.inventories[server].add_sums(sums)
+        for partition in range(PARTITIONS):
+            self._decode(partition)
+        while self._rows:
+            self._mismatch(*self._rows.popitem())
+        for servers, holder_set in zip(self._known, self._holder_sets, strict=True):
+            for server in servers:
+                catalog.inventories[server].add_sums(holder_set.sums)
         for group in catalog.groups.values():
             for server in group.holders:
                 catalog.inventories[server].count += group.pages
-        catalog.index_names(self._nearly_sorted_names())
-        for partition in range(PARTITIONS):
-            for key, row in self._partition(partition).items():
-                self._note_unmatched(key, row)
-            del self._decoded[partition]
+        # If this fails, `order_names` sorts the names from scratch.
+        with suppress(WrongRanks):
+            catalog.index_names(chain.from_iterable(self._order.sorted_runs()))
         return MapEntry(Kind.SNAPSHOT, held=self._unmatched)
 
-    def _nearly_sorted_names(self) -> Iterator[str]:
-        """Return the visible pages in the order of their ranks, followed by those that the snapshot lacks."""
-        ranked = [""] * (max(self._ranks, default=0) + 2)
-        # Loops in C let the CPU's cache misses overlap.
-        deque(map(ranked.__setitem__, self._ranks, self._names), maxlen=0)
-        del ranked[_NO_RANK]
-        return chain(filter(None, ranked), compress(self._names, map(_NO_RANK.__eq__, self._ranks)))
-
-    def _partition(self, partition: int) -> dict[str, Row]:
-        rows = self._decoded[partition]
+    def _decode(self, partition: int) -> None:
         for encoded in self._encoded.pop(partition, ()):
-            rows.update(decode_rows(encoded))
-        return rows
+            self._rows.update(decode_rows(encoded))
 
-    def _add_total(self, saved: tuple[int, ...]) -> tuple[tuple[int, ...], list[int]]:
-        known = tuple(sorted(self._catalog.inventories.keys() & saved))
-        total = self._totals[saved] = known, [0] * MANIFEST_BUCKETS
-        return total
+    def _find(self, key: str) -> Row:
+        """Take the row of an entry whose partition may still be encoded."""
+        if self._encoded:
+            self._decode(partition_of(page_key(name_in(key))))
+        return self._rows.pop(key, _NO_ROW)
 
-    def _note_unmatched(self, key: str, row: Row) -> None:
-        for server in self._catalog.inventories.keys() & row.holders:
-            self._unmatched[server].append(SavedCopy(name_in(key), row.version))
+    def _mismatch(self, key: str, row: Row) -> tuple[()]:
+        """Turn a row that matches no catalog entry into separate copies. Return the entry's holders: none."""
+        if row is not _NO_ROW:
+            copy = SavedCopy(name_in(key), row.version)
+            # Adding the copies adds their hash again.
+            sums = self._holder_sets[row.holder_set].sums
+            sums[bucket_of(row.version)] -= record_hash(page_key(copy.name), row.version)
+            for server in self._known[row.holder_set]:
+                self._unmatched[server].append(copy)
+        return ()

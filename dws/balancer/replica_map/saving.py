@@ -14,9 +14,18 @@ from msgspec import Raw, Struct
 from dws.balancer.metadata.catalog import Catalog, Inventory, SavedCopy
 from dws.balancer.metadata.entries import kept_key, unpack_head
 from dws.balancer.metadata.version_listing import names_from, order_names
-from dws.balancer.replica_map.entries import Kind, MapEntry, MapSize, Row, Rows, partition_of
+from dws.balancer.replica_map.entries import (
+    HolderSet,
+    Kind,
+    MapEntry,
+    MapSize,
+    Row,
+    Rows,
+    Summary,
+    partition_of,
+)
 from dws.messages import encode
-from dws.names import page_key, record_hash
+from dws.names import MASK_64, bucket_of, page_key, record_hash
 from dws.stores.interface import MapWrite
 
 
@@ -152,38 +161,10 @@ class MapSaver:
         # change on a server. Saving all strays before the scan, and the new ones after it, covers both.
         inventories = self._catalog.inventories
         yield from self._strays({number: list(it.strays) for number, it in inventories.items()})
-        yield from self._scan()
+        scan = _Scan(self._catalog, self._settings.step_pages)
+        yield from scan.entries()
         yield from self._strays({number: _found_since(it, began) for number, it in inventories.items()})
-        yield MapEntry(Kind.SNAPSHOT_END)
-
-    def _scan(self) -> Iterator[MapEntry]:
-        """Scan the catalog in the order of the names. Each step saves the partition that waited longest."""
-        catalog = self._catalog
-        waiting: defaultdict[int, dict[str, Row]] = defaultdict(dict)
-        after, ranks, has_more = "", 0, True
-        while has_more or waiting:
-            if has_more and order_names(catalog):
-                names = names_from(catalog, "", after, self._settings.step_pages)
-                self._add_rows(names, ranks, waiting)
-                after, ranks, has_more = max(names, default=""), ranks + len(names), bool(names)
-            entry = MapEntry(Kind.SNAPSHOT)
-            if waiting:
-                rows = waiting.pop(partition := next(iter(waiting)))
-                entry.rows = Rows(partition, len(rows), Raw(encode(rows)))
-            yield entry
-
-    def _add_rows(self, names: list[str], first_rank: int, waiting: defaultdict[int, dict[str, Row]]) -> None:
-        """Add the current and the kept versions of these pages to their partitions."""
-        catalog, past = self._catalog, self._catalog.history.past
-        for rank, name in enumerate(names, first_rank):
-            storage_key = page_key(name)
-            for key in (name, *(kept_key(name, it) for it in past[name])) if name in past else (name,):
-                # A removed page and a delete marker have no entry.
-                if (packed := catalog.packed.get(key)) is not None:
-                    version, _, _, _, group = unpack_head(packed)
-                    holders = catalog.groups.numbered[group].holders
-                    row = Row(version, record_hash(storage_key, version), rank, holders)
-                    waiting[partition_of(storage_key)][key] = row
+        yield MapEntry(Kind.SNAPSHOT_END, summary=scan.summary)
 
     def _strays(self, listed: dict[int, list[tuple[str, int]]]) -> Iterator[MapEntry]:
         limit = self._settings.step_pages
@@ -199,6 +180,51 @@ class MapSaver:
         if copy not in inventory.strays:
             return catalog.holds(number, *copy)
         return copy in inventory.disowned or catalog.key_of(*copy) is None
+
+
+class _Scan:
+    """Turns the catalog's entries into the rows of a snapshot, in the order of the names."""
+
+    def __init__(self, catalog: Catalog, step_pages: int) -> None:
+        self.summary = Summary()
+        self._catalog = catalog
+        self._step_pages = step_pages
+        self._waiting: defaultdict[int, dict[str, Row]] = defaultdict(dict)
+        self._holder_sets: dict[tuple[int, ...], int] = {}
+
+    def entries(self) -> Iterator[MapEntry]:
+        """Yield one entry per step. Each has the rows of the partition that has waited longest."""
+        after, has_more = "", True
+        while has_more or self._waiting:
+            if has_more and order_names(self._catalog):
+                names = names_from(self._catalog, "", after, self._step_pages)
+                for name in names:
+                    self._add_rows(name)
+                after, has_more = max(names, default=""), bool(names)
+            entry = MapEntry(Kind.SNAPSHOT)
+            if self._waiting:
+                rows = self._waiting.pop(partition := next(iter(self._waiting)))
+                entry.rows = Rows(partition, len(rows), Raw(encode(rows)))
+            yield entry
+
+    def _add_rows(self, name: str) -> None:
+        """Add the current and the kept versions of the next page to their partition."""
+        catalog, past, storage_key = self._catalog, self._catalog.history.past, page_key(name)
+        for key in (name, *(kept_key(name, it) for it in past[name])) if name in past else (name,):
+            # A removed page and a delete marker have no entry.
+            if (packed := catalog.packed.get(key)) is not None:
+                version, _, _, _, group = unpack_head(packed)
+                index = self._holder_set(catalog.groups.numbered[group].holders)
+                sums, bucket = self.summary.holder_sets[index].sums, bucket_of(version)
+                sums[bucket] = (sums.get(bucket, 0) + record_hash(storage_key, version)) & MASK_64
+                self._waiting[partition_of(storage_key)][key] = Row(version, self.summary.rank_count, index)
+        self.summary.rank_count += 1
+
+    def _holder_set(self, servers: tuple[int, ...]) -> int:
+        if servers not in self._holder_sets:
+            self._holder_sets[servers] = len(self._holder_sets)
+            self.summary.holder_sets.append(HolderSet(servers))
+        return self._holder_sets[servers]
 
 
 def _found_since(inventory: Inventory, since: float) -> list[tuple[str, int]]:

@@ -3,14 +3,18 @@
 from random import Random
 
 import pytest
+from msgspec import Raw
+from msgspec.structs import replace
 
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.replica_map.entries import Kind, MapSize, decode_entry
+from dws.balancer.replica_map.entries import Kind, MapSize, decode_entry, decode_rows
 from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replica_map.saving import MapSaver, SaveSettings
-from dws.messages import Revision
+from dws.messages import Revision, encode
+from dws.releases import state_name
 from dws.sim.disks import CatalogDisk
 from dws.stores.interface import Decision, KnownServer, PageChange
+from dws.temporary_pages import MULTIPART_PARTS
 from tests.balancer.desk import record
 
 SERVERS = (1, 2, 3)
@@ -72,7 +76,7 @@ class Scene:
 
     def rewrite(self):
         wanted = self.rewrites + 1
-        for _ in range(100):
+        for _ in range(300):
             self.step()
             if self.rewrites == wanted:
                 return
@@ -127,6 +131,40 @@ def test_a_map_loads_with_a_catalog_that_has_changed_since():
     scene.put("/2")
     scene.put("/new")
     assert view(scene.load()[0]) == view(scene.catalog)
+
+
+def test_a_snapshot_without_its_end_is_ignored():
+    scene = filled()
+    scene.rewrite()
+    scene.file.pop()
+    pages, _, (names, _) = view(scene.load()[0])
+    assert names == sorted(scene.catalog.pages)
+    assert {entry.holders for entry in pages.values()} == {()}
+
+
+def test_names_with_wrong_ranks_are_all_listed():
+    scene = filled()
+    scene.rewrite()
+    entries = [decode_entry(encoded) for encoded in scene.file]
+    for rows in (entry.rows for entry in entries if entry.rows):
+        wrong = {key: replace(row, rank=0) for key, row in decode_rows(rows.encoded).items()}
+        rows.encoded = Raw(encode(wrong))
+    scene.file = [encode(entry) for entry in entries]
+    assert view(scene.load()[0]) == view(scene.catalog)
+
+
+def test_loading_in_bulk_counts_every_kind_of_page_like_a_write():
+    scene = Scene(replace(QUICK, step_pages=500))
+    kinds = ["/", "/a/", "/b/c/", "/_dws/apps/", "/_dws-releases/", f"{MULTIPART_PARTS}a/"]
+    for number in range(2_500):
+        scene.put(f"{kinds[number % len(kinds)]}{number}", *SERVERS[: 1 + number % 2])
+    scene.put(state_name("/a"), 3)
+    scene.decide([replace(record("/a/expiring", 1), expires=100)])
+    scene.rewrite()
+    loaded = scene.load()[0]
+    assert view(loaded) == view(scene.catalog)
+    assert loaded.tenants.usage == scene.catalog.tenants.usage
+    assert loaded.reservations == scene.catalog.reservations != set()
 
 
 def test_a_rewrite_replaces_the_changes_with_a_snapshot():
