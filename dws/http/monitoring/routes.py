@@ -7,13 +7,10 @@ An event stream ends after a time or size limit. The page then reconnects and re
 """
 
 import asyncio
-import base64
-import hashlib
 import logging
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +20,7 @@ from dws.errors import DwsError, Unreachable
 from dws.http.monitoring.buckets import BucketSize, query_bucket_sizes
 from dws.http.monitoring.counters import GatewayStats
 from dws.http.monitoring.dashboard_model import FIELDS, DashboardModel
+from dws.http.monitoring.dashboard_page import load_page
 from dws.http.static.attribution import is_published
 from dws.httpd.exchange import Exchange, Stream
 from dws.limits import KIB, MIB
@@ -63,8 +61,6 @@ _SERVERS_PER_POLL: Final = 50
 _HOT_EVERY: Final = 5
 _HOT_TOP: Final = 20
 _RECONNECT_MS: Final = 1000
-
-_DASHBOARD: Final = Path(__file__).with_name("dashboard") / "index.html"
 
 Headers = list[tuple[str, str]]
 _COMMON: Final[Headers] = [("x-content-type-options", "nosniff"), ("referrer-policy", "no-referrer")]
@@ -113,7 +109,7 @@ class MonitoringRoutes:
         self._own_choices = own_choices
         self._config = config
         self._certificates = certificates
-        self._page, self._page_headers = _load_page()
+        self._page, self._page_headers = load_page()
         self._subscribers = 0
         self._poller: asyncio.Task[None] | None = None
         self._watched_until = 0.0
@@ -133,12 +129,12 @@ class MonitoringRoutes:
         elif path == "/_dws":
             request.response_empty(302, [*_FRESH, ("location", PREFIX)])
         elif path == PREFIX:
-            request.response_bytes(200, self._page_headers, self._page)
+            request.response_bytes(200, [*_FRESH, *self._page_headers], self._page)
         elif path == "/_dws/events":
             if request.method == "HEAD":
                 request.response_empty(200, _EVENTS)
             else:
-                await self._stream(request.query_string, request)
+                await self.stream(request)
         else:
             await (self._status if path == "/_dws/status" else self._metrics)(request)
         return True
@@ -224,7 +220,8 @@ class MonitoringRoutes:
         stats.demand = [each for each in stats.demand if not self._is_private(each[0])]
         return stats
 
-    async def _stream(self, query: str, request: Exchange) -> None:
+    async def stream(self, request: Exchange) -> None:
+        """Send the dashboard's updates as server-sent events."""
         if self._subscribers >= SUBSCRIBERS_MAX or self._closed:
             headers = [*_TEXT, ("retry-after", "10")]
             request.response_str(503, headers, f"too many open dashboards (limit: {SUBSCRIBERS_MAX})\n")
@@ -233,7 +230,7 @@ class MonitoringRoutes:
         gone = asyncio.ensure_future(request.client_disconnect())
         try:
             self._start_polling()
-            await self._send_events(_since(query), request.response_stream(200, _EVENTS), gone)
+            await self._send_events(_since(request.query_string), request.response_stream(200, _EVENTS), gone)
         finally:
             self._subscribers -= 1
             self._watched_until = time.monotonic() + _KEEP_POLLING_S
@@ -368,27 +365,3 @@ def _since(query: str) -> float:
     """Parse `since=TIME`, the time of the newest chart point that the browser has. Return -1 if absent."""
     found = re.fullmatch(r"since=(\d{1,12}(?:\.\d{1,3})?)", query)
     return float(found[1]) if found else -1.0
-
-
-def _load_page() -> tuple[bytes, Headers]:
-    """Return the dashboard HTML and its headers, whose CSP allows only the page's inline code and styles."""
-    page = _DASHBOARD.read_bytes()
-    sources = {
-        kind: " ".join(
-            f"'sha256-{base64.b64encode(hashlib.sha256(text).digest()).decode()}'"
-            for text in re.findall(rb"<%s>(.*?)</%s>" % (kind, kind), page, re.DOTALL)
-        )
-        for kind in (b"script", b"style")
-    }
-    policy = (
-        f"default-src 'none'; script-src {sources[b'script']}; style-src {sources[b'style']}; "
-        "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    )
-    headers = [
-        *_COMMON,
-        ("content-type", "text/html; charset=utf-8"),
-        ("cache-control", "no-store"),
-        ("content-security-policy", policy),
-        ("x-frame-options", "DENY"),
-    ]
-    return page, headers
