@@ -14,12 +14,13 @@ from urllib.parse import urlsplit
 
 import click
 
-from dws.cli import app_findings, exits, output, release_findings, site_checks, tenancy_findings
+from dws.cli import app_findings, exits, output, release_findings, tenancy_findings
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError
+from dws.http.sites import checks as site_checks
 from dws.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 
 if TYPE_CHECKING:

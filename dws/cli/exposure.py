@@ -14,7 +14,9 @@ from typing import Final
 
 import click
 
-from dws.cli import output, site_checks
+from dws.cli import output
+from dws.diagnostics.findings import Finding
+from dws.http.sites import checks as site_checks
 from dws.limits import KIB
 from dws.sdk.file_scan import PlannedFile
 
@@ -44,7 +46,7 @@ def review(
     An interactive user must confirm secrets if `may_ask` is set.
     """
     for finding in site_checks.check_files(plan, sites):
-        output.warn(site_checks.as_line(finding))
+        output.warn(finding_line(finding))
     if hidden := _hidden((page.name for page in plan), to):
         output.warn(f"including hidden files: {_listed(hidden)}; use dws {command} --no-hidden to skip them")
     secrets = [str(page.path) for page in plan if _is_secret(page)]
@@ -58,6 +60,13 @@ def review(
         output.say("nothing was stored")
         return False
     return True
+
+
+def finding_line(finding: Finding) -> str:
+    """Format a problem in a `_headers` or `_redirects` file as a one-line warning for `dws put`."""
+    # The remedy for a syntax error is obvious, so it is left out.
+    advice = "" if finding.code == "rules-unusable" else f"; {finding.next}"
+    return output.printable(f"{finding.where}: {finding.text}{advice}")
 
 
 def warn_of_kept(names: Iterable[str], to: str) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from dws.cli import exits, exposure, output, released, site_checks, times
+from dws.cli import exits, exposure, output, released, times
 from dws.cli.certificate_wait import wait_for_certificates
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
@@ -16,6 +16,7 @@ from dws.cli.uploads import tree_options
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.errors import DwsError
+from dws.http.sites import checks as site_checks
 from dws.names import checked_site
 from dws.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.tenancy.records import Domain

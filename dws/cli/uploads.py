@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.cli import exits, exposure, mirror, output, password_changes, released, site_checks, times, trees
+from dws.cli import exits, exposure, mirror, output, password_changes, released, times, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.undo_notes import UndoNote
 from dws.errors import DwsError
+from dws.http.sites import checks as site_checks
 from dws.messages import ABSENT
 from dws.names import check_name, format_version, parse_version
 from dws.sdk.file_scan import PlannedFile, scan
@@ -237,7 +238,7 @@ def _put_stdin(
     if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:
             for finding in site_checks.check_pages(client, [name], _sites(session, [name])):
-                output.warn(site_checks.as_line(finding))
+                output.warn(exposure.finding_line(finding))
 
 
 def _sites(session: Session, names: Iterable[str]) -> site_checks.Sites:

@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dws.cli.output import printable
 from dws.diagnostics.doctor import Finding
 from dws.errors import DwsError, NotFound
 from dws.http.auth.basic_auth import DEPTH_MAX
@@ -102,13 +101,6 @@ def check_pages(client: "Client", names: Iterable[str], sites: Sites) -> list[Fi
             return [*found, Finding("notice", "rules-unread", name, text, "run `dws doctor` again later")]
         found += _check(name, name, data, sites)
     return found
-
-
-def as_line(finding: Finding) -> str:
-    """Format a problem in a `_headers` or `_redirects` file as a one-line warning for `dws put`."""
-    # The remedy for a syntax error is obvious, so it is left out.
-    advice = "" if finding.code == "rules-unusable" else f"; {finding.next}"
-    return printable(f"{finding.where}: {finding.text}{advice}")
 
 
 def _check(name: str, where: str, data: bytes | None, sites: Sites) -> Iterator[Finding]:
