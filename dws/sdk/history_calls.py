@@ -6,16 +6,17 @@ A `target` is a page or a folder. With a trailing slash it is only the folder.
 import secrets
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import groupby, islice
 from math import ceil
 from typing import Final
 
 from msgspec import Struct
 
-from dws.errors import BadRequest, Conflict, Full, NotFound, Refused, TooFewServers
+from dws.errors import BadRequest, Conflict, Full, NotFound, OverBound, Refused, TooFewServers
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import Action, LivePeriod, PageVersion, Record, Step, VersionList, Versions, View
 from dws.names import check_name, format_version
@@ -158,19 +159,25 @@ class HistoryCalls(SiteCalls):
 
     async def undo(
         self, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
-        on_progress: OnProgress = None,
+        on_progress: OnProgress = None, expected: Sequence[UndoChange] | None = None,
+        max_changes: int | None = None,
     ) -> UndoResult:  # fmt: skip
         """Bring a page or folder back to a time: restore what it had, and remove what was added since.
 
         No content is transferred or copied. The changes are made in atomic batches. After an interruption,
         call it again with the same time. Raises Conflict if another client changes one of the pages, and
         Refused if a lifecycle rule would remove the pages at once, or if a site would lack purged files.
+
+        Args:
+            expected: The changes from a dry run. Raise Conflict, and change no page, if they differ now.
+            max_changes: Raise OverBound, and change no page, if there are more changes.
         """
         to = checked_time("to", to)
         coverage = await self._coverage(to)
         coverage.require(_folder_in(target))
         skipped = await self.folders_without_history(to) if target == ROOT else []
-        changes, started_at = await self._undo_changes(target, to, coverage)
+        plan = partial(self._undo_changes, target, to, coverage, expected, max_changes)
+        changes, started_at = await plan()
         warnings = check_lifecycle(changes, coverage.settings, started_at)
         await check_releases(self, changes, to)
         if dry_run or not changes:
@@ -180,7 +187,7 @@ class HistoryCalls(SiteCalls):
         while unfenced := fences_for(changes) - fences.keys():
             for name in sorted(unfenced):
                 fences[name] = (await self.put({name: secrets.token_bytes(16)})).version
-            changes, started_at = await self._undo_changes(target, to, coverage)
+            changes, started_at = await plan()
         detail = f"to {_time_text(to)}, {len(changes):,} pages"
         warnings += await self._log(AuditEntry(time.time(), by, "undo", target, detail))
         progress = Progress(0, len(changes), 0, None, 0, 0, "")
@@ -204,15 +211,24 @@ class HistoryCalls(SiteCalls):
         return UndoResult(changes, started_at, skipped, warnings)
 
     async def _undo_changes(
-        self, target: str, to: float, coverage: _Coverage
-    ) -> tuple[list[UndoChange], float]:
+        self, target: str, to: float, coverage: _Coverage, expected: Sequence[UndoChange] | None,
+        max_changes: int | None,
+    ) -> tuple[list[UndoChange], float]:  # fmt: skip
         changes: list[UndoChange] = []
 
         def add(page: PageVersion) -> None:
             if coverage.covers(folder_of(page.name)):
                 changes.append(change_for(page))
+            if max_changes is not None and len(changes) > max_changes:
+                raise OverBound(
+                    f"too many pages in {target} have changed since then (limit: {max_changes:,});"
+                    " choose a folder inside it, or use `dws undo`"
+                )
 
-        return changes, await self._each_version(target, View.CHANGED, to, add)
+        now = await self._each_version(target, View.CHANGED, to, add)
+        if expected is not None and changes != list(expected):
+            raise Conflict(f"pages in {target} have changed since the dry run; nothing was brought back")
+        return changes, now
 
     async def _remove_fence(self, name: str, version: int) -> None:
         # If a deploy has rewritten the fence since the last change, the fence is now that deploy's.
