@@ -4,6 +4,7 @@ from functools import cached_property
 from urllib.parse import quote, urlsplit
 
 from dws.cli.session import Session
+from dws.deploy.domains import url_on_domain
 from dws.tenancy.records import Domain
 
 
@@ -40,8 +41,7 @@ class SiteUrls:
             is_https = self._uses_cluster_certificates or self._settings.get("serve.tls_cert")
             scheme = "https" if is_https else "http"
             port = self._settings.get("serve.port")
-        suffix = f":{port}" if port and (scheme, port) not in (("http", 80), ("https", 443)) else ""
-        return f"{scheme}://{domain.host}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
+        return url_on_domain(domain, path, scheme, port)
 
     @property
     def _uses_cluster_certificates(self) -> bool:

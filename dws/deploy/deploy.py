@@ -42,6 +42,7 @@ from dws.errors import (
 from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES, KIB
 from dws.names import check_path
 from dws.releases import File, SiteState, check_count, pack_manifest
+from dws.sdk.calls import IsWanted
 from dws.sdk.client import Client, calls_of
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.results import Progress
@@ -69,9 +70,12 @@ class Link(Protocol):
 class ClientLink:
     """Sends a deploy's requests (lock, upload, publish) directly to the cluster, without a gateway."""
 
-    def __init__(self, client: Client, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
+    def __init__(
+        self, client: Client, site: str, known: Mapping[bytes, bytes] | None = None,
+        is_wanted: IsWanted = None, key_name: str | None = None,
+    ) -> None:  # fmt: skip
         self.timeout_s = client.timeout_s
-        self._store = ReleaseStore(calls_of(client), site, known)
+        self._store = ReleaseStore(calls_of(client), site, known, is_wanted, key_name)
 
     def take(self, step: Step) -> StepResult:
         return complete(self._store.take(step))

@@ -1,9 +1,10 @@
-"""The checks and the bucket that a deploy needs before it can publish a site on new domains."""
+"""A site's domains: what a deploy needs before it can add one, and the URLs on it."""
 
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
+from urllib.parse import quote
 
 from dws.errors import BadName, Conflict, NotAllowed, NotFound
 from dws.names import CONFIG_PREFIX
@@ -12,9 +13,16 @@ from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import top_folder
+from dws.tenancy.records import Domain
 
 #: A page that never exists, so a write that requires a version of it always fails.
 _PROBE: Final = f"{CONFIG_PREFIX}probe"
+
+
+def url_on_domain(domain: Domain, path: str, scheme: str, port: int | None) -> str:
+    """Return the URL on a domain that corresponds to a percent-encoded path at the gateway's own address."""
+    suffix = f":{port}" if port and (scheme, port) not in (("http", 80), ("https", 443)) else ""
+    return f"{scheme}://{domain.host}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
 
 
 def prepare_domains(client: Client, site: str, hosts: Sequence[str]) -> bool:

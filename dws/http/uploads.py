@@ -13,7 +13,7 @@ If a client disconnects before the response, its write never undoes later writes
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 from urllib.parse import quote
@@ -108,7 +108,9 @@ class UploadHandler:
         name: str,
         bounds: UploadBounds | None = None,
         permission: Permission | None = None,
+        send_error: Callable[[Exchange, int, str, tuple[tuple[str, str], ...]], None] | None = None,
     ) -> None:
+        self._send_error = send_error or _send_error
         self._client = client
         self._permission = permission or Permission()
         self._bounds = bounds or UploadBounds()
@@ -159,7 +161,7 @@ class UploadHandler:
             self._bodies.discard(reader)
         if status != 408 and (reader.is_begun or "expect" not in request.headers):
             await reader.drain()
-        _send_error(request, status, text, challenges)
+        self._send_error(request, status, text, challenges)
 
     async def _visible(self, name: str) -> Record | None:
         with Claim(self._calls, 1):

@@ -81,7 +81,7 @@ class Authenticator:
         chain = signature.verify(secret)
         if key is not None:
             self._on_key_use(key)
-        author = f"access key {key.name}" if key else f"stateless key {signature.access_key}"
+        author = key.author if key else f"stateless key {signature.access_key}"
         return Authenticated(Permissions(config, grant, key, author), signature.payload, chain)
 
 

@@ -167,7 +167,7 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
         sealed_secret: The secret half, encrypted so that only the cluster's key file can read it.
         sealed_for: The public key of that key file.
         read: The prefixes that the key may read, each with a trailing slash. Likewise `write` and `deploy`.
-        admin: True if the key may do everything that S3 and HTTP allow.
+        admin: True if the key may do everything that S3, HTTP and the console allow.
     """
 
     name: str
@@ -186,6 +186,11 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
     def grant(self) -> Grant:
         write = (ROOT,) if self.admin else (*self.write, *(DEPLOY + prefix for prefix in self.deploy))
         return Grant(write, self.read, self.expires_at or float("inf"))
+
+    @property
+    def author(self) -> str:
+        """The key's name in the audit log."""
+        return f"access key {self.name}"
 
     @property
     def grants_text(self) -> str:

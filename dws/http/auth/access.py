@@ -65,11 +65,16 @@ def check_access(
         credential = verify(token)
     except BadToken as error:
         return _refused(401, "invalid_token", f"the token {error}", writes)
+    return check_grant(credential, writes, protected) or credential
+
+
+def check_grant(credential: Credential, writes: bool, names: Sequence[str]) -> Refusal | None:
+    """Return the reason why a credential may not read or write all of `names`, or None if it may."""
     grant = credential.grant
     is_allowed = grant.may_write if writes else grant.may_read
-    denied = next((name for name in protected if not is_allowed(name)), None)
+    denied = next((name for name in names if not is_allowed(name)), None)
     if denied is None:
-        return credential
+        return None
     key = credential.key
     scope = f"its grants are {_printable(key.grants_text)}" if key else _describe_scope(grant, writes)
     text = f"the token does not grant access to {_printable(denied)}: {scope}"

@@ -51,8 +51,7 @@ def csrf_error(fields: RequestHeaders, own_hosts: frozenset[str]) -> str | None:
             f"cross-site write from {_printable(origin)} to {_printable(host)} is not allowed. If both are"
             " the same site, make the reverse proxy forward Host, or start the gateway with --public-url"
         )
-    name = host_name(host)
-    if name in own_hosts or _is_dns_independent(name):
+    if host_name(host) in own_hosts or is_dns_independent(host):
         return None
     return (
         f"browser write to the unknown host name {_printable(host)} was refused to prevent DNS rebinding."
@@ -60,8 +59,9 @@ def csrf_error(fields: RequestHeaders, own_hosts: frozenset[str]) -> str | None:
     )
 
 
-def _is_dns_independent(name: str) -> bool:
-    """Return True for an IP address or localhost, which an attacker's DNS server cannot redirect."""
+def is_dns_independent(host: str) -> bool:
+    """Return True if a Host header is an IP address or localhost, which no DNS server can redirect."""
+    name = host_name(host)
     with suppress(ValueError):
         return bool(ip_address(name))
     return name == "localhost" or name.endswith(".localhost")

@@ -49,6 +49,13 @@ class Permission:
     def has_keys(self) -> bool:
         return self._verify is not None
 
+    def verify(self, token: str) -> Credential:
+        """Return what a token allows, on a cluster with keys, and note its use. Raises BadToken."""
+        assert self._verify is not None
+        if (credential := self._verify(token)).key is not None:
+            self.on_key_use(credential.key)
+        return credential
+
     def check_read(self, request: Exchange, names: Sequence[str], host: str = "") -> None:
         """Require a token that may read each private one of `names`. `host` is the request's domain."""
         config = self.config()
