@@ -37,8 +37,8 @@ drill: $(STAMPS)/test ## kill a web server under load and check the guarantees; 
 	@$(BIN)/python -m loadgen drill --fault $(or $(FAULT),kill)
 
 # With exec, signals go directly to the supervisor. A clean stop exits with status 0, so make prints no error.
-run: $(STAMPS)/run ## serve the example site on port 8080 until Ctrl-C, with data in ./dws-data
-	@exec $(BIN)/python run_cluster.py --webservers 4 --data ./dws-data --site examples/site --http-port 8080
+run: $(STAMPS)/run ## serve the example site on port 8080 and the console on 9001 until Ctrl-C, with data in ./dws-data
+	@exec $(BIN)/python run_cluster.py --webservers 4 --data ./dws-data --site examples/site --http-port 8080 --console-port 9001
 
 # Remove build/ first, because a stale build directory would add deleted files to the wheel.
 wheel: $(STAMPS)/venv ## build dist/dws_cluster-….whl, to install dws without a checkout

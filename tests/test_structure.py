@@ -31,18 +31,20 @@ PURE_PACKAGES = ("patterns", "dws")
 SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
-    "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.cli",
+    "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.console",
+    "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.https.issuance",
+    "dws.console.services.traffic",
     "patterns.easy.backlog", "patterns.easy.history", "patterns.easy.kinds", "patterns.easy.values",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
     ("stores", "tenancy"), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https"),
-    ("http", "apps"), ("s3",), ("cli",),
+    ("http", "apps"), ("s3", "console"), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 

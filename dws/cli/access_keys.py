@@ -51,7 +51,11 @@ Examples:
 @_grant_option("--read", help="Allow reading under PREFIX; repeatable.")
 @_grant_option("--write", help="Allow writing, removing and reading under PREFIX; repeatable.")
 @_grant_option("--deploy", help="Allow deploys and rollbacks of the sites at or under PREFIX; repeatable.")
-@click.option("--admin", is_flag=True, help="Allow everything that S3 and HTTP offer, in all buckets.")
+@click.option(
+    "--admin",
+    is_flag=True,
+    help="Allow everything that S3, HTTP and the console offer, including creating keys.",
+)
 @click.option(
     "--for", "valid_s", metavar="TIME", callback=keep_seconds,
     help="Let the key expire after this time, such as 12h or 90d. By default, it does not expire.",

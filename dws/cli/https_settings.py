@@ -13,7 +13,7 @@ _GATEWAY_PORT: Final = 8080
 
 
 def https_settings(role: str, values: Values, *, has_keys: bool) -> HttpsSettings:
-    """Return the HTTPS settings of a gateway, an S3 gateway or a whole cluster. Raises ConfigError."""
+    """Return the HTTPS settings of a gateway, a console or a whole cluster. Raises ConfigError."""
     acme, directory, roots = values["acme"], values["acme_directory"], values["acme_ca"]
     uses_cluster = uses_cluster_certificates(values)
     is_https = uses_cluster or bool(values["tls_cert"])
@@ -30,8 +30,8 @@ def https_settings(role: str, values: Values, *, has_keys: bool) -> HttpsSetting
         _check_roots(roots)
     redirect_port = values["redirect_port"]
     if redirect_port is None:
-        # An S3 gateway usually shares its host with an HTTP gateway, which then has port 80.
-        redirect_port = HTTP_PORT if uses_cluster and role != "s3" else NO_PORT
+        # An S3 gateway or a console usually shares its host with an HTTP gateway, which then has port 80.
+        redirect_port = HTTP_PORT if uses_cluster and role not in ("s3", "console") else NO_PORT
     if redirect_port != NO_PORT and not is_https:
         raise ConfigError("--redirect-port requires HTTPS: add --acme, --https or --tls-cert")
     return HttpsSettings(

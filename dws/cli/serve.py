@@ -19,7 +19,7 @@ from dws.errors import ConfigError
 from dws.https.settings import HttpsSettings
 from dws.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
-from dws.runtime.optional_dependencies import has_s3, how_to_install
+from dws.runtime.optional_dependencies import has_s3, has_tokens, how_to_install, is_installed
 from dws.supervisor.options import check_announced, check_private
 from dws.units import parse_duration
 
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 _Command = TypeVar("_Command", bound=Callable[..., object])
 
 _S3_PORT: Final = 9000
+_CONSOLE_PORT: Final = 9001
 
 #: The read end of a pipe that the parent process holds open. The node exits when the pipe closes.
 _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=True)
@@ -179,6 +180,39 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     port = _S3_PORT if values["port"] is None else values["port"]
     return run(build(S3GatewaySettings, values, name=values["name"] or "s3", port=port, https=https))
+
+
+@serve.command(
+    epilog="""\b
+Examples:
+  dws serve console
+  dws serve console --bind :: --keys /etc/dws/keys --acme admin@example.org \\
+      --console-hostname console.example.org
+"""
+)
+@node_options("console")
+@_lifeline_option
+@pass_session
+def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
+    """Run the console, a web application for files, history, sites and access keys.
+
+    Users sign in with an access key from `dws access-key create`, and see only what it grants. On a cluster
+    without keys there is no login, so the console listens only on loopback.
+    """
+    if not (is_installed() and has_tokens()):
+        raise ConfigError(how_to_install())
+    from dws.console.process import ConsoleSettings
+    from dws.console.process import serve as run
+
+    values = resolve(session, "console", pairs)
+    https = https_settings("console", values, has_keys=values["keys"] is not None)
+    check_http_files(values)
+    _prepare_process(values["log_level"], lifeline, values["balancer"])
+    urls = values["public_urls"] or session.settings.of("gateway").get("serve.public_url")
+    values |= {"name": values["name"] or "console", "gateway_url": next(iter(urls), ""), "https": https}
+    return run(
+        build(ConsoleSettings, values, port=_CONSOLE_PORT if values["port"] is None else values["port"])
+    )
 
 
 @serve.command(

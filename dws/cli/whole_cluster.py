@@ -75,6 +75,11 @@ Examples:
     help="Start an S3 gateway on this port, such as 9000; 0 picks a free one. The default is `port` in the"
     " [serve.s3] table of dws.toml, if that is set.",
 )  # fmt: skip
+@click.option(
+    "--console-port", metavar="PORT", type=parse_port,
+    help="Start the console on this port, such as 9001; 0 picks a free one. The default is `port` in the"
+    " [serve.console] table of dws.toml, if that is set.",
+)  # fmt: skip
 @click.option("--no-http", is_flag=True, help="Start no gateway, and no HTTP endpoints on the web servers.")
 @click.option(
     "--site", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -102,8 +107,9 @@ Examples:
 @click.make_pass_decorator(Session, ensure=True)
 def run(
     session: Session, /, webservers: int, balancers: int, places: tuple[str, ...], data: Path, host: str,
-    advertise: str, port: int, http_port: int | None, s3_port: int | None, no_http: bool, site: Path | None,
-    restart: str, rebuild: bool, record: Path | None, keys: str | None, pairs: tuple[str, ...],
+    advertise: str, port: int, http_port: int | None, s3_port: int | None, console_port: int | None,
+    no_http: bool, site: Path | None, restart: str, rebuild: bool, record: Path | None, keys: str | None,
+    pairs: tuple[str, ...],
 ) -> int:  # fmt: skip
     """Run balancers, web servers and an HTTP gateway on this host, until Ctrl-C or SIGTERM.
 
@@ -111,16 +117,18 @@ def run(
     `dws --help`.
     """
     settings, values = session.settings, resolve(session, CLUSTER, pairs)
-    if s3_port is None and (configured := settings.of("s3").own("serve.port")) is not None:
-        s3_port = parse_port(str(configured))
-    if no_http and s3_port is None:
+    s3_port, console_port = _port(session, "s3", s3_port), _port(session, "console", console_port)
+    has_no_front = no_http and s3_port is None and console_port is None
+    if has_no_front:
         values |= {"tls_cert": None, "tls_key": None}
     check_http_files(values)
     key_file = data / KEYS_FILE if keys == "" else settings.get("keys", keys)
     https = https_settings(CLUSTER, values, has_keys=bool(key_file) or (data / KEYS_FILE).exists())
     if no_http and values["dashboard"]:
         raise click.UsageError("--dashboard needs the HTTP gateway, which --no-http turns off")
-    if no_http and s3_port is None and https.is_https:
+    if console_port is None and "serve.console_hostname" in session.flags:
+        raise click.UsageError("--console-hostname needs the console; start it with --console-port")
+    if has_no_front and https.is_https:
         raise click.UsageError("--acme and --https need a gateway, which --no-http turns off")
     supervisor = Supervisor(
         ClusterOptions(
@@ -133,6 +141,7 @@ def run(
             port=port,
             http_port=None if no_http else gateway_port(http_port, values, https),
             s3_port=s3_port,
+            console_port=console_port,
             config=values.pop("config"),
             site=site,
             restart=restart == "always",
@@ -164,12 +173,22 @@ def run(
             supervisor.stop()
 
 
+def _port(session: Session, role: str, flag: int | None) -> int | None:
+    """Return the port of an optional node: its flag, or else `port` in its own table of dws.toml."""
+    if flag is None and (configured := session.settings.of(role).own("serve.port")) is not None:
+        return parse_port(str(configured))
+    return flag
+
+
 def _show(supervisor: Supervisor) -> None:
     for node in supervisor.nodes:
         print(f"{node.name:<10} pid {node.pid:<8} {node.endpoint}")
     if supervisor.url:
         _show_urls(supervisor)
     keys = f" --keys {shlex.quote(str(supervisor.keys))}" if supervisor.keys else ""
+    if supervisor.console_url:
+        login = f"  for a login, run `dws -b {supervisor.endpoint}{keys} access-key create me --admin`"
+        print(f"console    {supervisor.console_url}/{login if keys else ''}")
     print(f"up: try `dws -b {supervisor.endpoint}{keys} status`; Ctrl-C stops it", flush=True)
 
 

@@ -314,7 +314,7 @@ class ConfigCalls(VersionCalls):
         Args:
             read: The prefixes that it may read. `write` also allows storing and removing pages, and `deploy`
                 allows deploying, releasing and rolling back the sites at or below its prefixes.
-            admin: Allow everything that S3 and HTTP offer.
+            admin: Allow everything that S3, HTTP and the console offer.
             valid_s: The time until it expires. By default, it does not expire.
             imported: An existing access key id and secret, to use instead of random ones.
         """

@@ -17,13 +17,14 @@ from dws.settings import parsers
 from dws.units import parse_size
 
 #: The roles of `dws serve`. In dws.toml, a table such as `[serve.gateway]` overrides `[serve]`.
-ROLES: Final = ("balancer", "webserver", "gateway", "app", "s3")
+ROLES: Final = ("balancer", "webserver", "gateway", "app", "s3", "console")
 #: The pseudo-role of `dws cluster run`.
 CLUSTER: Final = "cluster"
 
 _STORAGE: Final = ("balancer", "webserver")
 _HTTP: Final = ("webserver", "gateway", "s3")
-_GATEWAYS: Final = ("gateway", "s3", CLUSTER)
+_HTTP_PORTS: Final = (*_HTTP, "console", CLUSTER)
+_GATEWAYS: Final = ("gateway", "s3", "console", CLUSTER)
 _ALL_BUT_BALANCER: Final = ROLES[1:]
 
 
@@ -78,7 +79,7 @@ DECLARATIONS: Final = (
         "The address that others connect to, if it differs from --bind.", ROLES),
     Setting("serve.port", "DWS_PORT", "--port PORT", parsers.parse_port, None,
         "The port to listen on; 0 picks a free one. The default is 5600 for a balancer, 8080 for a gateway"
-        " (443 with --acme or --https), 9000 for S3, and otherwise 0.", ROLES),
+        " (443 with --acme or --https), 9000 for S3, 9001 for the console, and otherwise 0.", ROLES),
     Setting("serve.jobs_port", "DWS_JOBS_PORT", "--jobs-port PORT", parsers.parse_port, 0,
         "The port that receives jobs from the balancer. By default, a free one is picked.", ("webserver",)),
     Setting("serve.http_port", "DWS_HTTP_PORT", "--http-port PORT", parsers.parse_http_port, -1,
@@ -107,9 +108,9 @@ DECLARATIONS: Final = (
         "The memory that each HTTP or S3 process may use for its cache. The default is 256MiB.",
         (*_HTTP, CLUSTER), alias="cache_bytes"),
     Setting("serve.tls_cert", "DWS_TLS_CERT", "--tls-cert FILE", Path, None,
-        "Serve HTTPS with this PEM file, which holds the certificate and its chain.", (*_HTTP, CLUSTER)),
+        "Serve HTTPS with this PEM file, which holds the certificate and its chain.", _HTTP_PORTS),
     Setting("serve.tls_key", "DWS_TLS_KEY", "--tls-key FILE", Path, None,
-        "The PEM file with the certificate's private key.", (*_HTTP, CLUSTER)),
+        "The PEM file with the certificate's private key.", _HTTP_PORTS),
     Setting("serve.acme", "DWS_ACME", "--acme EMAIL", parsers.parse_email, "",
         "Serve HTTPS, and order and renew a certificate for every domain. This accepts the authority's terms"
         " of service, with EMAIL as the contact. Requires keys.", _GATEWAYS),
@@ -128,15 +129,16 @@ DECLARATIONS: Final = (
         " metrics only there.", ("gateway", CLUSTER)),
     Setting("serve.access_log", "DWS_ACCESS_LOG", "--access-log FILE", os.path.expanduser, "",
         "Log each HTTP request to this file, in the combined format. Use - for standard output.",
-        (*_HTTP, CLUSTER)),
+        _HTTP_PORTS),
     Setting("serve.access_log_site", "DWS_ACCESS_LOG_SITE", "--access-log-site", parsers.parse_bool, False,
-        "End each line of the access log with the request's site, such as /shop/.", (*_HTTP, CLUSTER)),
+        "End each line of the access log with the request's site, such as /shop/.", _HTTP_PORTS),
     Setting("serve.trust_proxy", "DWS_TRUST_PROXY", "--trust-proxy ADDRESS...", parsers.parse_proxies, (),
         "Trust X-Forwarded-For and X-Forwarded-Proto from this address or network, such as 10.0.0.0/8.",
-        (*_HTTP, CLUSTER)),
+        _HTTP_PORTS),
     Setting("serve.public_url", "DWS_PUBLIC_URL", "--public-url URL...", parsers.parse_public_urls, (),
         "The URL at which browsers reach the gateway, such as https://www.example.org. With --acme, its host"
-        " name gets a certificate.", ("gateway", CLUSTER), alias="public_urls"),
+        " name gets a certificate. The console uses it for links to sites.", ("gateway", "console", CLUSTER),
+        alias="public_urls"),
     Setting("serve.s3_hostname", "DWS_S3_HOSTNAME", "--s3-hostname NAME...", parsers.parse_hosts, (),
         "A host name at which clients reach the S3 gateway. Requests for other names are then refused,"
         " because they may contain a bucket.", ("s3", CLUSTER), alias="s3_hosts"),
@@ -146,6 +148,9 @@ DECLARATIONS: Final = (
     Setting("serve.s3_region", "DWS_S3_REGION", "--s3-region NAME", parsers.parse_region, "",
         "The region that the S3 gateway reports to clients. It accepts signatures for any region.",
         ("s3", CLUSTER)),
+    Setting("serve.console_hostname", "DWS_CONSOLE_HOSTNAME", "--console-hostname NAME...",
+        parsers.parse_hosts, (), "A host name at which browsers reach the console. With --acme, it gets a"
+        " certificate.", ("console", CLUSTER), alias="console_hosts"),
     Setting("sites", "DWS_SITES", "--site HOST=PREFIX...", parsers.parse_sites, {},
         "Serve a domain from the pages below a prefix, such as www.example.org=/www. Requires proxy mode.",
         ("gateway", CLUSTER), cluster_usage=""),

@@ -35,6 +35,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
         port: The first balancer's first port. Each further balancer adds BALANCERS_APART.
         http_port: The gateway's port; 0 picks a free one. None turns off all HTTP.
         s3_port: The S3 gateway's port, or None. It shares the gateway's certificate, log and failure domain.
+        console_port: The console's port, or None. Without keys, the console listens only on loopback.
         site: A directory to upload on the first start.
         rebuild: Rebuild the catalog from the web servers, on this start only.
         record: A directory in which the balancer and the web servers record their events.
@@ -52,6 +53,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     port: int = 5600
     http_port: int | None = None
     s3_port: int | None = None
+    console_port: int | None = None
     http_mode: str = REDIRECT
     listings: bool = False
     public_urls: tuple[str, ...] = ()
@@ -167,10 +169,10 @@ def check_http_port(host: str, port: int) -> None:
         )
 
 
-def check_s3_port(host: str, port: int) -> None:
-    """Raise DwsError if the S3 gateway's port is in use."""
+def check_free_port(host: str, port: int, flag: str) -> None:
+    """Raise DwsError if the port that `flag` sets is in use."""
     if reason := fault_of_port(host, port):
-        raise DwsError(f"port {port} on {host}: {reason}. Free the port, or choose another --s3-port")
+        raise DwsError(f"port {port} on {host}: {reason}. Free the port, or choose another {flag}")
 
 
 def check_ports(host: str, port: int) -> None:
@@ -235,8 +237,9 @@ def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]
     values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}
     values["access_log_site"] = log.has_site
     values |= options.node_settings
-    if role == "s3" and options.http_port is not None:
-        values["redirect_port"] = None  # the HTTP gateway has that port, and answers the challenges of both
+    started_before = {"s3": [options.http_port], "console": [options.http_port, options.s3_port]}
+    if any(port is not None for port in started_before.get(role, ())):
+        values["redirect_port"] = None  # the first process has that port, and answers the challenges of all
     values["place"] = places[(number - 1) % len(places)] if places else None
     return flags_for(role, values) + config_flags(options.config)
 

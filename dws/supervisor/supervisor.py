@@ -10,7 +10,7 @@ file that excludes a second supervisor, and cluster.json while the cluster runs.
 A node that dies is restarted at once, then after 3 s, doubling up to 60 s. During startup only killed nodes
 are restarted, and a node that exits by itself aborts the startup.
 
-Shutdown order is the S3 gateway, the HTTP gateway, the balancers, and then all web servers together. Once the
+Shutdown order is the console, the gateways, the balancers, and then all web servers together. Once the
 balancers have stopped, no new write is acknowledged, and all acknowledged writes are on disk. The etcd
 members stop last, one at a time, so that each etcd leader can hand over to a running member.
 """
@@ -28,6 +28,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, Self
 import msgspec
 from msgspec import Struct
 
+from dws.addresses import is_loopback
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
 from dws.messages import ALIVE, DRAINING, ServerStatus
@@ -44,10 +45,10 @@ from dws.supervisor.options import (
     address,
     balancer_name,
     check,
+    check_free_port,
     check_http_port,
     check_ports,
     check_private,
-    check_s3_port,
     node_flags,
     number_of,
     webservers_in,
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
 BALANCER: Final = "balancer"
 GATEWAY: Final = "gateway"
 S3: Final = "s3"
+CONSOLE: Final = "console"
 WEBSERVER: Final = "webserver"
 ETCD: Final = "etcd"
 
@@ -68,8 +70,9 @@ ETCD: Final = "etcd"
 _UP: Final = (ALIVE, DRAINING, "leading", "following")
 
 #: The shutdown order. All nodes of one role are stopped together.
-_STOP_ORDER: Final = (S3, GATEWAY, BALANCER, WEBSERVER)
+_STOP_ORDER: Final = (CONSOLE, S3, GATEWAY, BALANCER, WEBSERVER)
 
+_LOOPBACK: Final = "127.0.0.1"
 _POLL_S: Final = 0.05
 #: The timeout of one request that checks whether a balancer has become the leader.
 _LEADER_CHECK_S: Final = 2.0
@@ -103,6 +106,8 @@ class Supervisor:
         """The HTTP gateway's base URL, or "" if there is no gateway."""
         self.s3_url = ""
         """The S3 gateway's base URL, or "" if there is no S3 gateway."""
+        self.console_url = ""
+        """The console's URL, or "" if there is no console."""
         self.keys: Path | None = None
         """The path of the cluster key file, or None if the cluster runs without authentication."""
         self._say = say or (lambda line: None)
@@ -159,7 +164,9 @@ class Supervisor:
         if options.http_port:
             check_http_port(options.host, options.http_port)
         if options.s3_port:
-            check_s3_port(options.host, options.s3_port)
+            check_free_port(options.host, options.s3_port, "--s3-port")
+        if options.console_port:
+            check_free_port(options.host, options.console_port, "--console-port")
 
     def _lock(self) -> None:
         self.options.data.mkdir(parents=True, exist_ok=True)
@@ -281,13 +288,22 @@ class Supervisor:
             self.url = self._start_front(GATEWAY, options.http_port)
         if options.s3_port is not None:
             self.s3_url = self._start_front(S3, options.s3_port)
+        if options.console_port is not None:
+            flags = (
+                [] if options.node_settings.get("public_urls") or not self.url else ["--public-url", self.url]
+            )
+            # Without keys the console has no login.
+            if self.keys is None and not is_loopback(options.host):
+                flags += ["--bind", _LOOPBACK, "--advertise", _LOOPBACK]
+            self.console_url = self._start_front(CONSOLE, options.console_port, flags)
 
-    def _start_front(self, role: str, port: int) -> str:
-        """Start the HTTP gateway or the S3 gateway, and return its URL."""
+    def _start_front(self, role: str, port: int, flags: Sequence[str] = ()) -> str:
+        """Start a gateway or the console, and return its URL. `flags` override the usual ones."""
         arguments = [
             *(role, "--name", role, "--balancer", self.endpoint, "--port", str(port)),
             *("--bind", address(self.options.host)),
             *("--advertise", self.options.advertise or self.options.host),
+            *flags,
         ]
         node = self._node(role, role, arguments)
         node.start()
@@ -324,7 +340,7 @@ class Supervisor:
         backoff = Backoff(options.restart_first_s, options.restart_most_s)
         node = NodeProcess(name, role, [*arguments, *common], data, log, backoff)
         log_path = options.node_settings.get("access_log", options.access_log.path)
-        node.shares_stdout = role in (GATEWAY, S3, WEBSERVER) and log_path == STANDARD_OUTPUT
+        node.shares_stdout = role in (GATEWAY, S3, CONSOLE, WEBSERVER) and log_path == STANDARD_OUTPUT
         node.rotate_log()
         self._nodes.append(node)
         return node
@@ -548,6 +564,7 @@ class Supervisor:
             "balancers": self.endpoint.split(","),
             "gateways": [self.url] if self.url else [],
             "s3": self.s3_url or None,
+            "console": self.console_url or None,
             "keys": str(self.keys) if self.keys else None,
             "nodes": [msgspec.structs.asdict(node) for node in self.nodes],
         }

@@ -9,6 +9,7 @@ from dws.cli.node_settings import resolve
 from dws.cli.serve import serve
 from dws.cli.session import Session
 from dws.cli.settings import Settings
+from dws.console.process import ConsoleSettings
 from dws.http.gateway import GatewaySettings
 from dws.https.settings import HttpsSettings
 from dws.nodes.balancer import BalancerSettings
@@ -26,6 +27,7 @@ RECEIVERS = {
     "webserver": ([WebServerSettings, HttpSettings], {"record_max", "http_port", *ACCESS_LOG}),
     "gateway": ([GatewaySettings, HttpsSettings], ACCESS_LOG),
     "s3": ([S3GatewaySettings, HttpsSettings], ACCESS_LOG),
+    "console": ([ConsoleSettings, HttpsSettings], {"public_urls", *ACCESS_LOG}),
     "app": ([AppNodeSettings], {"data"}),
 }
 SHARED = {
@@ -35,6 +37,7 @@ SHARED = {
     "public_urls": ("https://a.test", "https://b.test"), "s3_hosts": ("s3.a.test", "s3.b.test"),
     "s3_domains": ("s3.a.test",), "s3_region": "eu-1",
     "sites": {"a.test": "/a,b", "b.test": ""}, "cache_bytes": 2**30, "dashboard": "[::1]:8080",
+    "console_hosts": ("console.test",),
     "acme": "ann@a.test", "acme_directory": "https://ca.test/dir", "acme_ca": Path("ca.pem"),
     "is_https": True, "redirect_port": -1,
 }  # fmt: skip
@@ -47,7 +50,7 @@ def test_every_declared_setting_has_a_field_that_receives_it(role: str) -> None:
     assert {setting.field for setting in declared_for(role)} - fields == handled | {"log_level"}
 
 
-@pytest.mark.parametrize("role", ["balancer", "webserver", "gateway", "s3"])
+@pytest.mark.parametrize("role", ["balancer", "webserver", "gateway", "s3", "console"])
 def test_a_node_gets_the_values_that_the_cluster_was_given(role: str) -> None:
     assert SHARED.keys() == {setting.field for setting in declared_for(CLUSTER)}
     session = Session()

@@ -1,0 +1,95 @@
+"""The API for buckets and their settings."""
+
+from math import inf
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from dws.console.api.call import Call, Document
+from dws.console.requests.parameters import Parameters
+from dws.errors import NotConfigured
+from dws.sdk.config_calls import BucketInfo
+from dws.tenancy.config import top_folder
+from dws.tenancy.history import HistoryPolicy, folder_of, history_of
+from dws.tenancy.records import ENABLED, ROOT
+
+
+class _Settings(Parameters):
+    """A setting that is None keeps its current value, or gets its default in a new bucket."""
+
+    name: str
+    public: bool | None = None
+    quota_bytes: int | None = None
+    history_s: Annotated[int, Meta(ge=0)] | Literal["forever"] | None = None
+
+    @property
+    def keep_s(self) -> float | None:
+        return inf if isinstance(self.history_s, str) else self.history_s
+
+
+async def list_buckets(call: Call) -> Document:
+    """Return the buckets that the caller may read, and the folders that it may read in other buckets."""
+    call.query(Parameters)
+    caller = call.caller
+    if caller.folders == [ROOT]:
+        infos = [info for info in await call.client.buckets() if info.name != ROOT]
+        found = [_bucket_document(call, info) for info in infos]
+        return {"buckets": [*found, folder_document(call, ROOT)]}
+    return {"buckets": [await _granted_document(call, folder) for folder in caller.folders]}
+
+
+async def create_bucket(call: Call) -> Document:
+    call.caller.check_admin()
+    new = await call.body(_Settings)
+    bucket = await call.client.create_bucket(
+        new.name, public=new.public, quota_bytes=new.quota_bytes or 0, history_s=new.keep_s,
+        by=call.caller.author,
+    )  # fmt: skip
+    return {"name": bucket.name}
+
+
+async def set_bucket(call: Call) -> Document:
+    call.caller.check_admin()
+    new = await call.body(_Settings)
+    bucket = await call.client.set_bucket(
+        new.name, public=new.public, quota_bytes=new.quota_bytes, history_s=new.keep_s, by=call.caller.author
+    )
+    return {"name": bucket.name}
+
+
+def folder_document(call: Call, folder: str) -> Document:
+    """Describe the settings that apply to the files in a folder, or to one file."""
+    config = call.services.watch.config
+    policy = history_of(config.buckets, folder_of(folder))
+    return {
+        "path": folder,
+        "may_write": call.caller.may_write(folder),
+        "public": not config.needs_token(folder),
+        "history_s": _period(policy),
+        "is_versioned": policy.versioning == ENABLED,
+    }
+
+
+async def _granted_document(call: Call, folder: str) -> Document:
+    """Describe a folder that a grant names. Only a grant for a whole bucket reveals the bucket's size."""
+    name = top_folder(folder)
+    if folder != f"/{name}/":
+        return folder_document(call, folder)
+    try:
+        return _bucket_document(call, await call.client.bucket(name))
+    except NotConfigured:
+        return folder_document(call, folder)
+
+
+def _bucket_document(call: Call, info: BucketInfo) -> Document:
+    settings = info.settings
+    return folder_document(call, f"/{info.name}/") | {
+        "name": info.name, "size_bytes": info.size_bytes, "kept_bytes": info.kept_bytes, "files": info.pages,
+        "quota_bytes": info.quota_bytes or None, "domains": [domain.host for domain in info.domains],
+        "public_prefixes": settings.public_prefixes if settings else (),
+        "is_removed": bool(settings and settings.removed_at),
+    }  # fmt: skip
+
+
+def _period(policy: HistoryPolicy) -> int | str:
+    return "forever" if policy.keep_s == inf else int(policy.keep_s)

@@ -1,0 +1,62 @@
+"""The API for deploying a site and removing a preview. Both wait for the site's deploy lock."""
+
+import asyncio
+import shutil
+import tempfile
+from pathlib import Path
+from typing import Annotated
+
+from msgspec import Meta
+
+from dws.console.api.call import Call, Document
+from dws.console.api.sites import SiteName, SiteRelease, release_document
+from dws.console.services.spool import receive_files
+from dws.deploy.site import DeployResult, Site
+from dws.deploy.store import MESSAGE_MAX_CHARS
+from dws.http.sites import checks
+from dws.httpd.budget import Claim
+from dws.sdk.file_scan import PlannedFile
+from dws.tenancy.records import Domain
+
+
+class _Deploy(SiteName):
+    message: Annotated[str, Meta(max_length=MESSAGE_MAX_CHARS)] = ""
+    preview: bool = False
+
+
+async def deploy(call: Call) -> Document:
+    query, services = call.query(_Deploy), call.services
+    prefix = call.caller.checked_site(query.site, deploys=True)
+
+    def publish(site: Site) -> tuple[DeployResult, list[Domain], list[str]]:
+        domains, warnings = site.domains(), _rule_warnings(plan, site.prefix)
+        return site.deploy(plan, message=query.message, preview=query.preview), domains, warnings
+
+    with Claim(services.sites.deploys, 1):
+        directory = Path(tempfile.mkdtemp(prefix="dws-deploy-", dir=services.spool))
+        try:
+            plan = await receive_files(call.reader, prefix[:-1], directory)
+            # The key may have been revoked during a long upload.
+            (await services.authenticator.caller_of(call.request)).checked_site(prefix, deploys=True)
+            (result, domains, warnings), notices = await call.on_site(prefix, publish)
+        finally:
+            await asyncio.to_thread(shutil.rmtree, directory)
+    if result.lost_front_page:
+        warnings.append("the release has no index.html, although the site had one; is this the right folder?")
+    document = release_document(call, result.release, domains, may_deploy=True)
+    return document | {"site": prefix, "is_new": result.is_new, "warnings": warnings + notices}
+
+
+async def remove_preview(call: Call) -> Document:
+    query = call.query(SiteRelease)
+    prefix = call.caller.checked_site(query.site, deploys=True)
+    with Claim(call.services.sites.deploys, 1):
+        number, notices = await call.on_site(prefix, lambda site: site.remove_preview(query.release)
+        )
+    return {"release": number, "warnings": notices}
+
+
+def _rule_warnings(plan: list[PlannedFile], site: str) -> list[str]:
+    """Return the problems in the deploy's `_headers` and `_redirects` files."""
+    sites = checks.local_sites({"": site})
+    return [f"{file.name}: {it.text}" for file in plan for it in checks.check_files([file], sites)]

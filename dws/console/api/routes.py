@@ -1,0 +1,42 @@
+"""The routes of the API. A test sends each of them with the key of a customer who must be refused."""
+
+from typing import Final
+
+from dws.console.api import access, buckets, cluster, deploys, files, history, sites
+from dws.console.api.call import Handler
+from dws.http.auth.permission import HttpError
+
+#: A path that ends with a slash is followed by a file's name.
+ROUTES: Final[dict[str, dict[str, Handler]]] = {
+    "/api/session": {"GET": access.session},
+    "/api/buckets": {"GET": buckets.list_buckets, "POST": buckets.create_bucket, "PATCH": buckets.set_bucket},
+    "/api/folder": {"GET": files.list_folder, "DELETE": files.remove_folder},
+    "/api/folder-size": {"GET": files.folder_size},
+    f"{files.FILES}/": {"GET": files.describe_file, "PUT": files.write_file, "DELETE": files.write_file},
+    "/api/links": {"POST": files.create_link},
+    "/api/versions": {"GET": history.list_versions, "POST": history.restore_version},
+    "/api/deleted": {"GET": history.list_deleted},
+    "/api/undo": {"GET": history.preview_undo, "POST": history.undo},
+    "/api/sites": {"GET": sites.list_sites},
+    "/api/site": {"GET": sites.describe_site, "PATCH": sites.activate_release},
+    "/api/site-changes": {"GET": sites.list_changes},
+    "/api/site-traffic": {"GET": sites.traffic},
+    "/api/deploys": {"POST": deploys.deploy},
+    "/api/previews": {"DELETE": deploys.remove_preview},
+    "/api/domains": {"POST": sites.add_domain, "DELETE": sites.remove_domain},
+    "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
+    "/api/audit": {"GET": access.audit_log},
+    "/api/doctor": {"GET": cluster.doctor},
+    "/api/events": {"GET": cluster.events},
+}
+
+
+def handler_for(method: str, path: str) -> Handler:
+    """Raises HttpError if there is none."""
+    handlers = ROUTES.get(f"{files.FILES}/" if path.startswith(f"{files.FILES}/") else path)
+    if handlers is None:
+        raise HttpError(404, "there is no such route in the console's API")
+    if method not in handlers:
+        allowed = ", ".join(handlers)
+        raise HttpError(405, f"this route accepts only {allowed}", (("allow", allowed),))
+    return handlers[method]

@@ -1,0 +1,164 @@
+"""The API for sites: their domains, releases and traffic."""
+
+import time
+from typing import Final
+from urllib.parse import quote, urlsplit
+
+from dws.console.api.call import Call, Document
+from dws.console.requests.parameters import Parameters
+from dws.console.services.traffic import INTERVAL_S
+from dws.deploy.domains import url_on_domain
+from dws.deploy.site import Activation, ReleaseInfo, Site
+from dws.sdk.site_calls import SiteInfo
+from dws.tenancy.certificates import CertificateInfo
+from dws.tenancy.records import Domain
+from dws.tenancy.validation import unicode_host
+
+_LISTED_CHANGES: Final = 500
+
+
+class SiteName(Parameters):
+    site: str
+
+
+class SiteRelease(SiteName):
+    release: int
+
+
+class _NewDomain(SiteName):
+    host: str
+
+
+class _Host(Parameters):
+    host: str
+
+
+async def list_sites(call: Call) -> Document:
+    call.query(Parameters)
+    caller = call.caller
+    found: list[SiteInfo] = []
+    warnings: list[str] = []
+    for folder in caller.site_folders:
+        listing = await call.client.sites(folder)
+        found += listing.sites
+        # Other warnings name servers, or sites outside the folder.
+        warnings += (it for it in listing.warnings if caller.is_admin or it.startswith(folder))
+    sites = [
+        {
+            "site": it.prefix, "domains": list(map(unicode_host, it.domains)), "release": it.release,
+            "size_bytes": it.size_bytes, "requests": it.requests, "sent_bytes": it.sent_bytes,
+        }
+        for it in found
+    ]  # fmt: skip
+    return {"sites": sites, "warnings": warnings}
+
+
+async def describe_site(call: Call) -> Document:
+    prefix = call.caller.checked_site(call.query(SiteName).site)
+    (releases, domains), _ = await call.on_site(prefix, lambda site: (site.releases(), site.domains())
+    )
+    certificates = {it.host: it for it in await call.client.certificates()} if domains else {}
+    may_deploy = call.caller.may_deploy(prefix)
+    return {
+        "site": prefix,
+        "may_deploy": may_deploy,
+        "url": site_url(call, domains, quote(prefix)),
+        "domains": [_domain_document(call, it, prefix, certificates.get(it.host)) for it in domains],
+        "releases": [release_document(call, it, domains, may_deploy) for it in reversed(releases)],
+    }
+
+
+async def activate_release(call: Call) -> Document:
+    """Roll back to an earlier release, or publish a preview."""
+    wanted = await call.body(SiteRelease)
+    prefix = call.caller.checked_site(wanted.site, deploys=True)
+
+    def activate(site: Site) -> Activation:
+        was_shown = site.state().kept_release(wanted.release).shown_at
+        return site.rollback(wanted.release) if was_shown else site.release(wanted.release)
+
+    change, notices = await call.on_site(prefix, activate)
+    return {"release": change.shown, "previous": change.previous or None, "warnings": notices}
+
+
+async def list_changes(call: Call) -> Document:
+    """Compare a release with the one that it replaced, or a preview with the active release."""
+    query = call.query(SiteRelease)
+    prefix = call.caller.checked_site(query.site)
+    return (await call.on_site(prefix, lambda site: _changes(site, query.release)))[0]
+
+
+async def traffic(call: Call) -> Document:
+    prefix = call.caller.checked_site(call.query(SiteName).site)
+    return {"interval_s": INTERVAL_S, "intervals": call.services.traffic.of(prefix, time.time())}
+
+
+async def add_domain(call: Call) -> Document:
+    call.caller.check_admin()
+    new = await call.body(_NewDomain)
+    return {"host": (await call.client.add_domain(new.host, to=new.site, by=call.caller.author)).host}
+
+
+async def remove_domain(call: Call) -> Document:
+    call.caller.check_admin()
+    return {"host": (await call.client.remove_domain(call.query(_Host).host, by=call.caller.author)).host}
+
+
+def release_document(call: Call, release: ReleaseInfo, domains: list[Domain], may_deploy: bool) -> Document:
+    """Describe a release. A preview's URL is a secret, so only those who may deploy get it."""
+    path = release.preview_path if may_deploy else ""
+    return {
+        "release": release.number, "state": release.state, "made_at": release.made_at, "by": release.by,
+        "key": release.key_name or None, "message": release.message, "files": release.files,
+        "size_bytes": release.size_bytes, "preview_name": release.preview_name or None,
+        "preview_path": path or None, "preview_url": site_url(call, domains, path) if path else None,
+    }  # fmt: skip
+
+
+def site_url(call: Call, domains: list[Domain], path: str) -> str | None:
+    """Return the URL of a path on the first domain that has a name, or else at the gateway if it is known."""
+    gateway_url = call.services.gateway_url
+    for domain in domains:
+        if domain.host.startswith("*."):
+            continue
+        if gateway_url:
+            gateway = urlsplit(gateway_url)
+            return url_on_domain(domain, path, gateway.scheme, gateway.port)
+        return url_on_domain(
+            domain, path, "https" if call.services.watch.config.certificates else "http", None
+        )
+    return gateway_url + path if gateway_url else None
+
+
+def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInfo | None) -> Document:
+    certificate = info and {
+        "state": info.state, "expires_at": info.certificate and info.certificate.not_after,
+        "reason": info.reason, "remedy": info.remedy,
+    }  # fmt: skip
+    url = None if domain.host.startswith("*.") else site_url(call, [domain], quote(site))
+    return {
+        "host": unicode_host(domain.host),
+        "prefix": domain.prefix,
+        "url": url,
+        "certificate": certificate,
+    }
+
+
+def _changes(site: Site, number: int) -> Document:
+    state = site.state()
+    release = state.kept_release(number)
+    base = release.previous if release.shown_at else state.shown
+    is_base_kept = any(it.number == base for it in state.kept)
+    before = {it.path: it for it in site.files(base)} if is_base_kept else {}
+    after = {it.path: it for it in site.files(number)}
+    changes: list[Document] = []
+    counts = {"added": 0, "changed": 0, "removed": 0}
+    for path in sorted(before.keys() | after.keys()):
+        old, new = before.get(path), after.get(path)
+        if old and new and old.digest == new.digest:
+            continue
+        action = "changed" if old and new else "added" if new else "removed"
+        counts[action] += 1
+        if len(changes) < _LISTED_CHANGES:
+            changes.append({"path": path, "action": action, "size_bytes": (new or before[path]).size})
+    return {"compared_with": base if is_base_kept else None, "counts": counts, "changes": changes}

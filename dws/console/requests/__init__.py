@@ -1,0 +1,1 @@
+"""What all requests to the console have in common: the caller, the parameters and the responses."""

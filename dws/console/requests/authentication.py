@@ -1,0 +1,44 @@
+"""Finds out who sent a request to the console, and protects a cluster without keys from other web sites."""
+
+from typing import Final
+
+from dws.console.requests.caller import LOCAL_USER, Caller
+from dws.http.auth import csrf
+from dws.http.auth.access import extract_token, is_bearer
+from dws.http.auth.permission import HttpError, Permission, authorization
+from dws.httpd.exchange import Exchange
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.tenancy.records import TOKEN_PREFIX, BadToken
+
+_CHALLENGE: Final = (("www-authenticate", 'Bearer realm="dws"'),)
+
+
+class Authenticator:
+    def __init__(self, permission: Permission, watch: ConfigWatch) -> None:
+        self._permission = permission
+        self._watch = watch
+
+    def check_host(self, request: Exchange) -> None:
+        """Without keys, refuse a host name that another site could point at this host (DNS rebinding)."""
+        if not (self._permission.has_keys or csrf.is_dns_independent(request.headers.get("host", ""))):
+            raise HttpError(403, "on a cluster without keys, open the console as 127.0.0.1 or localhost")
+
+    async def caller_of(self, request: Exchange) -> Caller:
+        """Return the sender of an API request. Raises HttpError, or DwsError without a balancer."""
+        permission, fields = self._permission, authorization(request)
+        if not permission.has_keys:
+            # Reads are checked too, because they return private data.
+            permission.check_origin(request)
+            await self._watch.current()
+            return LOCAL_USER
+        # Basic credentials are refused, because a browser would add them to other sites' requests.
+        token = extract_token(fields[0]) if is_bearer(fields) else ""
+        if not token.startswith(TOKEN_PREFIX):
+            raise HttpError(
+                401, "send an access key's token as Authorization: Bearer dwskey:ID:SECRET", _CHALLENGE
+            )
+        await self._watch.current()
+        try:
+            return Caller(permission.verify(token))
+        except BadToken as error:
+            raise HttpError(401, f"the credential {error}", _CHALLENGE) from None

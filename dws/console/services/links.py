@@ -1,0 +1,98 @@
+"""Signed links, with which a browser reads one file without a credential: downloads, previews and shares.
+
+A link is signed with the secret of the access key that made it, as a presigned S3 URL is. It therefore works
+at every console of the cluster, and ends when that key is revoked or expires. A cluster without keys has no
+such secret, so its links end when the console restarts.
+
+A stored file is untrusted. It is always sent as an attachment, and never with a type that a page can run.
+"""
+
+import hmac
+import secrets
+import time
+from typing import Final
+from urllib.parse import quote, urlencode
+
+import msgspec
+from msgspec import Struct
+
+from dws.auth.access_keys import AccessKeyChecker
+from dws.auth.keyring import Keyring
+from dws.console.requests.parameters import query_of
+from dws.console.requests.responses import INERT
+from dws.http.auth.permission import HttpError
+from dws.httpd.exchange import Exchange
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.content_types import content_type
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.tenancy.records import AccessKey, BadToken
+
+LINKS: Final = "/share"
+#: Keeps a link's signature from being valid for anything else that the same secret signs.
+_PURPOSE: Final = "dws console link"
+
+
+class _Signature(Struct):
+    """The query of a link. Other parameters are ignored, because mail and chat programs add their own."""
+
+    expires: int
+    signature: str
+    key: str = ""
+    version: int = 0
+
+
+class Links:
+    def __init__(self, client: AsyncClient, watch: ConfigWatch, keyring: Keyring | None) -> None:
+        self._client = client
+        self._watch = watch
+        self._checker = AccessKeyChecker(keyring.identity) if keyring else None
+        self._local_secret = secrets.token_hex(32)
+
+    def url_for(self, key: AccessKey | None, name: str, version: int, expires: int) -> str:
+        """Return the path and query of a link. Version 0 stands for whichever is current when it is used."""
+        fields = {"key": key.id if key else "", "version": version, "expires": expires}
+        fields["signature"] = self._signature(key, name, version, expires)
+        return f"{LINKS}{quote(name)}?{urlencode({each: it for each, it in fields.items() if it})}"
+
+    async def send(self, request: Exchange) -> None:
+        """Respond to the request for a link. Raises HttpError or DwsError."""
+        name = request.path.removeprefix(LINKS)
+        version = await self._verified_version(name, query_of(request, _Signature))
+        kind = content_type(name)
+        file_name = quote(name.rpartition("/")[2], safe="")
+        async with await self._client.open(name, version=version) as file:
+            headers = [
+                *INERT,
+                ("content-type", kind if kind.startswith("image/") else "application/octet-stream"),
+                ("content-disposition", f"attachment; filename*=UTF-8''{file_name}"),
+                ("content-length", str(file.page.size)),
+            ]
+            stream = request.response_stream(200, headers)
+            if request.method == "GET":
+                async for chunk in file:
+                    await stream.send_bytes(chunk)
+
+    async def _verified_version(self, name: str, link: _Signature) -> int:
+        key = (await self._watch.current()).keys.get(link.key)
+        try:
+            expected = self._signature(key, name, link.version, link.expires)
+        except BadToken:
+            raise HttpError(403, "this link no longer works, because its access key has ended") from None
+        is_signed = hmac.compare_digest(expected.encode(), link.signature.encode())
+        # An imported key may have the id and secret of a revoked one, with other grants.
+        if not is_signed or (key is not None and not key.grant.may_read(name)):
+            raise HttpError(403, "this link is not valid; check that it was copied whole")
+        if time.time() >= link.expires:
+            raise HttpError(403, "this link has expired")
+        return link.version
+
+    def _signature(self, key: AccessKey | None, name: str, version: int, expires: int) -> str:
+        """Raises BadToken if the key is revoked, expired or unknown."""
+        if self._checker is None:
+            secret = self._local_secret
+        elif key is None:
+            raise BadToken("is unknown")
+        else:
+            secret = self._checker.secret_of(key, time.time())
+        signed = msgspec.json.encode([_PURPOSE, name, version, expires])
+        return hmac.new(secret.encode(), signed, "sha256").hexdigest()

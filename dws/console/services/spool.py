@@ -1,0 +1,79 @@
+"""Receives the files of a deploy into a temporary directory.
+
+A release stores each file under its hash, which a browser cannot compute, so the files must be read twice.
+The request body is a line of JSON that lists the files, followed by their contents without separators. The
+temporary files are numbered: a path from the request never becomes a path on the disk.
+"""
+
+import asyncio
+from pathlib import Path
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from dws.console.requests.parameters import Parameters, decoded
+from dws.errors import BadName, BadRequest, Full, OverBound
+from dws.httpd.bodies import BodyReader
+from dws.limits import GIB, MIB
+from dws.names import check_path
+from dws.sdk.file_scan import PlannedFile
+
+DEPLOY_MAX_BYTES: Final = GIB
+DEPLOY_MAX_FILES: Final = 20_000
+_LIST_MAX_BYTES: Final = 8 * MIB
+
+
+class _File(Parameters):
+    path: str
+    size: Annotated[int, Meta(ge=0)]
+
+
+class _FileList(Parameters):
+    files: list[_File]
+
+
+async def receive_files(reader: BodyReader, site: str, directory: Path) -> list[PlannedFile]:
+    """Write the files in a request body to `directory`. `site` has no trailing slash."""
+    line, rest = await _first_line(reader)
+    plan = _plan(decoded(line, _FileList).files, site, directory)
+    unwritten = memoryview(rest)
+    try:
+        for name, path, size_bytes in plan:
+            with path.open("wb") as file:
+                while left_bytes := size_bytes - file.tell():
+                    if not (unwritten := unwritten or memoryview(await reader.next())):
+                        raise BadRequest(f"the request body ends in the middle of {name}")
+                    await asyncio.to_thread(file.write, unwritten[:left_bytes])
+                    unwritten = unwritten[left_bytes:]
+    except OSError as error:
+        raise Full(f"the console cannot store the deploy's files temporarily: {error.strerror}") from None
+    if unwritten or await reader.next():
+        raise BadRequest("the request body is longer than the files that it lists")
+    return sorted(plan)
+
+
+async def _first_line(reader: BodyReader) -> tuple[bytes, bytes]:
+    parts = [b""]
+    while b"\n" not in parts[-1]:
+        if reader.received > _LIST_MAX_BYTES:
+            raise OverBound(f"the list of files is too long (limit: {_LIST_MAX_BYTES:,} bytes)")
+        if not (chunk := await reader.next()):
+            raise BadRequest("the request body must start with a line of JSON that lists the files")
+        parts.append(chunk)
+    line, _, rest = b"".join(parts).partition(b"\n")
+    return line, rest
+
+
+def _plan(files: list[_File], site: str, directory: Path) -> list[PlannedFile]:
+    if not files:
+        raise BadRequest("there are no files to deploy")
+    if len(files) > DEPLOY_MAX_FILES or sum(file.size for file in files) > DEPLOY_MAX_BYTES:
+        limit = f"{DEPLOY_MAX_FILES:,} files and {DEPLOY_MAX_BYTES // GIB} GiB"
+        raise OverBound(f"the site is too large for the console (limit: {limit}); use `dws deploy`")
+    plan: dict[str, PlannedFile] = {}
+    for number, file in enumerate(files):
+        check_path(site, file.path)
+        if file.path in plan:
+            raise BadName(f"the file {file.path[:80]!r} is listed twice")
+        plan[file.path] = PlannedFile(site + file.path, directory / str(number), file.size)
+    return list(plan.values())

@@ -1,0 +1,90 @@
+// Sends requests to the console's API with the user's token.
+//
+// The token is kept in sessionStorage, which belongs to this origin and tab. A cookie would also be sent to the other
+// ports of this host, where hosted sites run.
+
+const TOKEN = "dws-token";
+const SIGN_OUT_REASON = "dws-sign-out-reason";
+
+export class ApiError extends Error {
+  constructor(status, text) {
+    super(text[0].toUpperCase() + text.slice(1));
+    this.status = status;
+  }
+}
+
+export const saveToken = token => sessionStorage.setItem(TOKEN, token);
+
+// Reloading discards everything that the page has shown.
+export function signOut(reason = "") {
+  sessionStorage.removeItem(TOKEN);
+  sessionStorage.setItem(SIGN_OUT_REASON, reason);
+  location.reload();
+}
+
+export function takeSignOutReason() {
+  const reason = sessionStorage.getItem(SIGN_OUT_REASON);
+  sessionStorage.removeItem(SIGN_OUT_REASON);
+  return reason;
+}
+
+export const isSigningOut = () => sessionStorage.getItem(SIGN_OUT_REASON) !== null;
+
+const authorization = (token = sessionStorage.getItem(TOKEN)) => token ? {authorization: `Bearer ${token}`} : {};
+const unreachable = () => new ApiError(0, "the console did not respond; check the connection");
+
+export const urlOf = (route, query = {}) => {
+  const given = Object.entries(query).filter(([, value]) => value !== null && value !== undefined);
+  return `/api/${route}${given.length ? "?" + new URLSearchParams(given) : ""}`;
+};
+export const fileUrl = name => "/api/files" + name.split("/").map(encodeURIComponent).join("/");
+
+function failure(status, body) {
+  let text = `the console responded with status ${status}`;
+  try {
+    text = JSON.parse(body).error ?? text;
+  } catch {
+    // A reverse proxy's error page is not JSON, so the status is all that is known.
+  }
+  if (status === 401 && sessionStorage.getItem(TOKEN)) signOut(text);
+  return new ApiError(status, text);
+}
+
+// Return a successful Response, or throw an ApiError.
+export async function open(url, {method = "GET", body, signal, token} = {}) {
+  const headers = {...authorization(token), ...body && {"content-type": "application/json"}};
+  const response = await fetch(url, {method, headers, signal, body: body && JSON.stringify(body)}).catch(() => {
+    throw unreachable();
+  });
+  if (!response.ok) throw failure(response.status, await response.text());
+  return response;
+}
+
+export const get = async (route, query) => (await open(urlOf(route, query))).json();
+export const remove = async (route, query, signal) => (await open(urlOf(route, query), {method: "DELETE", signal})).json();
+export const post = async (route, body) => (await open(urlOf(route), {method: "POST", body})).json();
+export const patch = async (route, body) => (await open(urlOf(route), {method: "PATCH", body})).json();
+
+// Return a file's metadata, or null if it does not exist.
+export async function describeFile(name) {
+  try {
+    return await (await open(fileUrl(name))).json();
+  } catch (error) {
+    if (error.status === 404) return null;
+    throw error;
+  }
+}
+
+// Send a Blob, and return the response's text. Unlike fetch, XMLHttpRequest reports the progress of an upload.
+export const upload = (method, url, blob, {headers = {}, onProgress, signal}) => new Promise((resolve, reject) => {
+  signal.throwIfAborted();
+  const request = new XMLHttpRequest();
+  request.open(method, url);
+  for (const header of Object.entries({...authorization(), ...headers})) request.setRequestHeader(...header);
+  request.upload.onprogress = event => onProgress(event.loaded);
+  request.onload = () => request.status < 300 ? resolve(request.responseText) : reject(failure(request.status, request.responseText));
+  request.onerror = () => reject(new ApiError(0, "the connection was lost, or a file could not be read"));
+  request.onabort = () => reject(signal.reason);
+  signal.addEventListener("abort", () => request.abort());
+  request.send(blob);
+});

@@ -1,0 +1,72 @@
+// Content that is loaded from the API, with its loading, empty and error states.
+
+import {button, el, fill} from "./ui.js";
+
+const loadingState = () => el("div", {class: "state-message loading", role: "status"}, "Loading…");
+export const emptyState = (...children) => el("div", {class: "state-message"}, el("p", {}, children));
+const errorState = (error, retry) =>
+  el("div", {class: "state-message", role: "alert"}, el("p", {}, error.message), button("Try again", retry));
+
+// Return an element that shows `render(await load())`. Its method `reload` fetches the content again.
+export function loader(load, render) {
+  const node = el("div", {class: "loader"}, loadingState());
+  let latest = 0;
+  node.reload = async () => {
+    const number = ++latest;
+    const retry = () => fill(node, loadingState()).reload();
+    const content = await load().then(render).catch(error => errorState(error, retry));
+    if (number === latest) fill(node, content);
+  };
+  node.reload();
+  return node;
+}
+
+// A column is a label, or [label, class]. The first cell of each row is its header.
+const columnOf = column => Array.isArray(column) ? column : [column, ""];
+export const NUMBER = "n", DATE = "date";
+export const BUTTONS = ["Actions", "buttons plain"];
+
+function row(columns, cells) {
+  return el("tr", {role: "row"}, cells.map((content, index) => {
+    const [label, className] = columnOf(columns[index]);
+    return index ? el("td", {role: "cell", class: className, "data-label": label}, content) : el("th", {role: "rowheader", scope: "row"}, content);
+  }));
+}
+
+// Return a table of `rows`, or the sentence `empty` if there are none.
+export function table(columns, rows, empty) {
+  if (!rows.length) return emptyState(empty);
+  const headers = columns.map(columnOf).map(([label, className]) => el("th", {role: "columnheader", scope: "col", class: className},
+    className === BUTTONS[1] ? el("span", {class: "unseen"}, label) : label));
+  return el("table", {class: "fold list", role: "table"},
+    el("thead", {role: "rowgroup"}, el("tr", {role: "row"}, headers)),
+    el("tbody", {role: "rowgroup"}, rows.map(cells => row(columns, cells))));
+}
+
+// Return a table of the API's page `first`, with a button that appends the page `load(cursor)`.
+export function pagedTable(columns, first, load, rowsOf, empty) {
+  const list = el("div"), footer = el("div", {class: "more"});
+  const append = page => {
+    const rows = rowsOf(page), body = list.querySelector("tbody");
+    if (body) body.append(...rows.map(cells => row(columns, cells)));
+    else fill(list, table(columns, rows, page.cursor ? "Nothing was found so far." : empty));
+    fill(footer, page.cursor && button("Show more", () => showMore(page.cursor)));
+  };
+  const showMore = async cursor => {
+    const shown = list.querySelectorAll("tbody tr").length;
+    fill(footer, loadingState());
+    try {
+      append(await load(cursor));
+      (list.querySelector(`tbody tr:nth-child(${shown + 1}) :is(a, button)`) ?? footer.querySelector("button"))?.focus();
+    } catch (error) {
+      fill(footer, errorState(error, () => showMore(cursor)));
+    }
+  };
+  append(first);
+  return [list, footer];
+}
+
+// A short list of [tone, verb, name] changes. `total` may be larger than the list.
+export const changeList = (changes, total) => el("ul", {class: "changes", tabindex: "0", "aria-label": "Changes"},
+  changes.map(([tone, verb, name]) => el("li", {}, el("span", {class: `pill ${tone}`}, verb), el("span", {class: "text"}, name))),
+  total > changes.length && el("li", {class: "note"}, `and ${(total - changes.length).toLocaleString("en")} more`));

@@ -1,0 +1,62 @@
+// Signs the user in, and shows the page that the address names.
+
+import {get, signOut, takeSignOutReason} from "./api.js";
+import {$} from "./dashboard/dom.js";
+import {emptyState, loader} from "./lists.js";
+import {accessPage} from "./pages/access.js";
+import {bucketsPage} from "./pages/buckets.js";
+import {clusterPage} from "./pages/cluster.js";
+import {filePage} from "./pages/file.js";
+import {folderPage} from "./pages/folder.js";
+import {historyPage} from "./pages/history.js";
+import {loginPage} from "./pages/login.js";
+import {sitePage} from "./pages/site.js";
+import {sitesPage} from "./pages/sites.js";
+import {currentRoute, hrefOf} from "./routing.js";
+import {button, el, fill, heading} from "./ui.js";
+
+// Each page gets {session, parameters, signal}, and returns its content. The signal aborts when the user leaves.
+const PAGES = new Map([
+  ["files", context => (context.parameters.name ? filePage : context.parameters.path ? folderPage : bucketsPage)(context)],
+  ["history", historyPage],
+  ["sites", context => (context.parameters.site ? sitePage : sitesPage)(context)],
+  ["access", accessPage],
+  ["cluster", clusterPage],
+]);
+
+let leaving = new AbortController();
+
+const pagesFor = session => [...PAGES.keys()].filter(page => page !== "cluster" || session.is_admin);
+const focusHeading = () => document.querySelector("h1")?.focus({preventScroll: true});
+
+function show(session) {
+  const {page, parameters} = currentRoute();
+  leaving.abort();
+  leaving = new AbortController();
+  fill($("navigation"), pagesFor(session).map(each =>
+    el("a", {href: hrefOf(each), "aria-current": each === page && "page"}, each[0].toUpperCase() + each.slice(1))));
+  fill($("view"), pagesFor(session).includes(page) ? PAGES.get(page)({session, parameters, signal: leaving.signal})
+    : [heading("Not found"), emptyState("There is no such page, or your key may not open it.")]);
+  document.title = `${document.querySelector("h1").textContent} · dws console`;
+}
+
+function start(session) {
+  fill($("account"), el("span", {}, session.key?.name ?? "no keys: local access"), session.key && button("Sign out", () => signOut()));
+  addEventListener("dws-refresh", () => { show(session); focusHeading(); });
+  addEventListener("hashchange", () => {
+    for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+    fill($("notice"));
+    show(session);
+    scrollTo(0, 0);
+    focusHeading();
+  });
+  show(session);
+}
+
+// Without this, a browser would open a file that is dropped on a page that takes none.
+for (const type of ["dragover", "drop"]) addEventListener(type, event => event.dataTransfer.types.includes("Files") && event.preventDefault());
+$("skip").addEventListener("click", focusHeading);
+
+const reason = takeSignOutReason();
+const sessionOrNull = () => get("session").catch(error => error.status === 401 ? null : Promise.reject(error));
+fill($("view"), loader(sessionOrNull, session => session ? start(session) : loginPage(reason, start)));

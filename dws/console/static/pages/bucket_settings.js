@@ -1,0 +1,79 @@
+// The dialogs that create a bucket and change its visibility, quota and history.
+
+import {patch, post} from "../api.js";
+import {dws, periodArgument} from "../commands.js";
+import {openDialog} from "../dialog.js";
+import {refresh} from "../routing.js";
+import {checkbox, el, field, fill, input, message, notify, select} from "../ui.js";
+import {DAY_S, period} from "../wording.js";
+
+const UNITS = {TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20};
+const PERIODS = [0, ...[1, 7, 30, 90, 365].map(days => days * DAY_S), "forever"];
+const NEW_BUCKET = {public: false, quota_bytes: null, history_s: 7 * DAY_S};
+
+const length = historyS => historyS === "forever" ? Infinity : historyS;
+
+// Return the form's controls, and functions for the settings that the user has changed and for their flags.
+function settingsForm(bucket) {
+  const isPublic = select("public", [["false", "Private: reading needs a key"], ["true", "Public: anyone can read it"]], String(bucket.public));
+  const shownUnit = bucket.quota_bytes ? Object.keys(UNITS).find(each => bucket.quota_bytes >= UNITS[each]) ?? "MiB" : "GiB";
+  const shownQuota = bucket.quota_bytes ? String(Number((bucket.quota_bytes / UNITS[shownUnit]).toPrecision(6))) : "";
+  const quota = input("quota", {type: "number", min: "0", step: "any", value: shownQuota});
+  const unit = select("unit", Object.keys(UNITS).reverse().map(each => [each, each]), shownUnit);
+  const periods = [...new Set([...PERIODS, bucket.history_s])].sort((a, b) => length(a) - length(b));
+  const history = select("history", periods.map(each => [each, each ? period(each) : "off"]), bucket.history_s);
+  const changes = () => ({
+    ...isPublic.value !== String(bucket.public) && {public: isPublic.value === "true"},
+    ...(quota.value !== shownQuota || (quota.value && unit.value !== shownUnit)) && {quota_bytes: Math.ceil(quota.value * UNITS[unit.value])},
+    ...history.value !== String(bucket.history_s) && {history_s: history.value === "forever" ? "forever" : Number(history.value)},
+  });
+  const flags = (changed = changes()) => [
+    "public" in changed && (changed.public ? "--public" : "--private"),
+    "quota_bytes" in changed && ["--quota", changed.quota_bytes ? `${Number(quota.value)}${unit.value}` : "none"],
+    "history_s" in changed && ["--history", periodArgument(changed.history_s)],
+  ];
+  const controls = [
+    field("Visibility", isPublic, "A domain publishes its site even in a private bucket."),
+    el("div", {class: "inline"}, field("Quota (empty for none)", quota), field("Unit", unit)),
+    field("History", history, "How long replaced and deleted files can be restored. They count towards the quota."),
+  ];
+  return {controls, history, changes, flags};
+}
+
+export function newBucketDialog() {
+  const name = input("name", {required: true}), form = settingsForm(NEW_BUCKET);
+  const line = () => dws("bucket", "create", name.value.trim() || "NAME", form.flags());
+  openDialog("Create a bucket", {
+    body: [field("Name", name, "3 to 63 lowercase letters, digits, hyphens and dots."), form.controls], line, submit: "Create",
+    run: async () => {
+      // The visibility is always sent, because an existing folder of this name would otherwise keep its own.
+      const bucket = await post("buckets", {name: name.value, public: false, ...form.changes()});
+      refresh();
+      notify(`Created the bucket ${bucket.name}.`, {line: line()});
+    },
+  });
+}
+
+export function bucketSettingsDialog(bucket) {
+  const form = settingsForm(bucket), consequences = el("div", {class: "stack", hidden: true});
+  const line = () => dws("bucket", "set", form.flags(), bucket.name.startsWith("-") ? bucket.path : bucket.name);
+  const showConsequences = () => {
+    const changed = form.changes();
+    const isShorter = length(changed.history_s) < length(bucket.history_s);
+    const deleted = changed.history_s ? `the versions that were replaced or deleted more than ${period(changed.history_s)} ago` : "all earlier versions";
+    fill(consequences,
+      changed.public && message("warn", `Anyone will be able to read every file in ${bucket.name}.`),
+      "public" in changed && bucket.public_prefixes.length > 0 && message("warn", "This replaces the bucket's S3 policy."),
+      isShorter && message("warn", checkbox(`Delete ${deleted}. This cannot be undone.`, input("purge", {type: "checkbox", required: true}))));
+    consequences.hidden = !consequences.children.length;
+  };
+  openDialog(`Settings of ${bucket.name}`, {
+    body: [el("div", {class: "stack", onchange: showConsequences}, form.controls), consequences], line, submit: "Save",
+    run: async () => {
+      if (!Object.keys(form.changes()).length) return;
+      await patch("buckets", {name: bucket.path, ...form.changes()});
+      refresh();
+      notify(`Changed the settings of ${bucket.name}.`, {line: line()});
+    },
+  });
+}

@@ -1,0 +1,45 @@
+// The list of buckets, which is the first page.
+
+import {get} from "../api.js";
+import {dws} from "../commands.js";
+import {bytes, count} from "../dashboard/format.js";
+import {BUTTONS, NUMBER, loader, table} from "../lists.js";
+import {actions, button, card, command, el, heading, link, pill, sub} from "../ui.js";
+import {historyText} from "../wording.js";
+import {bucketSettingsDialog, newBucketDialog} from "./bucket_settings.js";
+
+export const NO_FOLDERS = "Your key may not read any files. It can only deploy sites.";
+export const folderLabel = folder => folder.name ?? (folder.path === "/" ? "Top level" : folder.path);
+
+export function bucketsPage({session}) {
+  const buttons = session.is_admin && actions(button("Create bucket", newBucketDialog, "primary"));
+  return [heading("Files", {buttons}), bucketsCard(session)];
+}
+
+export function bucketsCard(session) {
+  const columns = ["Bucket", "Size and quota", ["Files", NUMBER], "Visibility", "History", BUTTONS];
+  const list = loader(() => get("buckets"), ({buckets}) => table(columns, buckets.map(each => row(each, session)), NO_FOLDERS));
+  return card("Buckets", null, list, command(dws("bucket", "ls")));
+}
+
+function row(bucket, session) {
+  const name = link(folderLabel(bucket), "files", {path: bucket.path});
+  if (bucket.path === "/") return [[name, sub("Files outside the buckets")], "", "", visibility(bucket), historyText(bucket), ""];
+  const isCounted = bucket.name !== undefined;
+  const settings = session.is_admin && actions(button("Settings", () => bucketSettingsDialog(bucket), "quiet", `of ${bucket.name}`));
+  return [
+    [name, sub(bucket.is_removed ? "Removed; its history remains" : bucket.domains?.join(", "))],
+    isCounted && usage(bucket), isCounted && count(bucket.files), visibility(bucket), historyText(bucket), settings,
+  ];
+}
+
+export const visibility = folder =>
+  folder.public ? pill("public", "warn") : folder.public_prefixes?.length ? pill("partly public", "warn") : pill("private", "good");
+
+function usage({size_bytes: sizeBytes, quota_bytes: quotaBytes, kept_bytes: keptBytes}) {
+  const kept = keptBytes > 0 && sub(`includes ${bytes(keptBytes)} of history`);
+  if (!quotaBytes) return [`${bytes(sizeBytes)}, no quota`, kept];
+  const share = Math.min(1, sizeBytes / quotaBytes), filled = el("i", {class: share >= .9 && "full"});
+  filled.style.width = `${sizeBytes && Math.max(1.5, 100 * share)}%`;
+  return [`${bytes(sizeBytes)} of ${bytes(quotaBytes)}`, el("span", {class: "bar", "aria-hidden": "true"}, filled), kept];
+}

@@ -1,0 +1,50 @@
+// A site's domains and the state of their certificates.
+
+import {post, remove} from "../api.js";
+import {dws} from "../commands.js";
+import {openDialog} from "../dialog.js";
+import {BUTTONS, table} from "../lists.js";
+import {refresh} from "../routing.js";
+import {actions, button, card, command, el, field, input, note, notify, pill, siteLink, sub, text} from "../ui.js";
+import {date} from "../wording.js";
+
+const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
+
+export function domainsCard(session, site) {
+  const row = ({host, url, prefix, certificate}) => [
+    url ? siteLink(host, url) : text(host),
+    pill(certificate?.state ?? "none", TONES[certificate?.state]),
+    certificate && [certificate.expires_at && `valid until ${date(certificate.expires_at)}`, sub(certificate.reason), sub(certificate.remedy)],
+    session.is_admin && actions(button("Remove", () => removeDialog(host, prefix), "quiet red", host)),
+  ];
+  return card("Domains", session.is_admin && button("Add domain", () => addDialog(site.site)),
+    table(["Domain", "Certificate", "Details", BUTTONS], site.domains.map(row), "This site has no domain."),
+    command(dws("cert", "ls")));
+}
+
+function addDialog(site) {
+  const host = input("host", {required: true, placeholder: "www.example.org"});
+  const line = () => dws("domain", "add", host.value.trim() || "HOST", "--to", site);
+  openDialog(`Add a domain to ${site}`, {
+    body: [field("Host name", host, "Point its DNS record at a gateway."), note("A domain publishes the site to everyone, even in a private bucket.")],
+    line, submit: "Add",
+    run: async () => {
+      const added = await post("domains", {host: host.value, site});
+      refresh();
+      notify(`Added the domain ${added.host}.`, {line: line()});
+    },
+  });
+}
+
+function removeDialog(host, prefix) {
+  const line = () => dws("domain", "rm", host);
+  openDialog(`Remove ${host}?`, {
+    body: el("p", {class: "text"}, `Visitors will no longer reach ${prefix} on this domain. No files are deleted, and you can add it again.`),
+    line, submit: "Remove", isDestructive: true,
+    run: async () => {
+      await remove("domains", {host});
+      refresh();
+      notify(`Removed the domain ${host}.`, {line: line()});
+    },
+  });
+}

@@ -1,0 +1,87 @@
+// A folder's deleted files, and bringing the folder back to an earlier time.
+
+import {get, post} from "../api.js";
+import {dws} from "../commands.js";
+import {bytes} from "../dashboard/format.js";
+import {openDialog} from "../dialog.js";
+import {BUTTONS, DATE, NUMBER, changeList, loader, pagedTable, table} from "../lists.js";
+import {baseName, refresh} from "../routing.js";
+import {actions, button, card, command, crumbsTo, el, field, heading, input, link, linkButton, message, note, notify, warnings} from "../ui.js";
+import {exactDate, files, hasHistory, historyText, recoveryText} from "../wording.js";
+import {NO_FOLDERS, folderLabel} from "./buckets.js";
+import {restoreDialog} from "./file_actions.js";
+
+const COLUMNS = ["File", ["Size", NUMBER], ["Deleted", DATE], BUTTONS];
+const ACTIONS = {restore: ["good", "comes back"], revert: ["warn", "is reverted"], remove: ["bad", "is deleted"]};
+// The history resolves microseconds.
+const TICK_S = 1e-6;
+
+export const historyPage = context => context.parameters.path ? folderHistory(context) : bucketChoice();
+
+function bucketChoice() {
+  const row = bucket => [link(folderLabel(bucket), "history", {path: bucket.path}), historyText(bucket), bucket.name && bytes(bucket.kept_bytes)];
+  const list = loader(() => get("buckets"), ({buckets}) => table(["Bucket", "History", ["Kept versions", NUMBER]], buckets.map(row), NO_FOLDERS));
+  return [
+    heading("History", {about: "Choose a bucket to find its deleted files, or to bring it back to an earlier time."}),
+    card("Buckets", null, list, command(dws("bucket", "ls"))),
+  ];
+}
+
+function folderHistory({session, parameters: {path}}) {
+  const load = cursor => get("deleted", {path, cursor});
+  const content = loader(load, first => {
+    const {folder} = first, rowsOf = page => page.files.map(file => deletedRow(file, folder));
+    return [
+      hasHistory(folder) || path === "/" ? card("Restore this folder to a time", null, timeForm(folder))
+        : message("warn", "This folder keeps no history. An administrator can turn it on in the bucket's settings."),
+      card("Deleted files", null, pagedTable(COLUMNS, first, load, rowsOf, "The history has no deleted files in this folder."),
+        command(dws("history", path))),
+    ];
+  });
+  const buttons = actions(linkButton("Open folder", "files", {path}));
+  return [heading(`History of ${baseName(path) || "all files"}`, {crumbs: crumbsTo(path, session, ["History", "history"]), buttons}), content];
+}
+
+const deletedRow = (file, folder) => [
+  link(file.name.slice(folder.path.length), "files", {name: file.name}), bytes(file.size_bytes), exactDate(file.current_until),
+  folder.may_write && actions(
+    button("Restore", () => restoreDialog(file), "quiet", file.name),
+    button("Restore folder to before this", () => undoDialog(folder, file.current_until - TICK_S), "quiet", `deletion of ${file.name}`)),
+];
+
+function timeForm(folder) {
+  const tenMinutesAgo = new Date(Date.now() - 600_000);
+  const local = new Date(tenMinutesAgo - tenMinutesAgo.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
+  const time = input("time", {type: "datetime-local", step: "1", required: true, value: local});
+  const onsubmit = event => {
+    event.preventDefault();
+    undoDialog(folder, new Date(time.value) / 1000).catch(error => notify(error.message, {tone: "bad"}));
+  };
+  return el("form", {class: "stack", onsubmit},
+    note("Deleted and replaced files come back, and files that were added since are deleted. You see the changes first."),
+    el("div", {class: "inline"}, field("Your local time", time), el("button", {type: "submit", class: "primary"}, "Preview changes")));
+}
+
+const undoCommand = (path, at) =>
+  dws("undo", path, "--to", Number.isInteger(at) ? new Date(at * 1000).toISOString().replace(".000", "") : `@${at.toFixed(6)}`);
+
+async function undoDialog(folder, to) {
+  const {path} = folder, plan = await get("undo", {path, to});
+  const total = Object.values(plan.counts).reduce((sum, each) => sum + each, 0);
+  const title = `Restore ${path} to ${exactDate(to)}`, line = () => undoCommand(path, to);
+  const skipped = plan.skipped.length > 0 && message("warn", `These folders have no history of that time, and stay as they are: ${plan.skipped.join(", ")}`);
+  if (!total && !plan.sites.length) return openDialog(title, {body: [el("p", {}, "Nothing has changed since then."), skipped], line});
+  const {restore = 0, revert = 0, remove = 0} = plan.counts;
+  const body = [
+    el("p", {}, `This brings back ${files(restore)}, reverts ${files(revert)} and deletes ${files(remove)}. ${recoveryText(folder)}`),
+    total > 0 && changeList(plan.changes.map(({name, action}) => [...ACTIONS[action], name.slice(path.length)]), total),
+    plan.sites.map(site => message("warn", `The site ${site} goes back to the releases that it had then. Visitors see that at once.`)),
+    skipped, warnings(plan.warnings),
+  ];
+  const run = async () => {
+    const result = await post("undo", {path, to, plan: plan.plan});
+    refresh();
+    notify(`Restored ${path} to ${exactDate(to)}. This command reverses it:`, {line: undoCommand(path, result.started_at), more: result.warnings});
+  };
+  openDialog(title, {body, line, run, submit: folder.may_write && "Restore folder", isDestructive: true});
+}

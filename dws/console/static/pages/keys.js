@@ -1,0 +1,75 @@
+// Lists, creates and revokes access keys.
+
+import {get, post, remove} from "../api.js";
+import {dws, periodArgument} from "../commands.js";
+import {openDialog} from "../dialog.js";
+import {BUTTONS, DATE, emptyState, loader, table} from "../lists.js";
+import {refresh} from "../routing.js";
+import {actions, button, card, checkbox, command, copyable, el, field, input, message, notify, pill, select, sub, text} from "../ui.js";
+import {DAY_S, date, period} from "../wording.js";
+
+const COLUMNS = ["Key", "State", "Grants", ["Expires", DATE], ["Last used", DATE], BUTTONS];
+const GRANTS = {read: "May read", write: "May read, upload and delete", deploy: "May deploy and roll back"};
+const LIFETIMES = [1, 30, 90, 365].map(days => days * DAY_S);
+
+export const grantsText = key =>
+  [...key.admin ? ["admin"] : [], ...Object.keys(GRANTS).flatMap(verb => key[verb].map(prefix => `${verb} ${prefix}`))].join(", ");
+
+export function keysCard(session) {
+  if (!session.key) {
+    return card("Access keys", null, emptyState("This cluster has no keys, so it checks no credentials. Start it with --keys to create access keys."));
+  }
+  const list = loader(() => get("keys"), ({keys}) => table(COLUMNS, keys.map(key => row(key, session)), "There are no access keys."));
+  return card("Access keys", button("Create key", createDialog, "primary"), list, command(dws("access-key", "ls")));
+}
+
+function row(key, session) {
+  const hasExpired = key.expires_at && key.expires_at * 1000 <= Date.now();
+  return [
+    [text(key.name), sub(key.id)],
+    key.revoked_at ? pill("revoked", "bad") : hasExpired ? pill("expired", "warn") : pill("valid", "good"),
+    text(grantsText(key)), key.expires_at ? date(key.expires_at) : "never", key.last_used_at ? date(key.last_used_at) : "never",
+    !key.revoked_at && actions(button("Revoke", () => revokeDialog(key, session), "quiet red", key.name)),
+  ];
+}
+
+function createDialog() {
+  const name = input("name", {required: true}), admin = input("admin", {type: "checkbox"});
+  const boxes = Object.keys(GRANTS).map(verb => el("textarea", {name: verb, rows: "1", placeholder: "/shop/", spellcheck: "false", autocapitalize: "off"}));
+  const lifetime = select("lifetime", [...LIFETIMES.map(each => [each, period(each)]), [0, "until it is revoked"]], 90 * DAY_S);
+  const grants = () => boxes.map(box => [box.name, box.value.split(/\n|[,;\s]\s*(?=\/)/).map(each => each.trim()).filter(Boolean)]);
+  const line = () => dws("access-key", "create", name.value.trim() || "NAME", admin.checked && "--admin",
+    grants().flatMap(([verb, prefixes]) => prefixes.map(prefix => [`--${verb}`, prefix])),
+    lifetime.value !== "0" && ["--for", periodArgument(Number(lifetime.value))]);
+  openDialog("Create an access key", {
+    body: [
+      field("Name", name), boxes.map(box => field(`${GRANTS[box.name]} in these folders`, box)),
+      checkbox("Administrator", admin, "May do everything here, including creating other keys."), field("Valid for", lifetime),
+    ],
+    line, submit: "Create",
+    run: async () => {
+      const key = await post("keys", {name: name.value, admin: admin.checked, valid_s: Number(lifetime.value) || null, ...Object.fromEntries(grants())});
+      refresh();
+      openDialog(`Created the key ${key.name}`, {body: [
+        message("warn", "Save the secret now. It cannot be shown again."), el("p", {class: "text"}, `Grants: ${grantsText(key)}`),
+        copyable("Id", key.id), copyable("Secret", key.secret), copyable("Token", key.token),
+      ]});
+    },
+  });
+}
+
+function revokeDialog(key, session) {
+  const line = () => dws("access-key", "revoke", key.name);
+  openDialog(`Revoke ${key.name}?`, {
+    body: [
+      el("p", {}, "Every program, console session and share link that uses this key stops working at once. This cannot be undone."),
+      key.id === session.key.id && message("warn", "This is your own key, so you will be signed out."),
+    ],
+    line, submit: "Revoke", isDestructive: true,
+    run: async () => {
+      await remove("keys", {name: key.name});
+      refresh();
+      notify(`Revoked the key ${key.name}.`, {line: line()});
+    },
+  });
+}

@@ -1,0 +1,81 @@
+// A site's releases and previews: their changes, rolling back, publishing and removing.
+
+import {get, patch, remove} from "../api.js";
+import {dws, gatewayFlags} from "../commands.js";
+import {bytes} from "../dashboard/format.js";
+import {openDialog} from "../dialog.js";
+import {BUTTONS, DATE, NUMBER, changeList, loader, table} from "../lists.js";
+import {refresh} from "../routing.js";
+import {actions, button, card, command, el, notify, pill, siteLink, sub, text} from "../ui.js";
+import {date, files} from "../wording.js";
+
+const COLUMNS = ["Release", "State", "Author", ["Deployed", DATE], ["Size", NUMBER], BUTTONS];
+const STATES = {shown: ["live", "good"], earlier: ["earlier"], preview: ["preview", "warn"]};
+const TONES = {added: "good", changed: "warn", removed: "bad"};
+
+export const releasesCard = (session, site) => card("Releases", null,
+  table(COLUMNS, site.releases.map(release => row(session, site, release)), "This site has no releases yet."),
+  command(dws("releases", site.site, gatewayFlags(session))));
+
+function row(session, site, release) {
+  const subject = `release ${release.release}`, {state} = release;
+  return [
+    [text(`#${release.release}  ${release.message}`), sub(release.preview_name), previewLink(release)],
+    pill(...STATES[state]),
+    text(release.key ?? (release.by || "uploaded as files")),
+    date(release.made_at),
+    [bytes(release.size_bytes), sub(files(release.files))],
+    actions(
+      button("Changes", () => changesDialog(site.site, release.release), "quiet", `in ${subject}`),
+      site.may_deploy && [
+        state === "earlier" && button("Roll back", () => rollBack(session, site.site, release), "quiet", `to ${subject}`),
+        state === "preview" && button("Publish", () => activate(session, site.site, release), "quiet", subject),
+        state === "preview" && button("Remove", () => removeDialog(session, site.site, release), "quiet red", subject),
+      ]),
+  ];
+}
+
+const previewLink = ({preview_url: url, preview_path: path}) => url ? siteLink("Open preview", url, "sub") : sub(path);
+const activateCommand = (session, site, release) =>
+  dws(release.state === "preview" ? "release" : "rollback", site, release.release, gatewayFlags(session));
+
+// This needs no confirmation, because it deletes nothing.
+async function activate(session, site, release) {
+  const {previous, warnings} = await patch("site", {site, release: release.release});
+  refresh();
+  const reverse = previous ? ` To undo this, roll back to release ${previous}.` : "";
+  notify(`Release ${release.release} is live.${reverse}`, {line: activateCommand(session, site, release), more: warnings});
+}
+
+function rollBack(session, site, release) {
+  if (release.by) return activate(session, site, release);
+  // The first release of a site that was uploaded as files has no fixed content.
+  return openDialog(`Roll back to release ${release.release}?`, {
+    body: el("p", {class: "text"}, `This publishes all files in ${site}, including any that were uploaded after the first deploy.`),
+    line: () => activateCommand(session, site, release), submit: "Roll back", isDestructive: true, run: () => activate(session, site, release),
+  });
+}
+
+function removeDialog(session, site, {release, files: count}) {
+  const line = () => dws("releases", site, "--remove-preview", release, gatewayFlags(session));
+  openDialog(`Remove preview ${release}?`, {
+    body: el("p", {}, `This removes the preview's address and its ${files(count)}. To get it back, you must deploy it again.`),
+    line, submit: "Remove", isDestructive: true,
+    run: async () => {
+      const {warnings} = await remove("previews", {site, release});
+      refresh();
+      notify(`Removed preview ${release}.`, {line: line(), more: warnings});
+    },
+  });
+}
+
+function changesDialog(site, release) {
+  const body = loader(() => get("site-changes", {site, release}), ({compared_with: base, counts, changes}) => {
+    const total = counts.added + counts.changed + counts.removed;
+    return el("div", {class: "stack"},
+      el("p", {}, base ? `Compared with release ${base}: ${counts.added} added, ${counts.changed} changed, ${counts.removed} removed.`
+        : `No earlier release is kept to compare with, so all ${files(total)} are listed.`),
+      total > 0 && changeList(changes.map(({action, path}) => [TONES[action], action, path]), total));
+  });
+  openDialog(`Changes in release ${release}`, {body, line: () => dws("releases", site, release, "--files")});
+}

@@ -1,0 +1,25 @@
+// The list of sites.
+
+import {get} from "../api.js";
+import {dws} from "../commands.js";
+import {bytes, count} from "../dashboard/format.js";
+import {NUMBER, loader, table} from "../lists.js";
+import {card, command, heading, link, text, warnings} from "../ui.js";
+import {deployZone} from "./deploy.js";
+
+const COLUMNS = ["Site", "Domains", ["Release", NUMBER], ["Size", NUMBER], ["Requests", NUMBER], ["Sent", NUMBER]];
+
+const row = each => [
+  link(each.site, "sites", {site: each.site}), text(each.domains.join(", ") || "–"), String(each.release ?? "–"),
+  bytes(each.size_bytes), count(each.requests), bytes(each.sent_bytes),
+];
+
+export function sitesPage({session, signal}) {
+  const list = loader(() => get("sites"), listing =>
+    [warnings(listing.warnings), table(COLUMNS, listing.sites.map(row), "There are no sites yet.")]);
+  return [
+    heading("Sites", {about: "Traffic is counted since the web servers started."}),
+    card("Sites", null, list, command(dws("sites"))),
+    session.deploy_folders.length > 0 && card("Deploy a site", null, deployZone(session, null, signal)),
+  ];
+}

@@ -1,0 +1,23 @@
+// The console's addresses, such as #/files?path=/shop/, and the parts of file names.
+
+export const hrefOf = (page, parameters) =>
+  `#/${page}${parameters ? "?" + String(new URLSearchParams(parameters)).replaceAll("%2F", "/") : ""}`;
+
+export function currentRoute() {
+  const [, page = "", query = ""] = location.hash.match(/^#\/([^?]*)\??(.*)$/) ?? [];
+  return {page: page || "files", parameters: Object.fromEntries(new URLSearchParams(query))};
+}
+
+// Show the current page again, with fresh data.
+export const refresh = () => dispatchEvent(new Event("dws-refresh"));
+
+export function navigate(href) {
+  history.pushState(null, "", href);
+  refresh();
+}
+
+export const parentOf = name => name.slice(0, name.lastIndexOf("/", name.length - 2) + 1);
+export const baseName = name => name.slice(parentOf(name).length).replace(/\/$/, "");
+
+// A browser would resolve "." and ".." in a URL, so the server could not report them.
+export const isValidPath = path => path.split("/").every(part => !["", ".", ".."].includes(part));

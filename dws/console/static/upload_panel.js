@@ -1,0 +1,99 @@
+// Shows the progress of uploads on every page, and lets the user retry, replace or skip files.
+
+import {isSigningOut} from "./api.js";
+import {dws, localPath} from "./commands.js";
+import {bytes} from "./dashboard/format.js";
+import {openDialog} from "./dialog.js";
+import {isHidden, topNames} from "./picking.js";
+import {actions, button, checkbox, command, el, fill, input, message, note, sub, text} from "./ui.js";
+import {UploadQueue} from "./upload_queue.js";
+import {files, recoveryText} from "./wording.js";
+
+const ROWS_MAX = 50;
+const RENDER_EVERY_MS = 200;
+
+const queue = new UploadQueue(scheduleRender);
+const summary = el("h2", {role: "status"}), controls = el("div"), total = el("progress", {"aria-label": "All files"});
+const amount = note(), problems = el("div"), commandBox = el("div");
+const panel = fill(document.getElementById("uploads"), el("div", {class: "head"}, summary, controls), total, amount, problems, commandBox);
+let timer = null, wasBusy = false, shownProblems = "";
+
+addEventListener("beforeunload", event => queue.isBusy && !isSigningOut() && event.preventDefault());
+
+// Return a checkbox for leaving out hidden files such as .env and .git, and a function that applies it.
+export function hiddenFilesChoice(picked) {
+  const hidden = picked.filter(isHidden), box = input("skip_hidden", {type: "checkbox", checked: true});
+  const examples = hidden.slice(0, 3).map(({path}) => path).join(", ") + (hidden.length > 3 ? ", …" : "");
+  return {
+    control: hidden.length > 0 && checkbox(`Leave out hidden files (${hidden.length})`, box, `They often contain secrets: ${examples}`),
+    flag: () => hidden.length > 0 && box.checked && "--no-hidden",
+    chosen: () => box.checked ? picked.filter(each => !isHidden(each)) : picked,
+  };
+}
+
+export function startUpload(folder, picked) {
+  const hidden = hiddenFilesChoice(picked);
+  const line = () => putCommand(folder.path, topNames(picked), hidden.flag());
+  const run = () => {
+    if (!hidden.chosen().length) throw new Error("All of these files are hidden, so there is nothing to upload.");
+    if (queue.items.every(item => ["done", "skipped"].includes(item.state))) queue.clear();
+    fill(commandBox, command(line())).className = "loader";
+    queue.add(folder, hidden.chosen());
+  };
+  if (hidden.control) openDialog(`Upload to ${folder.path}`, {body: hidden.control, line, submit: "Upload", run});
+  else run();
+}
+
+// `dws put` stores the contents of a folder, so each folder needs a command of its own.
+function putCommand(path, names, flag) {
+  const single = names.filter(name => !name.endsWith("/")), folders = names.filter(name => name.endsWith("/"));
+  const lines = folders.map(name => dws("put", localPath(name), "--to", path + name, flag));
+  if (single.length) lines.unshift(single.length > 5 ? dws("put", ".", "--to", path, flag) : dws("put", single.map(localPath), "--to", path, flag));
+  return lines.slice(0, 5).join("\n");
+}
+
+function scheduleRender() {
+  wasBusy ||= queue.isBusy;
+  timer ??= setTimeout(render, RENDER_EVERY_MS);
+}
+
+function render() {
+  timer = null;
+  const having = (...states) => queue.items.filter(item => states.includes(item.state));
+  const wanted = queue.items.filter(item => item.state !== "skipped"), done = having("done");
+  const sum = (items, size) => items.reduce((sum, item) => sum + size(item), 0);
+  const sentBytes = sum(done, item => item.file.size) + sum(having("sending"), item => item.sentBytes);
+  const totalBytes = sum(wanted, item => item.file.size);
+  panel.hidden = !queue.items.length;
+  const title = queue.isBusy ? `Uploading ${files(wanted.length)}` : `Uploaded ${done.length.toLocaleString("en")} of ${files(queue.items.length)}`;
+  if (summary.textContent !== title) summary.textContent = title;
+  total.value = totalBytes ? sentBytes / totalBytes : done.length / (wanted.length || 1);
+  amount.textContent = `${bytes(sentBytes)} of ${bytes(totalBytes)}, ${files(done.length)} stored`;
+  showControls(having);
+  if (wasBusy && !queue.isBusy) dispatchEvent(new Event("dws-uploaded"));
+  wasBusy = queue.isBusy;
+}
+
+// The buttons are rebuilt only when they change, so that they keep the focus during an upload.
+function showControls(having) {
+  const failed = having("failed"), existing = having("exists"), heldBack = queue.isBusy ? [] : having("waiting");
+  const state = JSON.stringify([queue.isBusy, failed.map(item => item.name), existing.length, heldBack.length]);
+  if (state === shownProblems) return;
+  shownProblems = state;
+  const skipRest = () => queue.skip(having("waiting", "sending"));
+  fill(controls, queue.isBusy ? button("Cancel uploads", skipRest) : button("Dismiss", () => { skipRest(); queue.clear(); }));
+  fill(problems,
+    failed.length > 0 && message("bad", actions(`${files(failed.length)} could not be uploaded.`, button("Retry all", () => queue.send(failed)))),
+    existing.length > 0 && message("warn", actions(
+      `${files(existing.length)} with the same name already ${existing.length === 1 ? "exists" : "exist"}. `,
+      `Replacing deletes the stored content. ${[...new Set(existing.map(item => recoveryText(item.folder)))].join(" ")}`,
+      button("Replace all", () => queue.send(existing, {replaces: true})), button("Skip all", () => queue.skip(existing)))),
+    heldBack.length > 0 && message("warn", `A _headers file may set a password, so ${files(heldBack.length)} will wait until it is stored or skipped.`),
+    el("ul", {}, [...failed, ...existing].slice(0, ROWS_MAX).map(problemRow)));
+}
+
+const problemRow = item => el("li", {class: "upload"},
+  el("span", {}, text(item.name), sub(item.state === "exists" ? "Already exists" : item.error)),
+  item.state === "exists" ? button("Replace", () => queue.send([item], {replaces: true}), "quiet red", item.name)
+    : button("Retry", () => queue.send([item]), "quiet", item.name),
+  button("Skip", () => queue.skip([item]), "quiet", item.name));

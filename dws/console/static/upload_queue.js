@@ -1,0 +1,96 @@
+// Uploads files a few at a time, each in its own request, so that each can fail and be retried by itself.
+
+import {ApiError, describeFile, fileUrl, upload} from "./api.js";
+import {baseName, parentOf} from "./routing.js";
+
+const AT_ONCE = 4;
+// Before a larger file is sent, the console is asked whether it already exists.
+const CHECK_FIRST_BYTES = 1 << 20;
+
+// An item's state is "waiting", "sending", "done", "failed", "exists" or "skipped".
+export class UploadQueue {
+  items = [];
+  #waiting = [];
+  #sending = new Set();
+  #headersFiles = [];
+  #onChange;
+
+  constructor(onChange) {
+    this.#onChange = onChange;
+  }
+
+  get isBusy() {
+    return this.#sending.size > 0;
+  }
+
+  // `folder` is the API's description of the target folder.
+  add(folder, picked) {
+    const items = picked.map(({path, file}) => ({name: folder.path + path, file, folder, replaces: false, sentBytes: 0}));
+    this.items = this.items.concat(items);
+    this.#headersFiles = this.items.filter(isHeadersFile);
+    this.send(items);
+  }
+
+  send(items, {replaces = false} = {}) {
+    for (const item of items) Object.assign(item, {state: "waiting", error: "", sentBytes: 0, replaces: replaces || item.replaces});
+    const waiting = this.#waiting.concat(items);
+    this.#waiting = [...waiting.filter(isHeadersFile), ...waiting.filter(item => !isHeadersFile(item))];
+    this.#startNext();
+  }
+
+  skip(items) {
+    for (const item of items) {
+      item.state = "skipped";
+      item.abort?.abort();
+    }
+    this.#waiting = this.#waiting.filter(item => item.state === "waiting");
+    this.#startNext();
+  }
+
+  clear() {
+    this.items = this.#headersFiles = [];
+    this.#onChange();
+  }
+
+  // A `_headers` file can set a password for its folder, so the other files there wait until it is stored or skipped.
+  #isHeldBack(item) {
+    return !isHeadersFile(item) && this.#headersFiles.some(headers =>
+      !["done", "skipped"].includes(headers.state) && item.name.startsWith(parentOf(headers.name)));
+  }
+
+  #startNext() {
+    while (this.#sending.size < AT_ONCE) {
+      const index = this.#waiting.findIndex(item => !this.#isHeldBack(item));
+      if (index < 0) break;
+      this.#run(...this.#waiting.splice(index, 1));
+    }
+    this.#onChange();
+  }
+
+  async #run(item) {
+    this.#sending.add(Object.assign(item, {state: "sending", abort: new AbortController()}));
+    try {
+      await this.#put(item);
+      item.state = "done";
+    } catch (error) {
+      if (item.state === "sending") Object.assign(item, {state: error.status === 412 ? "exists" : "failed", error: error.message});
+    }
+    this.#sending.delete(item);
+    this.#startNext();
+  }
+
+  async #put(item) {
+    if (!item.replaces && item.file.size > CHECK_FIRST_BYTES && await describeFile(item.name)) throw new ApiError(412, "it exists");
+    // A slice has no content type, so the cluster chooses it as `dws put` does, and not this computer.
+    await upload("PUT", fileUrl(item.name), item.file.slice(), {
+      headers: item.replaces ? {} : {"if-none-match": "*"},
+      signal: item.abort.signal,
+      onProgress: sentBytes => {
+        item.sentBytes = sentBytes;
+        this.#onChange();
+      },
+    });
+  }
+}
+
+const isHeadersFile = item => baseName(item.name) === "_headers";

@@ -1,0 +1,137 @@
+"""Drives the console in Chromium as a user does: by the labels and the text that it shows."""
+
+import shlex
+from contextlib import suppress
+from urllib.parse import urlencode
+
+from selenium.common.exceptions import StaleElementReferenceException
+from selenium.webdriver.common.action_chains import ActionChains
+from selenium.webdriver.common.by import By
+from selenium.webdriver.support.select import Select
+
+from dws.cli.program import program
+from tests.http.real_cluster import eventually
+
+_FIND = """
+const [selector, label] = arguments, scope = [...document.querySelectorAll("dialog[open]")].pop() ?? document;
+return [...scope.querySelectorAll(selector)].find(
+    node => node.checkVisibility() && (node.ariaLabel ?? node.textContent) === label);
+"""
+
+
+class Console:
+    def __init__(self, driver, url):
+        self.driver = driver
+        self.url = url
+
+    def script(self, code, *arguments):
+        return self.driver.execute_script(code, *arguments)
+
+    def devtools(self, command, **arguments):
+        return self.driver.execute_cdp_cmd(command, arguments)
+
+    def window(self, width, scheme="light", height=900):
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        self.devtools("Emulation.setDeviceMetricsOverride", **metrics)
+        self.devtools(
+            "Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}]
+        )
+
+    def open_signed_out(self):
+        self.driver.get(f"{self.url}/static/icon.svg")
+        self.script("sessionStorage.clear()")
+        self.driver.get(self.url)
+        self.sees("Access key id")
+
+    def sign_in(self, credentials):
+        self.open_signed_out()
+        self.type("username", credentials.key.id)
+        self.type("password", credentials.secret)
+        self.click("Sign in")
+        self.sees("Sign out")
+        self.settled()
+
+    def go(self, page, **parameters):
+        self.script(
+            """history.pushState(null, "", arguments[0]); dispatchEvent(new Event("hashchange"))""",
+            f"#/{page}?{urlencode(parameters)}",
+        )
+        self.settled()
+
+    def settled(self):
+        eventually(lambda: not self.all(".loading"), "everything has loaded")
+
+    def all(self, selector):
+        return self.driver.find_elements(By.CSS_SELECTOR, selector)
+
+    @property
+    def text(self):
+        return self.script("return document.body.innerText")
+
+    def sees(self, *texts):
+        try:
+            eventually(lambda: all(each in self.text for each in texts), f"the page shows {texts}")
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.text}\n{self.errors()}") from None
+
+    def click(self, label):
+        """Click the button or link with this accessible name, within the open dialog if there is one."""
+
+        def clicked():
+            # A list may be reloaded between finding the element and clicking it.
+            with suppress(StaleElementReferenceException):
+                if element := self.script(_FIND, "button, a", label):
+                    element.click()
+                    return True
+
+        eventually(clicked, f"a button or link named {label!r}")
+
+    def confirm(self, label):
+        """Click a dialog's button once the dialog is open."""
+        eventually(lambda: self.all("dialog[open]"), "a dialog is open")
+        self.click(label)
+
+    def control(self, name):
+        return eventually(lambda: self.all(f"[name={name}]"), f"a control named {name}")[-1]
+
+    def type(self, name, text):
+        self.control(name).clear()
+        self.control(name).send_keys(text)
+
+    def choose(self, name, label):
+        Select(self.control(name)).select_by_visible_text(label)
+
+    def press(self, *keys):
+        ActionChains(self.driver).send_keys(*keys).perform()
+
+    def drop(self, *paths):
+        data = {"items": [], "files": list(map(str, paths)), "dragOperationsMask": 1}
+        for kind in ("dragEnter", "dragOver", "drop"):
+            self.devtools("Input.dispatchDragEvent", type=kind, x=200, y=200, data=data)
+
+    def rows(self, card):
+        """Return the first cell of each row in the card with this title."""
+        selector = f"[aria-label='{card}'] tbody th"
+        return self.script(
+            "return [...document.querySelectorAll(arguments[0])].map(it => it.innerText)", selector
+        )
+
+    def copyable(self, kind, within="body"):
+        found = eventually(lambda: self.all(f"{within} [data-kind={kind}] code"), f"a {kind} to copy")
+        return found[-1].get_property("textContent")
+
+    def command(self, within="#notice"):
+        """Return the words of the command that is shown, after checking that `dws` has its flags."""
+        words = shlex.split(self.copyable("command", within))
+        assert all(words)
+        command, arguments = program, words[1:]
+        while words[0] == "dws" and hasattr(command, "get_command"):
+            command, arguments = command.get_command(None, arguments[0]), arguments[1:]
+        if words[0] == "dws":
+            command.make_parser(command.context_class(command)).parse_args(arguments)
+        return words
+
+    def errors(self):
+        """Return the browser's errors since the last call, except for responses with an error status."""
+        severe = (entry["message"] for entry in self.driver.get_log("browser") if entry["level"] == "SEVERE")
+        return [text for text in severe if "Failed to load resource" not in text]

@@ -1,0 +1,324 @@
+"""The console's API on a real cluster with keys and two customers, and on one without keys."""
+
+import base64
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from http.client import HTTPConnection
+from itertools import count
+from urllib.parse import urlsplit
+
+import pytest
+
+import dws
+from dws.console.api.routes import ROUTES
+from dws.deploy.deploy import ClientLink, DeployLock
+from dws.deploy.store import TakeTurn
+from dws.limits import MIB
+from dws.releases import LOCKS
+from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
+from tests.http.real_cluster import ROOT, eventually
+
+pytestmark = pytest.mark.slow
+
+SECRET = b"the secret of customer B"
+_numbers = count()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with ConsoleCluster(tmp_path_factory.mktemp("console") / "data", "--keys") as running:
+        with running.client() as client:
+            client.create_bucket("bbb")
+            client.put({"/bbb/secret.txt": SECRET, "/bbb/gone.txt": SECRET})
+            client.remove(["/bbb/gone.txt"])
+            client.add_domain("bbb.test", to="/bbb/site")
+            running.admin = Api(running.console, client.create_access_key("boss", admin=True).token)
+        running.admin.ok("POST", "deploys", deploy_body({"/index.html": SECRET}), site="/bbb/site")
+        yield running
+
+
+@pytest.fixture
+def client(cluster):
+    with cluster.client() as connected:
+        yield connected
+
+
+@pytest.fixture
+def bucket(client):
+    return f"/{client.create_bucket(f'customer-{next(_numbers)}').name}/"
+
+
+@pytest.fixture
+def api_with(cluster, client):
+    def make(**grants):
+        credentials = client.create_access_key(f"key-{next(_numbers)}", **grants)
+        api = Api(cluster.console, credentials.token)
+        api.name = credentials.key.name
+        return api
+
+    return make
+
+
+@pytest.fixture
+def api(api_with, bucket):
+    return api_with(write=[bucket], deploy=[bucket])
+
+
+FOLDER, FILE, SITE = {"path": "/bbb/"}, {"name": "/bbb/secret.txt"}, {"site": "/bbb/site/"}
+#: For each route, a valid request that concerns customer B. None marks a route that lists the caller's own.
+FOR_CUSTOMER_B = {
+    "GET session": None, "GET buckets": None, "GET sites": None,
+    "POST buckets": {"name": "new"}, "PATCH buckets": {"name": "bbb", "public": True},
+    "GET folder": FOLDER, "DELETE folder": FOLDER, "GET folder-size": FOLDER, "GET deleted": FOLDER,
+    "GET files/": {}, "PUT files/": {}, "DELETE files/": {}, "POST links": FILE | {"valid_s": 60},
+    "GET versions": FILE, "POST versions": FILE | {"version": "1.1"},
+    "GET undo": FOLDER | {"to": 1}, "POST undo": FOLDER | {"to": 1, "plan": ""},
+    "GET site": SITE, "PATCH site": SITE | {"release": 1}, "GET site-changes": SITE | {"release": 1},
+    "GET site-traffic": SITE, "POST deploys": SITE, "DELETE previews": SITE | {"release": 1},
+    "POST domains": SITE | {"host": "evil.test"}, "DELETE domains": {"host": "bbb.test"},
+    "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
+    "GET audit": {}, "GET doctor": {}, "GET events": {},
+}  # fmt: skip
+ALL_ROUTES = [f"{method} {path[len('/api/') :]}" for path, handlers in ROUTES.items() for method in handlers]
+
+
+def send_for_customer_b(api, route):
+    method, path = route.split()
+    content = deploy_body({"/index.html": b"x"}) if route in ("PUT files/", "POST deploys") else None
+    path += "bbb/secret.txt" * path.endswith("/")
+    return api.send(method, path, content, **FOR_CUSTOMER_B[route] or {})
+
+
+def test_every_route_refuses_another_customer_and_a_stranger(cluster, api):
+    for route in ALL_ROUTES:
+        reply = send_for_customer_b(api, route)
+        if FOR_CUSTOMER_B[route] is None:
+            assert reply.status == 200 and b"bbb" not in reply.body, route
+        else:
+            assert reply.status == 403, (route, reply.body)
+        assert send_for_customer_b(Api(cluster.console), route).status == 401, route
+
+
+def test_a_read_grant_changes_nothing_and_reveals_no_preview(cluster, api_with):
+    cluster.admin.ok("POST", "deploys", deploy_body({"/a": b"a"}), **SITE, preview="true")
+    reader = api_with(read=["/bbb/"])
+    for route in set(ALL_ROUTES) - {"POST links"}:
+        assert route.startswith("GET") or send_for_customer_b(reader, route).status == 403, route
+    assert b"/preview/" in cluster.admin.send("GET", "site", **SITE).body
+    assert b"/preview/" not in reader.send("GET", "site", **SITE).body
+    assert [it["name"] for it in reader.ok("GET", "folder", **FOLDER)["files"]] == ["/bbb/secret.txt"]
+
+
+def test_the_documentation_lists_exactly_the_routes():
+    page = (ROOT / "docs/reference/console-api.md").read_text()
+    documented = re.findall(r"^\| `(\w+) /api/([\w/-]+?)(?:NAME)?` \|", page, re.MULTILINE)
+    assert sorted(map(" ".join, documented)) == sorted(ALL_ROUTES)
+
+
+def test_a_grant_for_a_folder_does_not_cover_names_that_only_start_alike(client, bucket, api_with):
+    client.put({f"{bucket}a": b"1", f"{bucket}a/x": b"2", f"{bucket}a-private": SECRET})
+    api = api_with(write=[f"{bucket}a/"])
+    assert [it["name"] for it in api.ok("GET", "versions", name=f"{bucket}a")["versions"]] == [f"{bucket}a"]
+    assert api.send("GET", "folder", path=f"{bucket}a").status == 400
+    assert api.send("GET", "folder", path=f"{bucket}a/../").status == 400
+    assert api.send("GET", "folder", path=bucket, search="a").status == 403
+    [listed] = api.ok("GET", "buckets")["buckets"]
+    assert listed["path"] == f"{bucket}a/" and "size_bytes" not in listed
+
+
+def test_internal_pages_are_hidden_even_from_an_admin(cluster):
+    admin = cluster.admin
+    for search in ("", "_dws/", "_dws/config/keys/", "bbb/site/", "bbb/site/_dws-releases/"):
+        listing = admin.ok("GET", "folder", path="/", search=search)
+        assert not [it for it in listing["folders"] + listing["files"] if "_dws" in str(it)], search
+    for name in ("/_dws/config/keys/boss", "/bbb/site/_dws-releases/state"):
+        assert admin.send("GET", f"files{name}").status == 400
+        assert admin.send("POST", "links", name=name, valid_s=60).status == 400
+
+
+def test_only_a_bearer_token_of_an_access_key_is_accepted(cluster, api):
+    token = api.headers["Authorization"].split()[1]
+    basic = "Basic " + base64.b64encode(f"x:{token}".encode()).decode()
+    for field in (basic, f"Bearer {token}x", "Bearer dwskey:"):
+        reply = fetch(f"{cluster.console}/api/session", headers={"Authorization": field})
+        assert reply.status == 401 and "Basic" not in reply.headers["www-authenticate"]
+    assert "set-cookie" not in api.send("GET", "session").headers
+
+
+@pytest.mark.parametrize(
+    ("method", "route", "content", "parameters", "cause"),
+    [
+        ("GET", "folder", None, {"path": "/bbb/", "serach": "a"}, "serach"),
+        ("GET", "folder", None, {"path": "/bbb/", "search": "x" * 5000}, "at most 1,024"),
+        ("GET", "undo", None, {"path": "/bbb/", "to": "nan"}, "to"),
+        ("GET", "versions", None, FILE | {"cursor": "x"}, "EPOCH.COUNTER"),
+        ("POST", "links", b"\xff", {}, "invalid JSON"),
+        ("POST", "links", None, FILE | {"valid_s": 10**7}, "valid_s"),
+        ("POST", "deploys", b"{}", SITE, "line of JSON"),
+        ("POST", "deploys", deploy_body({}), SITE, "no files"),
+        ("POST", "deploys", deploy_body({"/../x": b"x"}), SITE, "'..' segment"),
+        ("POST", "deploys", deploy_body({"x": b"x"}), SITE, "must start with"),
+        ("POST", "deploys", deploy_body({"/x": b"xx"})[:-1], SITE, "ends in the middle"),
+        ("POST", "deploys", deploy_body({"/x": b"x"}) + b"x", SITE, "longer than"),
+    ],
+)
+def test_bad_input_is_refused_with_its_cause(cluster, method, route, content, parameters, cause):
+    reply = cluster.admin.send(method, route, content, **parameters)
+    assert reply.status == 400 and cause in reply.json["error"], reply.body
+    assert not list((cluster.data / "console" / "deploys").iterdir())
+
+
+@pytest.mark.parametrize("name", ["page.html", "script.js", "drawing.svg", NASTY])
+def test_a_link_never_lets_a_browser_run_the_file(cluster, api, bucket, name):
+    content = os.urandom(3 * MIB)
+    assert api.send("PUT", f"files{bucket}{name}", content).status == 201
+    reply = fetch(cluster.console + api.ok("POST", "links", name=bucket + name, valid_s=60)["url"])
+    assert reply.body == content
+    assert reply.headers["content-type"] in ("application/octet-stream", "image/svg+xml")
+    assert reply.headers["content-disposition"].startswith("attachment;")
+    assert reply.headers["content-security-policy"].startswith("sandbox;")
+
+
+def test_a_link_opens_one_file_until_it_expires_or_its_key_ends(cluster, client, api, bucket):
+    client.put({f"{bucket}a": b"a", f"{bucket}b": b"b"})
+    brief, url = (
+        cluster.console + api.ok("POST", "links", name=f"{bucket}a", valid_s=it)["url"] for it in (1, 600)
+    )
+    assert fetch(f"{url}&utm_source=mail").body == b"a"
+    for forged in (url.replace("/a?", "/b?"), url.replace("expires=", "expires=1"), f"{url}&version=1"):
+        assert fetch(forged).status == 403
+    eventually(lambda: b"expired" in fetch(brief).body, "the link has expired")
+    client.revoke_access_key(api.name)
+    assert fetch(url).status == 403
+    assert api.send("GET", "session").json == {"error": "the credential was revoked"}
+
+
+def test_sessions_and_links_survive_a_key_rotation_and_a_killed_console(cluster, client, api, bucket):
+    client.put({f"{bucket}a": b"a"})
+    url = cluster.console + api.ok("POST", "links", name=f"{bucket}a", valid_s=600)["url"]
+    command = [sys.executable, "-m", "dws", "keys", "rotate", "--keys", str(cluster.data / "keys")]
+    subprocess.run(command, check=True, capture_output=True)
+    leftover = cluster.data / "console" / "deploys" / "dws-deploy-left"
+    leftover.mkdir()
+    os.kill(killed := cluster.node("console")["pid"], signal.SIGKILL)
+    eventually(lambda: cluster.node("console")["pid"] not in (0, killed) and cluster.console, "a new console")
+    assert fetch(url).body == b"a"
+    assert api.ok("POST", "deploys", deploy_body({"/a": b"a"}), site=bucket)["is_new"]
+    assert not leftover.exists()
+
+
+def all_pages(api, route, key, **parameters):
+    pages = [api.ok("GET", route, **parameters)]
+    while cursor := pages[-1]["cursor"]:
+        pages.append(api.ok("GET", route, cursor=cursor, **parameters))
+    assert len(pages) > 1
+    return [entry for page in pages for entry in page[key]]
+
+
+def test_long_lists_come_in_pages(cluster, client, api, bucket):
+    names = [f"{bucket}f/{number:04}" for number in range(1_150)]
+    client.put(dict.fromkeys(names[:1000], b"x"))
+    client.put(dict.fromkeys([*names[1000:], f"{bucket}f/_headers"], b"x"))
+    assert [it["name"] for it in all_pages(api, "folder", "files", path=f"{bucket}f/", search="0")] == names[
+        :1000
+    ]
+    assert api.ok("GET", "folder-size", path=f"{bucket}f/")["files"] == 1_151
+    assert api.ok("DELETE", "folder", path=f"{bucket}f/") == {"removed": 1_151}
+    assert [it["name"] for it in all_pages(api, "deleted", "files", path=bucket)][:-1] == names
+    for size in range(120):
+        client.put({f"{bucket}v": b"x" * size})
+    sizes = [it["size_bytes"] for it in all_pages(api, "versions", "versions", name=f"{bucket}v")]
+    assert sizes == list(range(119, -1, -1))
+    for quota in range(1, 221):
+        client.set_bucket(bucket, quota_bytes=quota)
+    details = [
+        it["detail"] for it in all_pages(cluster.admin, "audit", "entries") if it["target"] == bucket[1:-1]
+    ]
+    assert details[:-1] == [f"quota {quota} bytes" for quota in range(220, 0, -1)]
+
+
+def test_an_undo_does_only_what_its_preview_showed(client, api, bucket):
+    client.put({f"{bucket}a": b"old"})
+    moment = {"path": bucket, "to": time.time()}
+    client.put({f"{bucket}a": b"new"})
+    plan = api.ok("GET", "undo", **moment)["plan"]
+    seen = client.undo(bucket, moment["to"], dry_run=True).changes
+    client.put({f"{bucket}late": b"x"})
+    assert api.send("POST", "undo", **moment, plan=plan).status == 409
+    with pytest.raises(dws.Conflict):
+        client.undo(bucket, moment["to"], expected=seen)
+    with pytest.raises(dws.OverBound):
+        client.undo(bucket, moment["to"], max_changes=1)
+    assert client.get(f"{bucket}a") == b"new"
+    done = api.ok("POST", "undo", **moment, plan=api.ok("GET", "undo", **moment)["plan"])
+    assert done["counts"] == {"revert": 1, "remove": 1} and client.get(f"{bucket}a") == b"old"
+    assert client.audit_log()[-1].by == f"access key {api.name}"
+
+
+def test_a_write_grant_cannot_change_releases_by_undo_or_by_deleting_the_folder(
+    client, api, api_with, bucket
+):
+    site = f"{bucket}www/"
+    api.ok("POST", "deploys", deploy_body({"/index.html": b"one"}), site=site)
+    moment = {"path": bucket, "to": time.time()}
+    api.ok("POST", "deploys", deploy_body({"/index.html": b"two"}), site=site)
+    writer = api_with(write=[bucket])
+    preview = writer.ok("GET", "undo", **moment)
+    assert preview["sites"] == [site]
+    assert writer.send("POST", "undo", **moment, plan=preview["plan"]).status == 403
+    assert writer.ok("DELETE", "folder", path=bucket) == {"removed": 0}
+    assert dws.Site(client, site).state().shown == 2
+    api.ok("POST", "undo", **moment, plan=preview["plan"])
+    assert dws.Site(client, site).state().shown == 1
+
+
+def test_a_deploy_stores_large_and_empty_files_and_reports_bad_rules(client, api, bucket):
+    files = {"/index.html": b"", "/big": os.urandom(3 * MIB), "/_redirects": b"nonsense\n", f"/{NASTY}": b"n"}
+    made = api.ok("POST", "deploys", deploy_body(files), site=bucket, message="first")
+    assert (made["key"], made["message"]) == (api.name, "first")
+    assert [warning.partition(":")[0] for warning in made["warnings"]] == [f"{bucket}_redirects"]
+    assert {it.path: client.get(it.page) for it in dws.Site(client, bucket).files()} == files
+    assert api.ok("GET", "folder", path=f"{bucket}sub/")["deployed_site"] == bucket
+
+
+def test_a_deploy_that_is_cancelled_while_it_waits_for_the_lock_publishes_nothing(
+    cluster, client, api, bucket
+):
+    link, spool = ClientLink(client, bucket[:-1]), cluster.data / "console" / "deploys"
+    with DeployLock(link, print).held(TakeTurn("0" * 32, "someone else")):
+        connection = HTTPConnection(urlsplit(cluster.console).netloc)
+        connection.request("POST", f"/api/deploys?site={bucket}", deploy_body({"/a": b"a"}), api.headers)
+        eventually(lambda: client.stat([bucket[:-1] + LOCKS[1]])[0], "the deploy waits for the lock")
+        connection.close()
+    eventually(lambda: not list(spool.iterdir()), "the deploy has ended")
+    assert dws.Site(client, bucket).releases() == []
+
+
+def test_a_quota_refuses_uploads_and_deploys(cluster, api, bucket):
+    cluster.admin.ok("PATCH", "buckets", name=bucket, quota_bytes=1000)
+    upload = api.send("PUT", f"files{bucket}a", bytes(2 * MIB))
+    deploy = api.send("POST", "deploys", deploy_body({"/a": bytes(2 * MIB)}), site=bucket)
+    for reply in (upload, deploy):
+        assert reply.status == 507 and "quota exceeded" in reply.json["error"]
+
+
+def test_without_keys_only_this_host_and_no_other_site_gets_in(tmp_path):
+    with ConsoleCluster(tmp_path / "data") as cluster:
+        url = f"{cluster.console}/api/buckets"
+        assert fetch(url, headers={"Sec-Fetch-Site": "same-origin"}).status == 200
+        for headers in (
+            {"Host": "rebound.example.org"}, {"Origin": cluster.gateway}, {"Sec-Fetch-Site": "same-site"},
+        ):  # fmt: skip
+            assert fetch(url, headers=headers).status == 403
+            assert fetch(url, "POST", '{"name": "evil"}', headers).status == 403
+        api = Api(cluster.console)
+        assert api.send("PUT", "files/a.txt", b"a").status == 201
+        assert fetch(cluster.console + api.ok("POST", "links", name="/a.txt", valid_s=60)["url"]).body == b"a"
+        assert api.ok("GET", "doctor")["problems"] == []
+    command = [sys.executable, "-m", "dws", "serve", "console", "--bind", "0.0.0.0", "--port", "0"]
+    refused = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert refused.returncode == 2 and "listens only on loopback" in refused.stderr

@@ -1,0 +1,508 @@
+"""Every task of the console in Chromium, as an administrator and as a customer.
+
+Screenshots of every page, wide and narrow, light and dark, stay in DWS_SCREENSHOTS or pytest's directory.
+"""
+
+import math
+import os
+import time
+from itertools import count, product
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from selenium.webdriver.common.keys import Keys
+
+import dws
+from dws.limits import GIB, MIB
+from tests.chromium import start
+from tests.console.browser import Console
+from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
+from tests.http.real_cluster import SITE, eventually
+
+pytestmark = pytest.mark.slow
+
+MARKUP = "<script>alert(1)</script><b>\"bold\"</b>"
+SVG = b"""<svg xmlns="http://www.w3.org/2000/svg" width="40" height="40" onload="sessionStorage.ran = 1">
+<script>sessionStorage.ran = 1</script><rect width="40" height="40"/></svg>"""
+_numbers = count(1)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with ConsoleCluster(tmp_path_factory.mktemp("console") / "data", "--keys") as running:
+        with running.client() as client:
+            running.admin = client.create_access_key("admin", admin=True)
+            client.create_bucket("rival")
+            client.put({"/rival/plans.txt": b"secret plans"})
+            client.add_domain("rival.test", to="/rival")
+        yield running
+
+
+@pytest.fixture(scope="module")
+def driver(tmp_path_factory):
+    chromium = start(tmp_path_factory.mktemp("profile"), {"browser": "ALL"})
+    yield chromium
+    chromium.quit()
+
+
+@pytest.fixture
+def client(cluster):
+    with cluster.client() as connected:
+        yield connected
+
+
+@pytest.fixture
+def bucket(client):
+    return f"/{client.create_bucket(f'shop-{next(_numbers)}').name}/"
+
+
+@pytest.fixture
+def customer(client, bucket):
+    return client.create_access_key(bucket[1:-1], write=[bucket], deploy=[bucket])
+
+
+@pytest.fixture
+def console(driver, cluster, tmp_path):
+    page = Console(driver, cluster.console)
+    page.window(1280)
+    page.devtools("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path / "downloads"))
+    yield page
+    assert page.errors() == []
+    assert not page.script("return document.querySelector('main script, main b:not(.legend b), img[src=x]')")
+
+
+@pytest.fixture(params=["admin", "customer"])
+def signed_in(request, console, cluster, customer):
+    console.sign_in(cluster.admin if request.param == "admin" else customer)
+    return console
+
+
+def tree(directory, files):
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+    return directory
+
+
+def stored(client, prefix):
+    return {it.name.removeprefix(prefix): client.get(it.name) for it in client.list(prefix)}
+
+
+def test_signing_in_and_out(console, customer):
+    console.open_signed_out()
+    console.type("username", customer.key.id)
+    console.type("password", "wrong-secret\n")
+    console.sees("not that of a known access key")
+    console.type("username", "")
+    console.type("password", f" DWS_TOKEN={customer.token} \n")
+    console.sees("Sign out", customer.key.name)
+    assert console.driver.get_cookies() == [] and console.script("return localStorage.length") == 0
+    console.click("Sign out")
+    console.sees("Access key id")
+    assert console.script("return sessionStorage.length") == 0
+
+
+def test_a_customer_sees_nothing_of_another(console, customer, bucket):
+    console.sign_in(customer)
+    assert console.rows("Buckets") == [bucket[1:-1]]
+    for page in ("files", "history", "sites", "access", "cluster"):
+        console.go(page)
+        assert "rival" not in console.text and "Cluster" not in console.text
+    for page, parameters in [
+        ("files", {"path": "/rival/"}), ("files", {"name": "/rival/plans.txt"}), ("files", {"path": "/"}),
+        ("history", {"path": "/rival/"}), ("sites", {"site": "/rival/"}),
+    ]:  # fmt: skip
+        console.go(page, **parameters)
+        console.sees("does not grant access", "Try again")
+        assert "secret plans" not in console.text and "rival.test" not in console.text
+
+
+def test_a_revoked_key_is_refused_at_its_next_action(console, client, customer, bucket):
+    client.put({f"{bucket}a.txt": b"a"})
+    console.sign_in(customer)
+    console.go("files", path=bucket)
+    console.click("Delete a.txt")
+    client.revoke_access_key(customer.key.name)
+    console.confirm("Delete")
+    console.sees("You were signed out, because the credential was revoked.")
+    assert "a.txt" not in console.text and stored(client, bucket) == {"a.txt": b"a"}
+
+
+def test_browsing_with_paging_and_search(signed_in, client, bucket):
+    console, names = signed_in, [f"{number:03}.txt" for number in range(150)]
+    console.go("files", path=bucket)
+    console.sees("This folder is empty")
+    client.put({f"{bucket}<i>'s/{name}": b"x" for name in names})
+    console.go("files")
+    console.click(bucket[1:-1])
+    console.click("<i>'s/")
+    console.click("Show more")
+    eventually(lambda: console.rows("Contents") == names, "both pages are shown")
+    assert console.command("#view") == ["dws", "ls", "-l", f"{bucket}<i>'s/"]
+    console.type("search", "14\n")
+    eventually(lambda: console.rows("Contents") == names[140:], "only the matches are shown")
+    console.type("search", "zz\n")
+    console.sees("No name in this folder starts with")
+
+
+def test_dropping_files_and_folders_uploads_them(signed_in, client, bucket, tmp_path):
+    # Browsers read a dropped folder a hundred entries at a time.
+    files = {f"photos/many/{number}": b"%d" % number for number in range(120)}
+    files |= {NASTY: b"nasty", "photos/big": os.urandom(3 * MIB), "photos/empty": b""}
+    local = tree(tmp_path / "local", files | {"photos/.env": b"secret"})
+    signed_in.go("files", path=bucket)
+    signed_in.drop(local / "photos", local / NASTY)
+    signed_in.sees("Leave out hidden files (1)")
+    signed_in.confirm("Upload")
+    signed_in.sees("Uploaded 123 of 123 files")
+    eventually(lambda: signed_in.rows("Contents") == ["photos/", NASTY], "the folder is reloaded")
+    assert stored(client, bucket) == files
+
+
+def test_a_failed_file_is_retried_alone_and_nothing_is_replaced_unasked(
+    console, client, customer, bucket, tmp_path
+):
+    files = {"fits": b"new", "exists": b"new", "large": bytes(20 * MIB)}
+    client.put({f"{bucket}exists": b"old"})
+    client.set_bucket(bucket, quota_bytes=MIB)
+    console.sign_in(customer)
+    console.go("files", path=bucket)
+    console.driver.execute_script("HTMLInputElement.prototype.click = () => {}")  # no native file chooser
+    console.click("Upload files")
+    local = tree(tmp_path / "local", files)
+    eventually(lambda: console.all("[type=file]"), "a chooser")[0].send_keys(
+        "\n".join(str(local / it) for it in files)
+    )
+    console.sees(
+        "Uploaded 1 of 3 files", "uota exceeded", "Already exists", "undo this from the history for 7 days"
+    )
+    assert console.command("#uploads") == ["dws", "put", *files, "--to", bucket]
+    client.set_bucket(bucket, quota_bytes=0)
+    console.click(f"Retry {bucket}large")
+    console.sees("Uploaded 2 of 3 files")
+    assert stored(client, bucket) == files | {"exists": b"old"}
+    console.click(f"Replace {bucket}exists")
+    console.sees("Uploaded 3 of 3 files")
+    assert stored(client, bucket) == files
+
+
+def test_files_wait_for_the_password_of_their_folder(console, client, customer, bucket, tmp_path):
+    client.set_bucket(bucket, quota_bytes=10)
+    console.sign_in(customer)
+    console.go("files", path=bucket)
+    console.drop(tree(tmp_path / "staff", {"a": b"a", "_headers": b"/*\n  Basic-Auth: ann:one\n"}))
+    console.sees("1 file will wait")
+    assert stored(client, bucket) == {}
+    client.set_bucket(bucket, quota_bytes=0)
+    console.click("Retry all")
+    console.sees("Uploaded 2 of 2 files")
+
+
+def test_previews_never_run_a_stored_file(signed_in, client, bucket):
+    console = signed_in
+    pages = {"a.html": MARKUP.encode(), "a.svg": SVG, "wide.txt": "Grüße".encode("utf-16"), "a.bin": b"\0\1"}
+    client.put({bucket + name: it for name, it in pages.items()}, extras={f"{bucket}a.bin": {"<b>": MARKUP}})
+    for name, shown in [
+        ("a.html", MARKUP),
+        ("wide.txt", "Grüße"),
+        ("a.bin", "no preview"),
+        ("a.bin", MARKUP),
+    ]:
+        console.go("files", name=bucket + name)
+        console.sees(shown)
+    console.go("files", name=f"{bucket}a.svg")
+    [image] = console.all("img.preview")
+    assert image.get_property("naturalWidth") == 40
+    console.script("location.href = arguments[0]", image.get_property("src"))
+    console.go("files")
+    assert console.script("return sessionStorage.ran") is None
+    assert (
+        console.script("try { document.body.innerHTML = 'x' } catch (error) { return error.name }")
+        == "TypeError"
+    )
+    assert all("TrustedHTML" in each for each in console.errors())
+
+
+def test_downloading_sharing_and_deleting(signed_in, client, bucket, tmp_path):
+    console, content = signed_in, os.urandom(2 * MIB)
+    client.put({bucket + NASTY: content, f"{bucket}old/a": b"a", f"{bucket}old/b/c": b"c"})
+    console.go("files", path=bucket)
+    console.click(f"Download {NASTY}")
+    [saved] = eventually(lambda: list((tmp_path / "downloads").glob("*.txt")), "the download has ended")
+    assert saved.read_bytes() == content and console.command() == ["dws", "get", bucket + NASTY]
+    console.click(f"Share {NASTY}")
+    console.choose("valid", "1 hour")
+    assert console.command("dialog") == [
+        "aws",
+        "s3",
+        "presign",
+        f"s3:/{bucket}{NASTY}",
+        "--expires-in",
+        "3600",
+    ]
+    console.click("Create link")
+    assert fetch(console.copyable("link")).body == content
+    console.click("Close")
+    console.click(f"Delete {NASTY}")
+    console.sees("You can undo this from the history for 7 days")
+    console.confirm("Delete")
+    console.sees(f"Deleted {bucket}{NASTY}")
+    assert console.command() == ["dws", "rm", bucket + NASTY]
+    client.set_bucket(bucket, history_s=0)
+    console.click("Delete old/")
+    console.sees("This deletes 2 files", "This cannot be undone")
+    console.confirm("Delete")
+    console.sees("This folder is empty")
+    assert stored(client, bucket) == {}
+
+
+def test_restoring_a_version_a_deleted_file_and_a_folder(signed_in, client, bucket):
+    console, first = signed_in, client.put({bucket + NASTY: b"first", f"{bucket}b": b"b"}).version
+    client.put({bucket + NASTY: b"second"})
+    console.go("files", name=bucket + NASTY)
+    console.click(f"Restore version {dws.names.format_version(first)}")
+    console.confirm("Restore")
+    console.sees("Restored")
+    assert client.get(bucket + NASTY) == b"first" and console.command()[:3] == ["dws", "undo", bucket + NASTY]
+    client.remove([f"{bucket}b"])
+    console.go("history", path=bucket)
+    console.click(f"Restore {bucket}b")
+    console.confirm("Restore")
+    console.sees("The history has no deleted files")
+
+    before, moment = stored(client, bucket), math.ceil(time.time())
+    eventually(lambda: time.time() > moment, "the next second has begun")
+    client.put({bucket + NASTY: b"third", f"{bucket}added": b"x"})
+    client.remove([f"{bucket}b"])
+    local = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(moment))
+    console.script("arguments[0].value = arguments[1]", console.control("time"), local)
+    console.click("Preview changes")
+    console.sees("brings back 1 file, reverts 1 file and deletes 1 file", NASTY)
+    console.confirm("Restore folder")
+    console.sees("This command reverses it")
+    assert stored(client, bucket) == before and console.command()[:4] == ["dws", "undo", bucket, "--to"]
+
+    client.remove([f"{bucket}b", bucket + NASTY])
+    console.go("history", path=bucket)
+    console.click(f"Restore folder to before this deletion of {bucket}b")
+    console.confirm("Restore folder")
+    console.sees("This command reverses it")
+    assert stored(client, bucket) == before
+
+
+def test_deploying_previewing_and_rolling_back(signed_in, cluster, client, bucket, tmp_path):
+    console, host = signed_in, f"{bucket[1:-1]}.test"
+    client.add_domain(host, to=bucket)
+
+    def visit(path="/"):
+        return fetch(cluster.gateway + path, headers={"Host": host}).body
+
+    def deploy(name, files, *, is_preview=False):
+        console.drop(tree(tmp_path / name, files))
+        console.type("message", f"{name} {MARKUP}")
+        if console.all("[name=site]"):
+            console.type("site", bucket)
+        if is_preview:
+            console.control("preview").click()
+        console.confirm("Deploy")
+        console.sees(f"{name} {MARKUP}", "Traffic")
+        eventually(lambda: not console.all("dialog"), "the deploy has ended")
+        console.settled()
+
+    console.go("sites")
+    deploy("one", {"index.html": b"one", "old.css": b"x", ".env": b"secret"})
+    assert console.command()[:8] == [
+        "dws",
+        "deploy",
+        "one/",
+        "--to",
+        bucket,
+        "-m",
+        f"one {MARKUP}",
+        "--no-hidden",
+    ]
+    deploy("two", {"index.html": b"two", NASTY: b"x"})
+    console.sees("Release 2", "is live", host)
+    assert visit() == b"two" and b"secret" not in visit("/.env")
+    console.click("Changes in release 2")
+    console.sees("1 added, 1 changed, 1 removed", NASTY)
+    console.click("Close")
+    console.click("Roll back to release 1")
+    console.sees("Release 1 is live")
+    assert visit() == b"one" and console.command()[:4] == ["dws", "rollback", bucket, "1"]
+
+    console.settled()
+    deploy("three", {"index.html": b"three"}, is_preview=True)
+    preview = urlsplit(console.all("a.sub")[0].get_property("href"))
+    assert (preview.hostname, visit()) == (host, b"one")
+    assert fetch(cluster.gateway + preview.path, headers={"Host": host}).status in (200, 302, 303)
+    deploy("four", {"index.html": b"four"}, is_preview=True)
+    console.click("Remove release 4")
+    console.confirm("Remove")
+    console.sees("Removed preview 4")
+    console.click("Publish release 3")
+    console.sees("Release 3 is live")
+    assert visit() == b"three"
+    eventually(
+        lambda: console.go("sites", site=bucket) or console.all(".bars"), "the visits are in the chart"
+    )
+
+
+def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client):
+    console.sign_in(cluster.admin)
+    console.click("Create bucket")
+    console.type("name", "Not valid\n")
+    console.sees("Invalid bucket name")
+    console.type("name", "bakery")
+    console.type("quota", "1.5")
+    console.click("Create")
+    console.sees("Created the bucket bakery", "0 B of 1.5 GiB")
+    assert not client.bucket("bakery").public
+
+    console.click("Settings of bakery")
+    console.choose("public", "Public: anyone can read it")
+    console.choose("history", "1 day")
+    console.sees("Anyone will be able to read", "This cannot be undone")
+    console.click("Save")
+    assert console.all("dialog[open]"), "a shorter history needs consent"
+    console.control("purge").click()
+    console.click("Save")
+    console.sees("Changed the settings")
+    info = client.bucket("bakery")
+    assert (info.public, info.quota_bytes, info.history.keep_s) == (True, 1.5 * GIB, 86_400)
+    assert console.command() == ["dws", "bucket", "set", "--public", "--history", "1d", "bakery"]
+
+    console.go("sites", site="/bakery/")
+    console.click("Add domain")
+    console.type("host", "Bäckerei.test\n")
+    console.click("Remove bäckerei.test")
+    console.confirm("Remove")
+    console.sees("This site has no domain")
+
+    console.go("access")
+    console.click("Create key")
+    console.type("name", "baker")
+    console.type("write", "bakery, /logos")
+    assert console.command("dialog")[3:] == [
+        "baker",
+        "--write",
+        "bakery",
+        "--write",
+        "/logos",
+        "--for",
+        "90d",
+    ]
+    console.click("Create")
+    baker = Api(cluster.console, console.copyable("token"))
+    assert baker.ok("GET", "session")["folders"] == ["/bakery/", "/logos/"]
+    console.click("Close")
+    console.click("Revoke baker")
+    console.confirm("Revoke")
+    console.sees("Revoked the key baker", "access key admin")
+    assert baker.send("GET", "session").status == 401
+    assert console.rows("Audit log")[:4] == [
+        "access-key revoke",
+        "access-key create",
+        "domain rm",
+        "domain add",
+    ]
+
+
+def test_the_cluster_page_has_the_dashboard_and_the_findings(console, cluster, client):
+    client.add_domain("empty.test", to="/nothing-here")
+    console.sign_in(cluster.admin)
+    for _ in range(2):
+        console.click("Cluster")
+        console.sees("web-1", "2 / 2", "empty.test", "dws domain rm empty.test")
+        eventually(lambda: console.all("#live.good"), "the dashboard is live")
+        console.click("Files")
+        assert "Servers alive" not in console.text
+
+
+def test_a_list_shows_that_it_is_loading_and_that_it_failed(console, customer):
+    console.sign_in(customer)
+    console.script("window.realFetch = fetch; fetch = () => new Promise((_, reject) => window.fail = reject)")
+    console.click("Sites")
+    console.sees("Loading…")
+    console.script("fail(new TypeError()); fetch = realFetch")
+    console.sees("The console did not respond")
+    console.click("Try again")
+    console.sees("There are no sites yet")
+
+
+def test_a_file_can_be_found_and_deleted_by_keyboard_alone(console, client, customer, bucket):
+    def focused():
+        return console.script("return document.activeElement.ariaLabel ?? document.activeElement.textContent")
+
+    def activate(label):
+        console.sees(label.split()[0])
+        for _ in range(30):
+            if focused() == label:
+                return console.press(Keys.ENTER)
+            console.press(Keys.TAB)
+        pytest.fail(f"Tab never reaches {label}")
+
+    client.put({f"{bucket}a.txt": b"a"})
+    console.open_signed_out()
+    eventually(lambda: console.all("[name=username]:focus"), "the form has the focus")
+    console.press(customer.key.id, Keys.TAB, customer.secret, Keys.ENTER)
+    console.sees("Size and quota")
+    activate(bucket[1:-1])
+    activate("Delete a.txt")
+    console.sees("This deletes")
+    assert focused() == "Cancel"
+    console.press(Keys.ESCAPE)
+    eventually(lambda: focused() == "Delete a.txt", "the focus is back on the button")
+    console.press(Keys.ENTER)
+    console.sees("This deletes")
+    activate("Delete")
+    console.sees("This folder is empty")
+    eventually(lambda: console.all("h1:focus"), "the heading has the focus")
+
+
+def test_every_page_fits_a_phone_and_a_desktop_in_both_schemes(console, cluster, client, tmp_path):
+    client.create_bucket("museum", quota_bytes=MIB)
+    client.upload(SITE, "/museum/archive")
+    client.put({"/museum/archive/robots.txt": b"User-agent: *\n", f"/museum/archive/{NASTY}{'x' * 80}": b"x"})
+    client.put(
+        {"/museum/archive/robots.txt": b"User-agent: *\nDisallow: /drafts/\n", "/museum/draft.txt": b"x"}
+    )
+    client.remove(["/museum/draft.txt"])
+    client.add_domain("museum.example.org", to="/museum/www")
+    curator = Api(cluster.console, client.create_access_key("curator", deploy=["/museum/www/"]).token)
+    for message, preview in [("First version", 0), ("Winter opening hours", 0), ("New exhibition", 1)]:
+        body = deploy_body({"/index.html": message.encode()})
+        curator.ok("POST", "deploys", body, site="/museum/www/", message=message, preview=preview)
+    fetch(f"{cluster.gateway}/", headers={"Host": "museum.example.org"})
+    directory = Path(os.environ.get("DWS_SCREENSHOTS") or tmp_path)
+
+    def photograph(name):
+        for width, scheme in product((1280, 390), ("light", "dark")):
+            console.window(width, scheme)
+            console.window(width, scheme, max(700, console.script("return document.body.scrollHeight")))
+            assert console.script("return document.documentElement.scrollWidth") <= width, name
+            assert console.driver.save_screenshot(str(directory / f"console-{name}-{width}-{scheme}.png"))
+        console.window(1280)
+
+    console.open_signed_out()
+    photograph("login")
+    console.sign_in(cluster.admin)
+    for name, page, parameters in [
+        ("buckets", "files", {}), ("folder", "files", {"path": "/museum/archive/"}),
+        ("file", "files", {"name": "/museum/archive/robots.txt"}), ("histories", "history", {}),
+        ("history", "history", {"path": "/museum/"}), ("sites", "sites", {}), ("access", "access", {}),
+        ("cluster", "cluster", {}), ("site", "sites", {"site": "/museum/www/"}),
+    ]:  # fmt: skip
+        console.go(page, **parameters)
+        photograph(name)
+    console.drop(tree(tmp_path / "public", {"index.html": b"x", ".env": b"x"}))
+    console.sees("Leave out hidden files")
+    assert console.command("dialog") == ["dws", "deploy", "public/", "--to", "/museum/www/", "--no-hidden"]
+    photograph("deploy")
+    console.go("files", path="/museum/archive/")
+    console.drop(
+        *tree(tmp_path / "new", {"index.html": b"x", "film.mp4": bytes(2 * MIB), "a": b"a"}).iterdir()
+    )
+    console.sees("Uploaded 1 of 3 files")
+    photograph("uploads")
