@@ -18,6 +18,10 @@ _ID_CHARS: Final = 20
 _SECRET_CHARS: Final = 40
 
 
+class UnknownKey(BadToken):
+    """No access key has this id and secret."""
+
+
 def new_credentials() -> tuple[str, str]:
     """Return a random access key id and secret."""
     key_id = _ID_PREFIX + b32encode(secrets.token_bytes(_ID_CHARS)).decode()
@@ -50,5 +54,5 @@ class AccessKeyChecker:
         """Return the access key with this id and secret. Raises BadToken."""
         key = config.keys.get(key_id)
         if key is None or not hmac.compare_digest(self.secret_of(key, now).encode(), secret.encode()):
-            raise BadToken("is not that of a known access key")
+            raise UnknownKey("is not that of a known access key")
         return key

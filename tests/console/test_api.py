@@ -108,8 +108,8 @@ def test_a_read_grant_changes_nothing_and_reveals_no_preview(cluster, api_with):
     reader = api_with(read=["/bbb/"])
     for route in set(ALL_ROUTES) - {"POST links"}:
         assert route.startswith("GET") or send_for_customer_b(reader, route).status == 403, route
-    assert b"/preview/" in cluster.admin.send("GET", "site", **SITE).body
-    assert b"/preview/" not in reader.send("GET", "site", **SITE).body
+    secret = cluster.admin.ok("GET", "site", **SITE)["releases"][0]["preview_path"].rpartition("/")[2]
+    assert len(secret) == 32 and secret.encode() not in reader.send("GET", "site", **SITE).body
     assert [it["name"] for it in reader.ok("GET", "folder", **FOLDER)["files"]] == ["/bbb/secret.txt"]
 
 
@@ -128,6 +128,7 @@ def test_a_grant_for_a_folder_does_not_cover_names_that_only_start_alike(client,
     assert api.send("GET", "folder", path=bucket, search="a").status == 403
     [listed] = api.ok("GET", "buckets")["buckets"]
     assert listed["path"] == f"{bucket}a/" and "size_bytes" not in listed
+    assert api_with(read=[bucket + "deep/" * 10]).ok("GET", "sites")["sites"] == []
 
 
 def test_internal_pages_are_hidden_even_from_an_admin(cluster):
@@ -194,7 +195,7 @@ def test_a_link_opens_one_file_until_it_expires_or_its_key_ends(cluster, client,
     eventually(lambda: b"expired" in fetch(brief).body, "the link has expired")
     client.revoke_access_key(api.name)
     assert fetch(url).status == 403
-    assert api.send("GET", "session").json == {"error": "the credential was revoked"}
+    assert api.send("GET", "session").json == {"error": "the access key was revoked"}
 
 
 def test_sessions_and_links_survive_a_key_rotation_and_a_killed_console(cluster, client, api, bucket):

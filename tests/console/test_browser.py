@@ -93,7 +93,7 @@ def test_signing_in_and_out(console, customer):
     console.open_signed_out()
     console.type("username", customer.key.id)
     console.type("password", "wrong-secret\n")
-    console.sees("not that of a known access key")
+    console.sees("id or secret is wrong")
     console.type("username", "")
     console.type("password", f" DWS_TOKEN={customer.token} \n")
     console.sees("Sign out", customer.key.name)
@@ -125,7 +125,7 @@ def test_a_revoked_key_is_refused_at_its_next_action(console, client, customer, 
     console.click("Delete a.txt")
     client.revoke_access_key(customer.key.name)
     console.confirm("Delete")
-    console.sees("You were signed out, because the credential was revoked.")
+    console.sees("You were signed out, because the access key was revoked.")
     assert "a.txt" not in console.text and stored(client, bucket) == {"a.txt": b"a"}
 
 
@@ -233,7 +233,7 @@ def test_downloading_sharing_and_deleting(signed_in, client, bucket, tmp_path):
     assert saved.read_bytes() == content and console.command() == ["dws", "get", bucket + NASTY]
     console.click(f"Share {NASTY}")
     console.choose("valid", "1 hour")
-    assert console.command("dialog") == [
+    assert console.command("dialog")[:6] == [
         "aws",
         "s3",
         "presign",
@@ -280,15 +280,18 @@ def test_restoring_a_version_a_deleted_file_and_a_folder(signed_in, client, buck
     console.click("Preview changes")
     console.sees("brings back 1 file, reverts 1 file and deletes 1 file", NASTY)
     console.confirm("Restore folder")
-    console.sees("This command reverses it")
+    console.sees("Undo this")
     assert stored(client, bucket) == before and console.command()[:4] == ["dws", "undo", bucket, "--to"]
 
     client.remove([f"{bucket}b", bucket + NASTY])
     console.go("history", path=bucket)
     console.click(f"Restore folder to before this deletion of {bucket}b")
     console.confirm("Restore folder")
-    console.sees("This command reverses it")
+    console.sees("Undo this")
     assert stored(client, bucket) == before
+    console.click("Undo this")
+    console.confirm("Restore folder")
+    eventually(lambda: not list(client.list(bucket)), "the restore is reversed")
 
 
 def test_deploying_previewing_and_rolling_back(signed_in, cluster, client, bucket, tmp_path):
@@ -337,6 +340,9 @@ def test_deploying_previewing_and_rolling_back(signed_in, cluster, client, bucke
     preview = urlsplit(console.all("a.sub")[0].get_property("href"))
     assert (preview.hostname, visit()) == (host, b"one")
     assert fetch(cluster.gateway + preview.path, headers={"Host": host}).status in (200, 302, 303)
+    [leave] = console.all("[aria-label=Releases] .note a")
+    left = fetch(cluster.gateway + urlsplit(leave.get_property("href")).path, headers={"Host": host})
+    assert "max-age=0" in left.headers["set-cookie"].lower()
     deploy("four", {"index.html": b"four"}, is_preview=True)
     console.click("Remove release 4")
     console.confirm("Remove")
@@ -349,7 +355,7 @@ def test_deploying_previewing_and_rolling_back(signed_in, cluster, client, bucke
     )
 
 
-def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client):
+def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client, bucket):
     console.sign_in(cluster.admin)
     console.click("Create bucket")
     console.type("name", "Not valid\n")
@@ -373,7 +379,10 @@ def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client):
     assert (info.public, info.quota_bytes, info.history.keep_s) == (True, 1.5 * GIB, 86_400)
     assert console.command() == ["dws", "bucket", "set", "--public", "--history", "1d", "bakery"]
 
-    console.go("sites", site="/bakery/")
+    console.go("sites", site="/rival/other/")
+    assert "cannot open this site" not in console.text
+    console.go("sites", site=bucket)
+    console.sees("Visitors cannot open this site")
     console.click("Add domain")
     console.type("host", "Bäckerei.test\n")
     console.click("Remove bäckerei.test")

@@ -72,11 +72,10 @@ def folder_document(call: Call, folder: str) -> Document:
 
 async def _granted_document(call: Call, folder: str) -> Document:
     """Describe a folder that a grant names. Only a grant for a whole bucket reveals the bucket's size."""
-    name = top_folder(folder)
-    if folder != f"/{name}/":
+    if folder != f"/{top_folder(folder)}/":
         return folder_document(call, folder)
     try:
-        return _bucket_document(call, await call.client.bucket(name))
+        return _bucket_document(call, await call.client.bucket(folder))
     except NotConfigured:
         return folder_document(call, folder)
 

@@ -9,6 +9,7 @@ from dws.console.requests.parameters import Parameters
 from dws.console.services.traffic import INTERVAL_S
 from dws.deploy.domains import url_on_domain
 from dws.deploy.site import Activation, ReleaseInfo, Site
+from dws.releases import PREVIEW
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.records import Domain
@@ -62,6 +63,8 @@ async def describe_site(call: Call) -> Document:
     return {
         "site": prefix,
         "may_deploy": may_deploy,
+        "is_reachable": bool(domains) or not call.services.watch.config.needs_token(prefix),
+        "leave_preview_url": site_url(call, domains, f"{quote(prefix[:-1])}{PREVIEW}off"),
         "url": site_url(call, domains, quote(prefix)),
         "domains": [_domain_document(call, it, prefix, certificates.get(it.host)) for it in domains],
         "releases": [release_document(call, it, domains, may_deploy) for it in reversed(releases)],

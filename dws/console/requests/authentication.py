@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from dws.auth.access_keys import UnknownKey
 from dws.console.requests.caller import LOCAL_USER, Caller
 from dws.http.auth import csrf
 from dws.http.auth.access import extract_token, is_bearer
@@ -40,5 +41,7 @@ class Authenticator:
         await self._watch.current()
         try:
             return Caller(permission.verify(token))
+        except UnknownKey:
+            raise HttpError(401, "the access key's id or secret is wrong", _CHALLENGE) from None
         except BadToken as error:
-            raise HttpError(401, f"the credential {error}", _CHALLENGE) from None
+            raise HttpError(401, f"the access key {error}", _CHALLENGE) from None

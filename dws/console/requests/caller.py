@@ -12,7 +12,7 @@ from msgspec import Struct
 from dws.errors import BadName
 from dws.http.auth.access import Credential, check_grant
 from dws.http.auth.permission import HttpError
-from dws.names import RESERVED_PREFIX, check_path, checked_site
+from dws.names import RESERVED_PREFIX, SITE_DEPTH_MAX, check_path, checked_site
 from dws.releases import DEPLOY
 from dws.tenancy.records import ROOT, AccessKey, Grant
 
@@ -48,7 +48,8 @@ class Caller(Struct, frozen=True):
     @property
     def site_folders(self) -> list[str]:
         """The outermost folders whose sites the caller may see."""
-        return _outermost((*self.folders, *self.deploy_folders))
+        folders = _outermost((*self.folders, *self.deploy_folders))
+        return [folder for folder in folders if folder[:-1].count("/") <= SITE_DEPTH_MAX]
 
     def may_write(self, name: str) -> bool:
         return self.credential.grant.may_write(name)

@@ -20,6 +20,7 @@ from dws.auth.access_keys import AccessKeyChecker
 from dws.auth.keyring import Keyring
 from dws.console.requests.parameters import query_of
 from dws.console.requests.responses import INERT
+from dws.errors import NotFound
 from dws.http.auth.permission import HttpError
 from dws.httpd.exchange import Exchange
 from dws.sdk.async_client import AsyncClient
@@ -60,7 +61,11 @@ class Links:
         version = await self._verified_version(name, query_of(request, _Signature))
         kind = content_type(name)
         file_name = quote(name.rpartition("/")[2], safe="")
-        async with await self._client.open(name, version=version) as file:
+        try:
+            file = await self._client.open(name, version=version)
+        except NotFound:
+            raise HttpError(404, "the file of this link has been deleted") from None
+        async with file:
             headers = [
                 *INERT,
                 ("content-type", kind if kind.startswith("image/") else "application/octet-stream"),
@@ -77,7 +82,9 @@ class Links:
         try:
             expected = self._signature(key, name, link.version, link.expires)
         except BadToken:
-            raise HttpError(403, "this link no longer works, because its access key has ended") from None
+            raise HttpError(
+                403, "this link no longer works, because its access key was revoked or has expired"
+            ) from None
         is_signed = hmac.compare_digest(expected.encode(), link.signature.encode())
         # An imported key may have the id and secret of a revoked one, with other grants.
         if not is_signed or (key is not None and not key.grant.may_read(name)):

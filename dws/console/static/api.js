@@ -13,6 +13,7 @@ export class ApiError extends Error {
   }
 }
 
+export const hasKey = () => sessionStorage.getItem(TOKEN) !== null;
 export const saveToken = token => sessionStorage.setItem(TOKEN, token);
 
 // Reloading discards everything that the page has shown.
@@ -46,8 +47,8 @@ function failure(status, body) {
   } catch {
     // A reverse proxy's error page is not JSON, so the status is all that is known.
   }
-  if (status === 401 && sessionStorage.getItem(TOKEN)) signOut(text);
-  return new ApiError(status, text);
+  if (status === 401 && hasKey()) signOut(text);
+  return new ApiError(status, status === 503 ? `the cluster is busy or unreachable, so try again in a moment (${text})` : text);
 }
 
 // Return a successful Response, or throw an ApiError.

@@ -30,7 +30,8 @@ const pagesFor = session => [...PAGES.keys()].filter(page => page !== "cluster" 
 const focusHeading = () => document.querySelector("h1")?.focus({preventScroll: true});
 
 function show(session) {
-  const {page, parameters} = currentRoute();
+  const {page: named, parameters} = currentRoute();
+  const page = named || (session.folders.length ? "files" : "sites");
   leaving.abort();
   leaving = new AbortController();
   fill($("navigation"), pagesFor(session).map(each =>

@@ -5,7 +5,7 @@ export const hrefOf = (page, parameters) =>
 
 export function currentRoute() {
   const [, page = "", query = ""] = location.hash.match(/^#\/([^?]*)\??(.*)$/) ?? [];
-  return {page: page || "files", parameters: Object.fromEntries(new URLSearchParams(query))};
+  return {page, parameters: Object.fromEntries(new URLSearchParams(query))};
 }
 
 // Show the current page again, with fresh data.

@@ -7,6 +7,7 @@ import {startDashboard} from "../dashboard/feed.js";
 import {EventStream} from "../event_stream.js";
 import {emptyState, loader} from "../lists.js";
 import {button, card, command, el, fill, heading, note, pill, text} from "../ui.js";
+import {exactDate} from "../wording.js";
 
 export function clusterPage({signal}) {
   const stop = startDashboard(query => new EventStream(`/api/events${query}`));
@@ -20,7 +21,8 @@ export function clusterPage({signal}) {
 }
 
 const findings = ({problems, notices}) => [
-  !problems.length && emptyState(pill("healthy", "good"), " No problems were found."),
+  problems.length ? note(`Checked on ${exactDate(Date.now() / 1000)}.`)
+    : emptyState(pill("healthy", "good"), ` No problems were found on ${exactDate(Date.now() / 1000)}.`),
   [...problems, ...notices].map(finding => el("div", {class: "finding"},
     pill(finding.level, finding.level === "problem" ? "bad" : "warn"),
     el("span", {}, el("strong", {class: "text"}, `${finding.where}: `), text(finding.text)),

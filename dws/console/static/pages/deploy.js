@@ -33,8 +33,8 @@ function deployDialog(session, site, dropped) {
     body: [
       el("p", {}, `${files(picked.length)}, ${bytes(picked.reduce((sum, {file}) => sum + file.size, 0))}. `,
         "They replace everything that visitors see there. You can roll back afterwards."),
-      !picked.some(({path}) => /^index\.html?$/.test(path)) && message("warn", "There is no index.html at the top of this folder, so the site will have no front page."),
-      !site && field("Site", target, "A path such as /blog. A folder that is not in a private bucket is public."),
+      !picked.some(({path}) => /^index\.html?$/.test(path)) && message("warn", "There is no index.html at the top of this folder, so the site would have no front page. Is this the right folder?"),
+      !site && field("Site", target, "A path such as /blog. In a private bucket, a site needs a domain. Anywhere else, everyone can read it."),
       field("Message", text, "What has changed? It is shown in the list of releases."),
       checkbox("Only make a preview", isPreview, "It gets a secret address, and visitors see no change."),
       hidden.control, progress,

@@ -10,7 +10,7 @@ import {date, exactDate, hasHistory} from "../wording.js";
 import {deleteFileDialog, download, restoreDialog, shareDialog} from "./file_actions.js";
 import {previewOf} from "./preview.js";
 
-const COLUMNS = ["Stored", "State", ["Size", NUMBER], ["Current until", DATE], BUTTONS];
+const COLUMNS = ["Became current", "State", ["Size", NUMBER], ["Current until", DATE], BUTTONS];
 
 export function filePage({session, parameters: {name}}) {
   const buttons = actions(), loadVersions = cursor => get("versions", {name, cursor});

@@ -1,6 +1,6 @@
 // Downloading, sharing, deleting and restoring files.
 
-import {fileUrl, get, open, post, remove} from "../api.js";
+import {fileUrl, get, hasKey, open, post, remove} from "../api.js";
 import {dws, shell} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
@@ -22,15 +22,15 @@ export async function download(name, version) {
 export function shareDialog(name) {
   const validS = select("valid", SHARE_PERIODS.map(each => [each, period(each)]), DAY_S);
   // S3 cannot name a top-level file.
-  const line = name.lastIndexOf("/") > 0 && (() => shell("aws", "s3", "presign", `s3:/${name}`, "--expires-in", validS.value));
+  const line = name.lastIndexOf("/") > 0 && (() => shell("aws", "s3", "presign", `s3:/${name}`, "--expires-in", validS.value, "--endpoint-url", "S3_GATEWAY_URL"));
   openDialog(`Share ${baseName(name)}`, {
-    body: [field("The link works for", validS), note("Anyone with the link can download the file's current version, without a key.")],
+    body: [field("The link works for", validS), note("Anyone with the link can download this file without a key. If you replace the file, the link leads to the new content.")],
     line, submit: "Create link",
     run: async () => {
       const link = await post("links", {name, valid_s: Number(validS.value)});
       openDialog("Your link", {body: [
         copyable("Link", location.origin + link.url),
-        note(`It expires on ${date(link.expires_at)}. To end it earlier, delete the file or revoke your access key.`),
+        note(`It expires on ${date(link.expires_at)}. It stops working earlier if the file is deleted${hasKey() ? " or your access key is revoked" : " or the console restarts"}.`),
       ]});
     },
   });

@@ -81,7 +81,7 @@ async function undoDialog(folder, to) {
   const run = async () => {
     const result = await post("undo", {path, to, plan: plan.plan});
     refresh();
-    notify(`Restored ${path} to ${exactDate(to)}. This command reverses it:`, {line: undoCommand(path, result.started_at), more: result.warnings});
+    notify(`Restored ${path} to ${exactDate(to)}.`, {line: line(), more: result.warnings, reverse: () => undoDialog(folder, result.started_at)});
   };
   openDialog(title, {body, line, run, submit: folder.may_write && "Restore folder", isDestructive: true});
 }

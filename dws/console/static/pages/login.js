@@ -27,8 +27,8 @@ export function loginPage(signOutReason, onSignedIn) {
     field("Access key id", id),
     field("Secret", secret, "You can also paste a token that starts with dwskey: here, and leave the id empty."),
     el("button", {type: "submit", class: "primary"}, "Sign in"),
-    note("Ask your administrator for a key. To create the first one, run this on a host of the cluster:"),
-    command("dws access-key create me --admin"));
+    note("Ask your administrator for a key. An administrator creates the first one on a host of the cluster:"),
+    command("dws access-key create me --admin --keys KEY_FILE"));
 }
 
 // People paste whole lines from the output of `dws access-key create`, such as AWS_ACCESS_KEY_ID=DWK….

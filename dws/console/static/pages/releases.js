@@ -6,7 +6,7 @@ import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, NUMBER, changeList, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, command, el, notify, pill, siteLink, sub, text} from "../ui.js";
+import {actions, button, card, command, el, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date, files} from "../wording.js";
 
 const COLUMNS = ["Release", "State", "Author", ["Deployed", DATE], ["Size", NUMBER], BUTTONS];
@@ -15,6 +15,8 @@ const TONES = {added: "good", changed: "warn", removed: "bad"};
 
 export const releasesCard = (session, site) => card("Releases", null,
   table(COLUMNS, site.releases.map(release => row(session, site, release)), "This site has no releases yet."),
+  site.leave_preview_url && site.releases.some(release => release.preview_url) && note(
+    "After you open a preview, your browser keeps showing it at the site's address until you ", siteLink("leave the preview", site.leave_preview_url), "."),
   command(dws("releases", site.site, gatewayFlags(session))));
 
 function row(session, site, release) {

@@ -47,11 +47,11 @@ export const showFeed = (feed, points) => {
   const {cluster, now} = feed;
   for (const chart of charts) chart.set(points);
   if (!cluster) {
-    write($("about"), `${SOURCE} ${feed.gateway}`);
+    write($("about"), IS_GATEWAY ? `gateway ${feed.gateway}` : "waiting for data");
     for (const [id, columns] of [["servers", 8], ["hot", 4], ["choices", 5]]) fill(id, [], "No data received yet.", columns);
     return;
   }
-  write($("about"), `cluster ${cluster.id} · ${SOURCE} ${feed.gateway} · policy ${cluster.policy} · balancer up ${span(cluster.uptime)}, epoch ${cluster.epoch}`);
+  write($("about"), `cluster ${cluster.id}${IS_GATEWAY ? ` · gateway ${feed.gateway}` : ""} · policy ${cluster.policy} · balancer up ${span(cluster.uptime)}, epoch ${cluster.epoch}`);
   const states = cluster.states, alive = states.alive || 0;
   const others = Object.entries(states).filter(([name]) => name !== "alive").map(([name, number]) => `${number} ${name}`).join(", ");
   tile("served", count(now.served), IS_GATEWAY ? `${count(now.redirects)}/s at this gateway` : "on all servers");
