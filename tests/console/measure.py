@@ -1,10 +1,8 @@
-"""Measures the console in Chromium: `python -m tests.console.measure`. It needs 7 GB of temporary space."""
+"""Measures the console in Chromium: `python -m pytest -s tests/console/measure.py`. It needs 7 GB of disk."""
 
 import os
 import statistics
-import tempfile
 import time
-from pathlib import Path
 
 import psutil
 
@@ -58,10 +56,10 @@ def measure_upload(console, process, directory, count, size_bytes):
     console.click("Dismiss")
 
 
-def main(directory):
-    with ConsoleCluster(directory / "data", "--keys") as cluster, cluster.client() as client:
+def test_measure(tmp_path):
+    with ConsoleCluster(tmp_path / "data", "--keys") as cluster, cluster.client() as client:
         client.create_bucket("files")
-        driver = start(directory / "profile", {"browser": "ALL"})
+        driver = start(tmp_path / "profile", {"browser": "ALL"})
         try:
             console, process = (
                 Console(driver, cluster.console),
@@ -71,11 +69,6 @@ def main(directory):
             measure_folders(console, client)
             print(f"memory before the uploads: {process.memory_info().rss / 1e6:.0f} MB")
             for count, size_bytes in ((200, 16 * KIB), (2_000, 16 * KIB), (1, 256 * MIB), (1, 2 * GIB)):
-                measure_upload(console, process, directory / f"{count}-{size_bytes}", count, size_bytes)
+                measure_upload(console, process, tmp_path / f"{count}-{size_bytes}", count, size_bytes)
         finally:
             driver.quit()
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as temporary:
-        main(Path(temporary))
