@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.authority import FLAGS, ISSUING_ROOT, authority, point
+from tests.deploy.authority import FLAGS, ISSUING_ROOT, SETTINGS, authority, point
 from tests.deploy.conftest import ROOT, SHARED
 from tests.deploy.hosts import Host, Hosts
 from tests.deploy.pages import Page, configure
@@ -123,6 +123,25 @@ def deploy_from_elsewhere(first: Host, laptop: Host) -> None:
     assert f"https://{DOMAIN}/" in laptop.run(on_laptop.replace("=TOKEN", f"={token}"), **variables)
 
 
+def add_console(first: Host, visitor: Host) -> None:
+    heading = "Add the console"
+    configure(first, GUIDE.settings(heading)[0] + SETTINGS)
+    [token] = re.findall(r"^DWS_TOKEN=(\S+)$", follow(first, *GUIDE.commands(heading)), re.M)
+    [url] = re.findall(r"https://\S+/", GUIDE.section(heading))
+    until(lambda: "<title>" in visit(visitor, first.address, url), "the console has its certificate")
+
+    def call(route: str, flags: str = "") -> dict:
+        signed_in = f"--oauth2-bearer {token} {flags}"
+        return json.loads(visit(visitor, first.address, f"'{url}api/{route}'", signed_in))
+
+    # These need a directory and a child process, which the unit's sandbox must allow.
+    visitor.run("""printf '{"files": [{"path": "/index.html", "size": 3}]}\\nnew' > deploy-body""")
+    assert call("deploys?site=/www&preview=true", "--data-binary @deploy-body")["is_new"]
+    assert [notice["code"] for notice in call("doctor")["notices"]] == ["single-copy"]
+    [domain] = call("site?site=/www")["domains"]
+    assert (domain["url"], domain["certificate"]["state"]) == (f"https://{DOMAIN}/", "valid")
+
+
 def run_setup_again(first: Host) -> None:
     before = installed_state(first)
     follow(first, INSTALL.splitlines()[-2])
@@ -151,11 +170,11 @@ def grow(first: Host, others: list[Host]) -> None:
 
     def has_two_copies() -> bool:
         status = json.loads(first.run("dws status --json"))
-        return bool(status["page_copies"] == [0, 0, status["pages"], 0])
+        return bool(status["page_copies"] == [0, 0, status["pages"] + status["kept_versions"], 0])
 
     until(has_two_copies, "every page has two copies")
     until(lambda: not findings(first), "dws doctor finds nothing")
-    assert [public_ports(host) for host in (first, *others)] == [{80, 443}, set(), set()]
+    assert [public_ports(host) for host in (first, *others)] == [{80, 443, 9001}, set(), set()]
 
 
 def lose_first_web_server(first: Host, second: Host, visitor: Host) -> None:
@@ -194,6 +213,7 @@ def test_from_an_empty_host_to_https_and_three_hosts(hosts: Hosts, tmp_path: Pat
         check_safe_defaults(first, third)
         deploy_with_wrong_dns(first, third)
         deploy_from_elsewhere(first, third)
+        add_console(first, third)
         run_setup_again(first)
         follow(first, back_up)
         first.run(f"tar -C / -cf {SHARED}/saved.tar srv/backup etc/dws")

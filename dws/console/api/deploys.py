@@ -51,8 +51,7 @@ async def remove_preview(call: Call) -> Document:
     query = call.query(SiteRelease)
     prefix = call.caller.checked_site(query.site, deploys=True)
     with Claim(call.services.sites.deploys, 1):
-        number, notices = await call.on_site(prefix, lambda site: site.remove_preview(query.release)
-        )
+        number, notices = await call.on_site(prefix, lambda site: site.remove_preview(query.release))
     return {"release": number, "warnings": notices}
 
 

@@ -56,8 +56,7 @@ async def list_sites(call: Call) -> Document:
 
 async def describe_site(call: Call) -> Document:
     prefix = call.caller.checked_site(call.query(SiteName).site)
-    (releases, domains), _ = await call.on_site(prefix, lambda site: (site.releases(), site.domains())
-    )
+    (releases, domains), _ = await call.on_site(prefix, lambda site: (site.releases(), site.domains()))
     certificates = {it.host: it for it in await call.client.certificates()} if domains else {}
     may_deploy = call.caller.may_deploy(prefix)
     return {

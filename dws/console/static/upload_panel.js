@@ -94,6 +94,7 @@ function showControls(having) {
 
 const problemRow = item => el("li", {class: "upload"},
   el("span", {}, text(item.name), sub(item.state === "exists" ? "Already exists" : item.error)),
-  item.state === "exists" ? button("Replace", () => queue.send([item], {replaces: true}), "quiet red", item.name)
-    : button("Retry", () => queue.send([item]), "quiet", item.name),
-  button("Skip", () => queue.skip([item]), "quiet", item.name));
+  actions(
+    item.state === "exists" ? button("Replace", () => queue.send([item], {replaces: true}), "quiet red", item.name)
+      : button("Retry", () => queue.send([item]), "quiet", item.name),
+    button("Skip", () => queue.skip([item]), "quiet", item.name)));
