@@ -6,7 +6,13 @@ import time
 from collections.abc import Callable, Sequence
 
 from dws.balancer.rebuild import Rebuild
-from dws.nodes.balancer_node import BalancerNode, BalancerSettings, MakeLog, make_balancer
+from dws.nodes.balancer_node import (
+    BalancerNode,
+    BalancerSettings,
+    MakeLog,
+    make_balancer,
+    release_closed_node,
+)
 from dws.nodes.decision_log import LocalLog
 from dws.nodes.map_writer import MapWriter
 from dws.runtime.endpoints import (
@@ -33,8 +39,10 @@ def serve(settings: BalancerSettings) -> int:
         return serve_ha(settings)
     host = advertised(settings.bind, settings.advertise) if settings.advertise else settings.bind
     try:
-        if settings.rebuild and not _rebuild(settings, host):
-            return 0
+        if settings.rebuild:
+            if not _rebuild(settings, host):
+                return 0
+            release_closed_node()
         store = LmdbCatalogStore(settings.data, leaves_peers=settings.peers == NO_PEERS)
         try:
             return _serve(settings, store, host)
@@ -93,7 +101,7 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
         decision=rebuilt.decision, starts=rebuilt.starts, history=rebuilt.history,
     )  # fmt: skip
     _log.info("the catalog is rebuilt%s", f"; the old catalog was saved as {kept}" if kept else "")
-    return True
+    return not node.is_interrupted
 
 
 def local_log(

@@ -3,7 +3,6 @@
 A balancer that loses leadership reopens its catalog and starts over as a standby.
 """
 
-import gc
 import logging
 import os
 import random
@@ -22,7 +21,7 @@ from dws.balancer.ha.election import LeaderElection
 from dws.balancer.ha.log import FollowerStatus
 from dws.balancer.ha.standby import Standby
 from dws.errors import DwsError, Refused
-from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer, release_closed_node
 from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
 from dws.nodes.decision_log import Handle, Used
 from dws.nodes.map_writer import MapWriter
@@ -59,10 +58,8 @@ def serve_ha(settings: BalancerSettings) -> int:
         settings.port = incarnation.port
         if left.copy and not _copy_from(settings, incarnation.leader):
             return 0
-        # Free the old catalog before the next one is loaded. It is part of cycles that the node has frozen.
         del incarnation
-        gc.unfreeze()
-        gc.collect()
+        release_closed_node()
 
 
 def _copy_from(settings: BalancerSettings, leader: str) -> bool:
@@ -124,7 +121,7 @@ class _Incarnation:
                 cleanup.callback(self._store.close)
                 cleanup.callback(self._snapshots.close)
                 cleanup.callback(self._node.close)
-        return self._left
+        return None if self._node.is_interrupted else self._left
 
     def _make_log(
         self, context: "zmq.Context[zmq.Socket[bytes]]", handle: Handle, used: Used, endpoint: str

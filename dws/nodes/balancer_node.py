@@ -97,6 +97,14 @@ def make_balancer(
     return Balancer(store.head, records, store.outcome, store.knows_start, settings.config, rng, now), None
 
 
+def release_closed_node() -> None:
+    """Free the memory of a node that is no longer used, before the process loads a catalog again."""
+    # The node's signal handler refers to it, and would also swallow any signal during the load.
+    interrupts.reset()
+    gc.unfreeze()
+    gc.collect()
+
+
 class _Link:
     """The balancer's PUSH socket that sends jobs to one web server, with its connection monitor."""
 
@@ -145,6 +153,7 @@ class BalancerNode:
         self.front = RequestRouter(machine, repliers, random.getrandbits(62) + 1, began)
         self._set_machine(machine, recorder)
         self.rebuilt: Rebuilt | None = None
+        self.is_interrupted = False
         self._settings = settings
         self.cluster = cluster
         self._context = make_context()
@@ -243,8 +252,12 @@ class BalancerNode:
     def stop(self) -> None:
         self._reactor.stop()
 
+    def _on_signal(self, *_: object) -> None:
+        self.is_interrupted = True
+        self.stop()
+
     def run(self, text: str) -> None:
-        interrupts.take(lambda *_: self._reactor.stop())
+        interrupts.take(self._on_signal)
         announce(self._settings.data, "balancer", "balancer", self.endpoint)
         _log.info("balancer at %s: %s", self.endpoint, text)
         self._security.warn(self._settings.bind)

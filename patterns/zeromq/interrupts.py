@@ -67,6 +67,11 @@ leftovers: Final[list[Callable[[], object]]] = []
 def begin(says: str = "") -> None:
     """Make SIGINT, SIGTERM and SIGHUP exit the process at once, printing the message `says` to stderr."""
     _program.says = says
+    reset()
+
+
+def reset() -> None:
+    """Replace a handler from `take`, so that a signal exits the process at once again."""
     take(lambda _number, _frame: end_now())
 
 

@@ -1,0 +1,72 @@
+"""An HA balancer that steps down loads its catalog again, in the same process."""
+
+import gc
+import signal
+import socket
+import weakref
+
+import pytest
+
+from dws.balancer.core.effects import EndRun
+from dws.nodes import balancer_ha
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings
+from dws.nodes.map_writer import MapWriter
+from patterns.zeromq import interrupts
+
+
+@pytest.fixture
+def settings(tmp_path):
+    handlers = {number: signal.getsignal(number) for number in interrupts.SIGNALS}
+    with socket.socket() as etcd:
+        # It refuses connections, so the balancer stays on standby.
+        etcd.bind(("127.0.0.1", 0))
+        yield BalancerSettings(tmp_path, port=0, peers=f"etcd://127.0.0.1:{etcd.getsockname()[1]}")
+    gc.unfreeze()
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+def step_down_at_once(monkeypatch):
+    run = balancer_ha._Incarnation.run
+
+    def step_down(incarnation):
+        incarnation._leave(EndRun("the lease has expired"))
+        return run(incarnation)
+
+    monkeypatch.setattr(balancer_ha._Incarnation, "run", step_down)
+
+
+def test_during_the_next_load_the_old_catalog_is_gone_and_a_signal_ends_the_process(settings, monkeypatch):
+    catalogs = []
+
+    def load(*arguments):
+        if catalogs:
+            assert catalogs[0]() is None
+            signal.raise_signal(signal.SIGTERM)
+            pytest.fail("the signal was lost")
+        loaded = MapWriter(*arguments)
+        catalogs.append(weakref.ref(loaded.catalog))
+        return loaded
+
+    def end_now():
+        raise SystemExit
+
+    step_down_at_once(monkeypatch)
+    monkeypatch.setattr(balancer_ha, "MapWriter", load)
+    monkeypatch.setattr(interrupts, "end_now", end_now)
+    with pytest.raises(SystemExit):
+        balancer_ha.serve_ha(settings)
+
+
+def test_a_signal_while_the_old_node_closes_stops_the_balancer(settings, monkeypatch):
+    close, closed = BalancerNode.close, []
+
+    def close_with_signal(node):
+        assert not closed, "the signal was lost"
+        closed.append(True)
+        signal.raise_signal(signal.SIGTERM)
+        close(node)
+
+    step_down_at_once(monkeypatch)
+    monkeypatch.setattr(BalancerNode, "close", close_with_signal)
+    assert balancer_ha.serve_ha(settings) == 0
