@@ -1,6 +1,6 @@
 """A web server's corruption checks: on request, after a bad read, by background scan, and disk probes."""
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable
 from typing import Final, assert_never
 
@@ -10,7 +10,7 @@ from dws.config import Config
 from dws.effects import Answer, Effects, Purpose
 from dws.errors import OverBound, TryAgain
 from dws.limits import VERIFY_MAX_BYTES
-from dws.messages import Error, Verified, Verify
+from dws.messages import Error, Record, Verified, Verify
 from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, PageStore
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.readback import Job, Key, Pieces, Readback, Scrubber, parts_of
@@ -19,6 +19,9 @@ from dws.webserver.suspect_pages import SuspectCheck, SuspectPages
 #: The maximum number of concurrent Verify requests. Each one is limited in size too.
 _REQUESTS_MAX: Final = 16
 _RETRY_S: Final = 1.0
+#: The records that are looked up between two heartbeats or reads. Each may wait for the disk, because the
+#: index of a large store is not cached.
+_LOOKUPS_MAX: Final = 32
 
 _VERDICT_TEXT: Final = {WRONG: "corrupt", UNREADABLE: "unreadable"}
 
@@ -42,6 +45,15 @@ class SmallWrite(Purpose, frozen=True):
 Inspection = JobsRead | ScrubRead | SmallRead
 
 
+class _Lookup(Struct):
+    """A Verify request whose records are being looked up."""
+
+    token: int
+    requested: list[Key]
+    remaining: list[Key]
+    records: list[Record] = []
+
+
 class _Verification(Struct, frozen=True):
     """A running request to check pages for corruption. `held` has those of them that this server stores."""
 
@@ -59,6 +71,7 @@ class Integrity:
         self._every_s = config.disk_check_s
         self._readback = Readback(config.verify_bytes_s, now)
         self._verifying = 0  # Verify requests in progress
+        self._lookups: deque[_Lookup] = deque()
         self._check_at = now + config.disk_check_s
         self._probes: set[Purpose] = set()  # tags of the disk probes in progress
 
@@ -67,25 +80,39 @@ class Integrity:
         if self._verifying >= _REQUESTS_MAX:
             text = f"too many concurrent verify requests (limit: {_REQUESTS_MAX}); retry later"
             return [Answer(token, Error(TryAgain.code, text, _RETRY_S))]
-        found = [self._store.record(*key) for key in dict.fromkeys(request.records)]
-        records = [record for record in found if record is not None]
+        self._verifying += 1
+        return self._look_up(_Lookup(token, request.records, list(dict.fromkeys(request.records))))
+
+    def _look_up(self, lookup: _Lookup) -> Effects:
+        """Look up the next records of a request. After the last one, queue its pages or answer it."""
+        keys, lookup.remaining = lookup.remaining[:_LOOKUPS_MAX], lookup.remaining[_LOOKUPS_MAX:]
+        lookup.records += filter(None, (self._store.record(*key) for key in keys))
+        if lookup.remaining:
+            self._lookups.append(lookup)
+            return []
+        records = lookup.records
         size_bytes = sum(record.size for record in records)
         if len(records) > 1 and size_bytes > VERIFY_MAX_BYTES:
             text = f"verify request is too large: {size_bytes:,} bytes (limit: {VERIFY_MAX_BYTES:,})"
-            return [Answer(token, Error(OverBound.code, text))]
+            return [self._answer(lookup.token, Error(OverBound.code, text))]
         if not records:
-            return [Answer(token, Verified([], []))]
-        self._verifying += 1
+            return [self._answer(lookup.token, Verified([], []))]
         pieces = Pieces(each for record in records for each in parts_of(record))
         held = {(each.name, each.version) for each in records}
-        self._readback.add(Job(_Verification(token, request.records, held), pieces))
+        self._readback.add(Job(_Verification(lookup.token, lookup.requested, held), pieces))
         return []
+
+    def _answer(self, token: int, reply: Verified | Error) -> Answer:
+        self._verifying -= 1
+        return Answer(token, reply)
 
     def doubt(self, pages: Iterable[Key], why: str) -> Effects:
         """Schedule checks of pages that were reported as corrupt or missing."""
         return [effect for key in pages for effect in self.suspects.doubt(key, why)]
 
     def wake_at(self) -> float:
+        if self._lookups:
+            return 0.0
         waits = (self._readback.wake_at(), self.suspects.wake_at(), self.scrubber.wake_at())
         return min([self._check_at, *(each for each in waits if each is not None)])
 
@@ -93,7 +120,7 @@ class Integrity:
         """Return the disk checks that are due. `waiting` is the number of queued client reads."""
         for job in self.suspects.due(now):
             self._readback.add(job)
-        effects: Effects = []
+        effects = self._look_up(self._lookups.popleft()) if self._lookups else []
         parts = self._readback.next(now)
         if parts:
             effects.append(Inspect(parts, JobsRead()))
@@ -141,7 +168,6 @@ class Integrity:
         raise AssertionError(f"no such job: {job.tag}")
 
     def _verified(self, request: _Verification, job: Job) -> Effects:
-        self._verifying -= 1
         good, damaged = [], []
         effects: Effects = []
         for index, key in enumerate(request.requested):
@@ -152,7 +178,7 @@ class Integrity:
                 damaged.append(index)
             if verdict not in (0, NOT_THERE):
                 effects += self.suspects.doubt(key, f"a verify request found it {_VERDICT_TEXT[verdict]}")
-        return [Answer(request.token, Verified(good, damaged)), *effects]
+        return [self._answer(request.token, Verified(good, damaged)), *effects]
 
     def written(self, write: SmallWrite, result: OpResult) -> None:
         self._probes.discard(write)
@@ -170,5 +196,5 @@ class Integrity:
         }
 
     def check(self) -> None:
-        assert 0 <= self._verifying <= _REQUESTS_MAX
+        assert len(self._lookups) <= self._verifying <= _REQUESTS_MAX
         self.suspects.check()

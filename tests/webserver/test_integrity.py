@@ -417,11 +417,28 @@ def test_verify_of_what_cannot_be_read_proves_nothing(bench: Bench) -> None:
     assert bench.answers[1] == Verified([], [])
 
 
+def test_a_long_verify_request_is_looked_up_in_short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a cold index, 1,000 lookups at once would stop the heartbeats and make the server suspect."""
+    bench = Bench(disk_with(**{f"p{number}": 10 for number in range(1000)}))
+    record, looked_up_at = bench.disk.record, Counter[float]()
+
+    def counted(name: str, version: int) -> Any:
+        looked_up_at[bench.now] += 1
+        return record(name, version)
+
+    monkeypatch.setattr(bench.disk, "record", counted)
+    bench.do(bench.integrity.verify(1, Verify(0, list(bench.disk.held))))
+    bench.wait(0.5)
+    assert bench.answers[1] == Verified(list(range(1000)), [])
+    assert looked_up_at.total() == 1000 and max(looked_up_at.values()) <= 32
+
+
 def test_absurd_requests_to_verify_are_refused() -> None:
     count = VERIFY_MAX_BYTES // MIB + 1
     bench = Bench(disk_with(**{f"p{number}": MIB for number in range(count)}))
     everything = [(name, VERSION) for name, _ in bench.disk.held]
     bench.do(bench.integrity.verify(1, Verify(0, everything)))
+    bench.wait(0.1)
     assert isinstance(bench.answers[1], Error)
     assert bench.answers[1].code == "over-bound"
     bench.do(bench.integrity.verify(2, Verify(0, [everything[0]] * 1000)))
