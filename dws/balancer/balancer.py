@@ -399,6 +399,8 @@ class Balancer:
             case Catching() if isinstance(answer, ChangesAre):
                 effects, fresh = self.sync.caught_up(server.number, purpose.comparison, answer, now)
                 return self._compared(server, effects + self._applied(server.number, fresh, now), now)
+            case Reading() if answer is None:
+                return self.sync.timed_out(purpose)
             case Summing() | Reading() | Catching():
                 self.sync.unanswered(server.number, purpose.comparison, now)
                 return []

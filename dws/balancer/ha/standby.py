@@ -171,6 +171,8 @@ class Standby:
                 return self._sync.sums(server.number, purpose.comparison, answer)
             case Reading() if isinstance(answer, ManifestPage):
                 return self._sync.page(server.number, purpose.comparison, answer, now)[0]
+            case Reading() if answer is None:
+                return self._sync.timed_out(purpose)
             case _:
                 self._sync.unanswered(server.number, purpose.comparison, now)
                 return []

@@ -7,8 +7,6 @@ its bucket, so a bad reply in the middle removes nothing. If the inventory has a
 earlier sync or from the saved replica map, the later changes are fetched before the checksums are compared.
 """
 
-from typing import Any, Final
-
 from msgspec import Struct
 
 from dws.balancer.core.effects import Ask
@@ -41,6 +39,8 @@ class Reading(Purpose, frozen=True):
 
     server: int
     comparison: int
+    bucket: int
+    after: bytes
 
 
 class Catching(Purpose, frozen=True):
@@ -48,13 +48,6 @@ class Catching(Purpose, frozen=True):
 
     server: int
     comparison: int
-
-
-_PURPOSES: Final[dict[type[Any], type[Summing | Reading | Catching]]] = {
-    Sums: Summing,
-    Manifest: Reading,
-    Changes: Catching,
-}
 
 
 class _Session(Struct):
@@ -198,8 +191,7 @@ class AntiEntropy:
             session.unseen.difference_update((record.name, record.version) for record in records)
         session.cursor = page.after
         if page.after:
-            request = Manifest(session.incarnation, page.bucket, page.after, MANIFEST_MAX_RECORDS)
-            return [self._ask(number, session, request)]
+            return [self._read(Reading(number, session.asked, page.bucket, page.after))]
         self._catalog.release_all(number, session.unseen)
         session.unseen = set()
         session.follower.loaded()
@@ -208,6 +200,16 @@ class AntiEntropy:
 
     def _note_progress(self, number: int) -> None:
         self._catalog.inventories[number].change_number = self.applied(number)
+
+    def timed_out(self, part: Reading) -> Effects:
+        """Request a part of a page list again.
+
+        Starting over would scan the catalog again. With millions of pages, that scan makes the requests to
+        other servers time out, so that no sync would ever finish.
+        """
+        session = self._sessions[part.server]
+        is_wanted = part.comparison == session.asked and session.follower.state == LOADING
+        return [self._read(part)] if is_wanted else []
 
     def unanswered(self, number: int, asked: int, now: float) -> None:
         session = self._sessions[number]
@@ -225,11 +227,16 @@ class AntiEntropy:
         """Start reading the next section (bucket) of a web server's page list whose checksum differs."""
         if not session.to_ask:
             return []
-        request = Manifest(session.incarnation, session.to_ask.pop(), b"", MANIFEST_MAX_RECORDS)
-        return [self._ask(number, session, request)]
+        return [self._read(Reading(number, session.asked, session.to_ask.pop(), b""))]
 
-    def _ask(self, number: int, session: _Session, request: Sums | Manifest | Changes) -> Ask:
-        return Ask(number, request, _PURPOSES[type(request)](number, session.asked), _TIMEOUT_S)
+    def _read(self, part: Reading) -> Ask:
+        incarnation = self._sessions[part.server].incarnation
+        request = Manifest(incarnation, part.bucket, part.after, MANIFEST_MAX_RECORDS)
+        return Ask(part.server, request, part, _TIMEOUT_S)
+
+    def _ask(self, number: int, session: _Session, request: Sums | Changes) -> Ask:
+        purpose = Summing if isinstance(request, Sums) else Catching
+        return Ask(number, request, purpose(number, session.asked), _TIMEOUT_S)
 
     def stored(
         self, number: int, incarnation: int, changes: list[Change], now: float
@@ -266,7 +273,9 @@ class AntiEntropy:
                 session.digest = (number, sums_digest(self._catalog.inventories[server.number].sums))
             agrees = session.digest[1] == digest
         if session.follower.seen(number, agrees, now):
-            return self.begin(server, catch_up=False)
+            # If a report is only late, fetching it avoids a scan of the catalog. That scan would take so long
+            # that the other servers' reports would be late too.
+            return self.begin(server, catch_up=agrees)
         return []
 
     def check(self) -> None:

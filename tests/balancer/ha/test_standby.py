@@ -13,7 +13,6 @@ from dws.balancer.core.events import (
     DecisionsApplied,
     ServerAsked,
     Tick,
-    Unanswered,
 )
 from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.catalog import Catalog
@@ -151,8 +150,8 @@ def test_a_server_that_knows_no_changes_is_compared() -> None:
     assert scene.standby.handle(Answered(ask.tag, Error("bad-request", "what?")), 1.2) == []
     assert isinstance(only(scene.beat(1.4), Ask).message, Changes)
     asked = [each for each in scene.beat(1.4 + HASTY.behind_s) if isinstance(each, Ask)]
-    assert [type(each.message) for each in asked] == [Sums]
-    scene.standby.handle(Unanswered(asked[0].tag), 4.0)
+    assert [type(each.message) for each in asked] == [Changes]
+    scene.standby.handle(Answered(asked[0].tag, Error("bad-request", "what?")), 4.0)
     assert isinstance(only(scene.standby.handle(Tick(), 5.0), Ask).message, Sums)
 
 

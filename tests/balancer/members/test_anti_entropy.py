@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 from msgspec import field
 
 from dws.balancer.core.effects import Ask
-from dws.balancer.members.anti_entropy import AntiEntropy, Reading, Summing
+from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.config import Config
 from dws.effects import Effects
 from dws.limits import MANIFEST_BUCKETS
-from dws.messages import Change, Dropped, Manifest, ManifestPage, Record, Sums, SumsAre
+from dws.messages import Change, Changes, ChangesAre, Dropped, Manifest, ManifestPage, Record, Sums, SumsAre
 from dws.names import bucket_of, page_key, sums_digest
 from tests.balancer.desk import Figure, record
 
@@ -37,18 +37,22 @@ class Disk(Figure):
 
     cut: int = 1000
     asked: list[Any] = field(default_factory=list)
+    log: list[Change] = field(default_factory=list)
 
     def store(self, *added: Record, drop: tuple[tuple[str, int], ...] = ()) -> Change:
         self.number += 1
         self.held |= {(each.name, each.version): each for each in added}
         for key in drop:
             del self.held[key]
-        return Change(self.number, list(added), [Dropped(*key) for key in drop])
+        self.log.append(Change(self.number, list(added), [Dropped(*key) for key in drop]))
+        return self.log[-1]
 
     def answer(self, question: Any) -> Any:
         self.asked.append(question)
         if isinstance(question, Sums):
             return SumsAre(self.number, self.sums())
+        if isinstance(question, Changes):
+            return ChangesAre(self.number, [each for each in self.log if each.number > question.since])
         assert isinstance(question, Manifest)
         held = self.manifest(question.bucket)
         found = {each.version.to_bytes(8, "big") + page_key(each.name): each for each in held}
@@ -73,10 +77,12 @@ class Bench:
     def answered(self, ask: Ask, answer: Any = None) -> Effects:
         """The answer to a question comes: what is asked next."""
         answer = answer or self.disk.answer(ask.message)
-        assert isinstance(ask.tag, Summing | Reading)
+        assert isinstance(ask.tag, Summing | Reading | Catching)
         number, asked = ask.tag.server, ask.tag.comparison
         if isinstance(answer, SumsAre):
             effects = self.sync.sums(number, asked, answer)
+        elif isinstance(answer, ChangesAre):
+            effects, _ = self.sync.caught_up(number, asked, answer, self.now)
         else:
             effects, _ = self.sync.page(number, asked, answer, self.now)
         self.sync.check()
@@ -252,6 +258,19 @@ def test_a_question_without_an_answer_is_asked_again(bench: Bench) -> None:
     assert bench.sync.retry(bench.server, bench.now + 2) == [], "once"
 
 
+def test_a_part_that_times_out_is_requested_again_without_starting_over(bench: Bench) -> None:
+    bench.disk.cut = 1
+    bench.disk.store(*RECORDS, *(record(name, 1) for name in NAMES[2:6]))
+    pending = bench.answered(bench.begin())
+    while pending:
+        late = one([pending.pop()])
+        assert bench.sync.timed_out(late.tag) == [late]
+        pending += bench.answered(late)
+    assert bench.sync.is_live(1) and bench.picture() == set(bench.disk.held)
+    assert [type(each) for each in bench.disk.asked].count(Sums) == 1
+    assert bench.sync.timed_out(late.tag) == []
+
+
 def test_of_the_dead_nothing_is_taken(bench: Bench) -> None:
     bench.load()
     ask = bench.begin()
@@ -318,11 +337,21 @@ def test_another_digest_at_the_same_number_is_compared_at_once(bench: Bench) -> 
     assert bench.beat() == []
 
 
-def test_a_server_ahead_for_a_second_is_compared(bench: Bench) -> None:
+@pytest.mark.parametrize(
+    ("is_logged", "questions"), [(True, [Changes, Sums]), (False, [Changes, Sums, Changes, Manifest])]
+)
+def test_a_late_report_is_fetched_before_any_page_list_is_read(
+    bench: Bench, is_logged: bool, questions: list[type]
+) -> None:
     bench.load()
+    bench.disk.asked.clear()
     bench.disk.store(record("/0", 1))  # its report is lost
+    if not is_logged:
+        bench.disk.log.clear()
     assert [bench.beat() for _ in range(4)] == [[], [], [], []]
-    assert one(bench.beat()).message == Sums(bench.disk.incarnation)
+    bench.go_on(bench.beat())
+    assert list(map(type, bench.disk.asked)) == questions
+    assert bench.sync.is_live(1) and bench.picture() == {("/0", 1)}
 
 
 def test_an_update_that_comes_in_time_ends_the_wait(bench: Bench) -> None:
