@@ -78,7 +78,7 @@ def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
 
 
 def _rebuild(settings: BalancerSettings, host: str) -> bool:
-    """Rebuild the catalog from the lists of pages that the web servers hold. Return False if interrupted."""
+    """Rebuild the catalog from the lists of pages that the web servers hold. Return False after a signal."""
     epoch, expected = 0, []
     if LmdbCatalogStore.exists(settings.data):
         old = LmdbCatalogStore(settings.data)

@@ -98,9 +98,11 @@ def make_balancer(
 
 
 def release_closed_node() -> None:
-    """Free the memory of a node that is no longer used, before the process loads a catalog again."""
-    # The node's signal handler refers to it, and would also swallow any signal during the load.
+    """Garbage-collect a closed BalancerNode and its catalog. Call this before loading the next catalog."""
+    # The installed signal handler is a method of the closed node. It keeps that node in memory, and makes the
+    # process ignore SIGTERM.
     interrupts.reset()
+    # BalancerNode.run called gc.freeze(), which exempts the node's reference cycles from collection.
     gc.unfreeze()
     gc.collect()
 

@@ -19,8 +19,8 @@ from dws.webserver.suspect_pages import SuspectCheck, SuspectPages
 #: The maximum number of concurrent Verify requests. Each one is limited in size too.
 _REQUESTS_MAX: Final = 16
 _RETRY_S: Final = 1.0
-#: The records that are looked up between two heartbeats or reads. Each may wait for the disk, because the
-#: index of a large store is not cached.
+#: The maximum number of index lookups per step of a Verify request. Each may block the event loop on a disk
+#: read, so longer steps would delay heartbeats.
 _LOOKUPS_MAX: Final = 32
 
 _VERDICT_TEXT: Final = {WRONG: "corrupt", UNREADABLE: "unreadable"}
@@ -46,7 +46,7 @@ Inspection = JobsRead | ScrubRead | SmallRead
 
 
 class _Lookup(Struct):
-    """A Verify request whose records are being looked up."""
+    """A Verify request whose pages are still being looked up in the store's index."""
 
     token: int
     requested: list[Key]
@@ -84,7 +84,11 @@ class Integrity:
         return self._look_up(_Lookup(token, request.records, list(dict.fromkeys(request.records))))
 
     def _look_up(self, lookup: _Lookup) -> Effects:
-        """Look up the next records of a request. After the last one, queue its pages or answer it."""
+        """Look up the next batch of a Verify request's pages in the index.
+
+        After the last batch, schedule the disk reads. Reply at once if the request is too large, or if this
+        server stores none of its pages.
+        """
         keys, lookup.remaining = lookup.remaining[:_LOOKUPS_MAX], lookup.remaining[_LOOKUPS_MAX:]
         lookup.records += filter(None, (self._store.record(*key) for key in keys))
         if lookup.remaining:

@@ -71,7 +71,7 @@ def begin(says: str = "") -> None:
 
 
 def reset() -> None:
-    """Replace a handler from `take`, so that a signal exits the process at once again."""
+    """Restore this module's default handler, which exits the process on SIGINT, SIGTERM or SIGHUP."""
     take(lambda _number, _frame: end_now())
 
 

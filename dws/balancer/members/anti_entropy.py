@@ -273,8 +273,8 @@ class AntiEntropy:
                 session.digest = (number, sums_digest(self._catalog.inventories[server.number].sums))
             agrees = session.digest[1] == digest
         if session.follower.seen(number, agrees, now):
-            # If a report is only late, fetching it avoids a scan of the catalog. That scan would take so long
-            # that the other servers' reports would be late too.
+            # Unless the checksums are known to differ, the server's latest changes are probably just delayed.
+            # Fetch them first, because a checksum mismatch causes a catalog scan that blocks the balancer.
             return self.begin(server, catch_up=agrees)
         return []
 
