@@ -11,6 +11,7 @@ not yet garbage collected may become visible, and expiry times are lost (dws/tem
 
 from collections import Counter
 from collections.abc import Callable
+from itertools import count
 from math import inf
 from typing import Any, Final
 
@@ -32,6 +33,9 @@ from dws.stores.interface import KnownServer, StoredRevision
 _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.5
+#: How many hash buckets of one server's page list are read at once. One at a time would take 256 round trips
+#: even for an empty server, which is minutes over a slow link.
+BUCKETS_AT_ONCE: Final = 4
 #: The interval between progress messages.
 PROGRESS_S: Final = 5.0
 #: A rebuild raises the catalog change number by this much, past any that an offline server may have seen.
@@ -54,6 +58,15 @@ _CHECK_CONFIG: Final = (
 )
 
 
+class _Position(Struct):
+    """The progress of reading one hash bucket of a web server's page list."""
+
+    cursor: bytes = b""
+    asked: int = 0
+    """The number of the latest request, to detect late replies."""
+    retry_at: float = inf
+
+
 class _Source(Struct):
     """The progress of reading one web server's list of stored pages during a catalog rebuild."""
 
@@ -61,18 +74,21 @@ class _Source(Struct):
     hello: Hello
     heard_at: float
     """When the web server registered or last sent a part of its page list."""
-    bucket: int = 0
-    cursor: bytes = b""
-    asked: int = 0
-    retry_at: float = inf
+    next_bucket: int = 0
+    reading: dict[int, _Position] = {}
+    """The hash buckets that have been requested and are not yet complete."""
     records: list[Record] = []
     absent: bool = False
     skip_reason: str = ""
     """Why the rebuild ignores this web server until it restarts, or "" if it is not ignored."""
 
     @property
+    def buckets_read(self) -> int:
+        return self.next_bucket - len(self.reading)
+
+    @property
     def done(self) -> bool:
-        return self.bucket == MANIFEST_BUCKETS
+        return self.buckets_read == MANIFEST_BUCKETS
 
     @property
     def awaited(self) -> bool:
@@ -84,6 +100,7 @@ class _Reading(Purpose, frozen=True):
     """
 
     server: int
+    bucket: int
     asked: int
 
 
@@ -104,6 +121,7 @@ class Rebuild:
         self._records: dict[str, Record] = {}
         self._older: dict[tuple[str, int], Record] = {}
         """The versions below the highest one of their page, which a bucket's history may keep."""
+        self._requests = count(1)
         self._news_at = now
         self._next_tick = now
         self._progress_at = now + PROGRESS_S
@@ -146,7 +164,7 @@ class Rebuild:
         self._news_at = now
         effects.append(Log("info", f"reading {hello.pages} records from {hello.name}"))
         effects.append(Connect(number, hello.pages_endpoint, hello.jobs_endpoint))
-        return [*effects, self._ask(source)]
+        return effects + self._start_buckets(source)
 
     def _number_of(self, hello: Hello) -> int:
         known = self._expected.get(hello.server)
@@ -156,41 +174,53 @@ class Rebuild:
         taken += [source.number for source in self._sources.values()]
         return max(taken, default=0) + 1
 
-    def _ask(self, source: _Source) -> Ask:
-        source.asked += 1
-        request = Manifest(source.hello.incarnation, source.bucket, source.cursor, MANIFEST_MAX_RECORDS)
-        return Ask(source.number, request, _Reading(source.number, source.asked), _TIMEOUT_S)
+    def _start_buckets(self, source: _Source) -> Effects:
+        effects: Effects = []
+        while len(source.reading) < BUCKETS_AT_ONCE and source.next_bucket < MANIFEST_BUCKETS:
+            source.reading[source.next_bucket] = _Position()
+            effects.append(self._ask(source, source.next_bucket))
+            source.next_bucket += 1
+        return effects
+
+    def _ask(self, source: _Source, bucket: int) -> Ask:
+        position = source.reading[bucket]
+        position.asked = next(self._requests)
+        request = Manifest(source.hello.incarnation, bucket, position.cursor, MANIFEST_MAX_RECORDS)
+        return Ask(source.number, request, _Reading(source.number, bucket, position.asked), _TIMEOUT_S)
 
     def _source_of(self, reading: _Reading) -> _Source | None:
+        """Return the server that still waits for the reply to this request, if any."""
         for source in self._sources.values():
-            if reading == _Reading(source.number, source.asked) and not (source.done or source.skip_reason):
-                return source
+            position = source.reading.get(reading.bucket)
+            if position and reading == _Reading(source.number, reading.bucket, position.asked):
+                return None if source.skip_reason else source
         return None
 
     def _answered(self, event: Answered, now: float) -> Effects:
         source = self._source_of(event.tag)
         if source is None:
             return []
-        answer = event.message
-        if not isinstance(answer, ManifestPage) or answer.bucket != source.bucket:
+        answer, bucket = event.message, event.tag.bucket
+        position = source.reading[bucket]
+        if not isinstance(answer, ManifestPage) or answer.bucket != bucket:
             # If the server has restarted, it will send a new Hello.
-            source.retry_at = now + _RETRY_S
+            position.retry_at = now + _RETRY_S
             return []
-        if answer.after and answer.after <= source.cursor:
-            source.skip_reason = f"listing its pages makes no progress in hash bucket {answer.bucket}"
+        if answer.after and answer.after <= position.cursor:
+            source.skip_reason = f"listing its pages makes no progress in hash bucket {bucket}"
             source.records = []
             text = f"skipped {source.hello.name}: {source.skip_reason}. Restart or repair that server"
             return [Log("error", text)]
         source.heard_at = self._news_at = now
         source.absent = False
         source.records += answer.records
-        source.cursor = answer.after
-        if not answer.after:
-            source.bucket += 1
+        if answer.after:
+            position.cursor = answer.after
+            return [self._ask(source, bucket)]
+        del source.reading[bucket]
         if source.done:
             self._merge(source)
-            return []
-        return [self._ask(source)]
+        return self._start_buckets(source)
 
     def _merge(self, source: _Source) -> None:
         for record in source.records:
@@ -205,7 +235,7 @@ class Rebuild:
 
     def _unanswered(self, event: Unanswered, now: float) -> Effects:
         source = self._source_of(event.tag)
-        return [self._ask(source)] if source else []
+        return [self._ask(source, event.tag.bucket)] if source else []
 
     def _tick(self, event: Tick, now: float) -> Effects:
         self._next_tick = now + _TICK_S
@@ -230,9 +260,10 @@ class Rebuild:
 
     def _check_source(self, source: _Source, now: float) -> Effects:
         effects: Effects = []
-        if now >= source.retry_at:
-            source.retry_at = inf
-            effects.append(self._ask(source))
+        for bucket, position in source.reading.items():
+            if now >= position.retry_at:
+                position.retry_at = inf
+                effects.append(self._ask(source, bucket))
         silent_s = now - source.heard_at
         if source.awaited and silent_s >= self._config.rebuild_absent_s:
             source.absent = True
@@ -264,7 +295,7 @@ class Rebuild:
     def _progress_of(self, source: _Source, now: float) -> str:
         silent_s = now - source.heard_at
         silence = f", silent for {silent_s:.0f} s" if silent_s >= 1 else ""
-        return f"{source.bucket} of {MANIFEST_BUCKETS} buckets read{silence}"
+        return f"{source.buckets_read} of {MANIFEST_BUCKETS} buckets read{silence}"
 
     def _skipped(self) -> list[str]:
         return [source.hello.name for source in self._sources.values() if source.absent or source.skip_reason]

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, ServerAsked, Tick, Unanswered
-from dws.balancer.rebuild import PROGRESS_S, Rebuild
+from dws.balancer.rebuild import BUCKETS_AT_ONCE, PROGRESS_S, Rebuild
 from dws.config import Config
 from dws.effects import Answer, Log
 from dws.errors import Stale
@@ -189,9 +189,8 @@ def test_without_any_server_it_waits_and_names_those_that_it_expects() -> None:
 def test_a_cursor_that_does_not_rise_is_the_servers_fault(cursors: list[bytes]) -> None:
     site = Site()
     site.hello("web-1", record("/a", 1))
-    pages = iter(cursors)
     site.page = lambda name, question: ManifestPage(  # type: ignore[method-assign]
-        question.bucket, [record("/wrong", 9)], next(pages)
+        question.bucket, [record("/wrong", 9)], cursors[1 if question.after else 0]
     )
     site.hello("web-2", record("/a", 9))
     assert len(site.told("error", "skipped web-2", "makes no progress")) == 1
@@ -208,6 +207,23 @@ def test_what_is_no_manifest_is_asked_for_again_at_a_pace_and_not_for_ever() -> 
     site.page = lambda name, question: Error(Stale.code, "another one")  # type: ignore[method-assign]
     site.hello("web-2", record("/a", 9))
     site.wait(4.0)
-    assert 4 <= sum(name == "web-2" for name, _ in site.asked) <= 12
+    assert 4 <= sum(name == "web-2" for name, _ in site.asked) / BUCKETS_AT_ONCE <= 12
     site.wait(CONFIG.rebuild_absent_s)
     assert site.versions() == {} and site.told("warning", "web-2", "skipped")
+
+
+def test_a_server_is_read_in_far_fewer_round_trips_than_it_has_hash_buckets() -> None:
+    site = Site()
+    unanswered: list[Ask] = []
+    site.answer = lambda name, ask: unanswered.append(ask) or []  # type: ignore[method-assign]
+    records = [record(f"/{number}", number) for number in range(1, 20)]
+    site.hello("web-1", *records)
+    round_trips = 0
+    while asks := unanswered.copy():
+        unanswered.clear()
+        round_trips += 1
+        for ask in reversed(asks):
+            site.happen(Answered(ask.tag, site.page("web-1", ask.message)))
+    site.wait(CONFIG.rebuild_quiet_s + 0.5)
+    assert round_trips < MANIFEST_BUCKETS / 3
+    assert site.versions() == {each.name: each.version for each in records}
