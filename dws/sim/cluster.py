@@ -98,6 +98,7 @@ class Cluster:
         self.quota_bytes = BIG_BYTES
         self.catalog: CatalogDisk = CatalogDisk(self.rng_disks, lambda: self.clock.now)
         """The durable list of pages and versions. With several balancers, it follows their log in etcd."""
+        self.last_rebuild: Rebuilt | None = None
         self.truths: list[dict[str, int]] = [{}]
         self.kept_states: list[frozenset[tuple[str, int]]] = [frozenset()]
         """With history, the (page, version) pairs that are kept but not current in each state of `truths`."""
@@ -407,6 +408,7 @@ class Cluster:
     def rebuilt(self, effect: Rebuilt) -> None:
         """Save the page catalog that was rebuilt from the web servers, and restart the balancer on it."""
         self.balancer.crash()
+        self.last_rebuild = effect
         self.catalog = CatalogDisk.rebuilt_from(effect, self.rng_disks, lambda: self.clock.now)
         self.truths.append({record.name: record.version for record in effect.records})
         self.balancer.rebuilds = False

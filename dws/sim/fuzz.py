@@ -16,6 +16,7 @@ from dws.balancer.balancer import Balancer
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import name_in
 from dws.balancer.rebuild import Rebuild
+from dws.names import epoch_of
 from dws.sim.app_node import is_up_to_date
 from dws.sim.observer import DONE, BrokenInvariant, SimObserver
 from dws.sim.options import Options
@@ -206,7 +207,8 @@ def unrest(world: World) -> str:
         inventory = balancer.catalog.inventories[known.number]
         if inventory.sums != server.disk.summary()[1]:
             return f"the balancer's list of the pages on {server.name} differs from that server's disk"
-        if inventory.strays or server.disk.staged or len(server.writer):
+        has_garbage = not all(_may_keep(world, known.id, version) for _, version in inventory.strays)
+        if has_garbage or server.disk.staged or len(server.writer):
             return f"{server.name} still has obsolete pages, unfinished uploads or pending writes"
     copies = count_good_copies(world)
     few = [name for name, count in copies.items() if count < world.options.copies]
@@ -217,6 +219,19 @@ def unrest(world: World) -> str:
     if balancer.dispatcher.pending_jobs() and not world.faults.lost_disks:
         return f"{balancer.dispatcher.pending_jobs()} copy or delete jobs are still pending"
     return ""
+
+
+def _may_keep(world: World, server_id: bytes, version: int) -> bool:
+    """Return True if a server may keep a page version that the catalog lacks.
+
+    A server that was forgotten after a rebuild joins again as a new one. The balancer then no longer knows
+    that the rebuild read it, so it keeps that server's data from before the rebuild.
+    """
+    rebuild = world.last_rebuild
+    if rebuild is None or epoch_of(version) >= rebuild.epoch:
+        return False
+    number = world.balancer.balancer.members.by_id[server_id].number
+    return all(number != read.number for read in rebuild.servers)
 
 
 def _pending_replication(world: World) -> str:
@@ -261,7 +276,7 @@ def check_final_state(world: World) -> None:
     for server in world.servers:
         for key, held in server.disk.held.items():
             name, version = key
-            if not world.is_stored(name, version):
+            if not (world.is_stored(name, version) or _may_keep(world, server.disk.identity.server, version)):
                 raise BrokenInvariant(
                     "garbage", f"{server.name} still stores {name} {version}, which is not current or kept"
                 )
