@@ -32,7 +32,7 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
     "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.console",
-    "dws.cli",
+    "dws.filesystem", "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
@@ -44,7 +44,7 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https"),
-    ("http", "apps"), ("s3", "console"), ("cli",),
+    ("http", "apps"), ("s3", "console", "filesystem"), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 
@@ -72,7 +72,8 @@ IMPURE_CALLS = frozenset({"open", "print", "input", "breakpoint", "__import__", 
 PICKLES = frozenset({"pickle", "_pickle", "cPickle", "shelve", "dill", "cloudpickle", "joblib", "marshal"})
 PICKLING_METHODS = frozenset({"send_pyobj", "recv_pyobj"})
 
-LIBRARIES_OF_PATTERNS = frozenset({"zmq"})
+#: gevent is no dependency: `patterns.zeromq.greenlets` imports it only in a program that already uses it.
+LIBRARIES_OF_PATTERNS = frozenset({"zmq", "gevent"})
 VAGUE_NAMES = frozenset({"util", "utils", "helper", "helpers"})
 
 #: The kinds of nodes that the rules are shown.

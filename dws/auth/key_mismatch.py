@@ -1,10 +1,10 @@
 """Diagnosis of nodes that do not reply because authentication fails, such as when only one side has keys."""
 
 import logging
+import queue
 import threading
 import time
 from collections.abc import Callable
-from queue import Empty, SimpleQueue
 from typing import Final
 
 from dws.addresses import host_port, split_list
@@ -21,7 +21,7 @@ _PROBE_TIMEOUT_S: Final = 2.0
 def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllowed | None:
     """Probe the balancers, and return the error that explains why `key` (or having no key) is rejected. The
     first balancer that responds decides. Return None if it accepts the key, or if none responds in time."""
-    found: SimpleQueue[tuple[str, Handshake]] = SimpleQueue()
+    found: queue.SimpleQueue[tuple[str, Handshake]] = queue.SimpleQueue()
     until = time.monotonic() + timeout_s
     balancers = split_list(endpoints)
     for endpoint in balancers:
@@ -34,7 +34,7 @@ def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllow
     for _ in balancers:
         try:
             endpoint, how = found.get(timeout=max(0.0, until - time.monotonic()))
-        except Empty:
+        except queue.Empty:
             return None
         if how is not Handshake.SILENT:
             text = _text(how, endpoint, key)

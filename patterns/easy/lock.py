@@ -41,6 +41,7 @@ from patterns.easy.servers import Server
 from patterns.errors import RemoteError
 from patterns.mutex.coordinator import RELEASE, REQUEST, Coordinator, Member
 from patterns.mutex.interface import HELD, IDLE, MEMBER_MAX, Effect, Granted, Message, Send, pack, parse
+from patterns.zeromq.forks import ReconnectsAfterFork
 from patterns.zeromq.service import Service as Router
 
 #: A request is a client id, which survives reconnects, and a message whose realm identifies the lock. The
@@ -272,21 +273,28 @@ class _LockIO:
                     self._entered.set_result(_number(fence))
 
 
-class Lock:
+class Lock(ReconnectsAfterFork):
     """A client for the lock `name` on the LockServer at `endpoint`. Threads that share the client also
-    exclude each other. `timeout_s` is the default timeout of `acquire`."""
+    exclude each other. `timeout_s` is the default timeout of `acquire`. A forked process is a separate
+    holder, and starts without the lock."""
 
     def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)
         self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _LockIO(to_connect(endpoint), name)
-        self._loop = ThreadLoop(self._work, "Lock", keys=keys_of(key))
+        self._endpoint = to_connect(endpoint)
+        self._keys = keys_of(key)
+        super().__init__()
+
+    def _connect(self) -> None:
+        self._work = _LockIO(self._endpoint, self._name)
+        self._loop = ThreadLoop(self._work, "Lock", keys=self._keys)
         self._local_lock = threading.Lock()
 
     def acquire(self, timeout_s: float | None = None) -> int:
         """Wait for the lock and return its fencing token. Raises TimeoutError."""
         timeout_s = self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s)
         deadline = time.monotonic() + timeout_s
+        self._reconnect_if_forked()
         if not self._local_lock.acquire(timeout=timeout_s):
             raise _not_acquired(self._name, timeout_s, "another thread of this process holds it")
         entered: Future[int] = Future()
@@ -307,6 +315,7 @@ class Lock:
 
     def check(self) -> None:
         """Raise LockLost if the lock is no longer held. Call this before an action that needs the lock."""
+        self._reconnect_if_forked()
         held: Future[bool] = Future()
         self._loop.do(lambda: held.set_result(self._work.is_held()))
         if not held.result():
@@ -314,6 +323,7 @@ class Lock:
 
     def close(self) -> None:
         """Disconnect. If the lock is held, it becomes available when its lease expires."""
+        self._stop_reconnecting()
         self._loop.close()
 
     def __enter__(self) -> int:
@@ -330,6 +340,7 @@ class Lock:
         self._local_lock.release()
 
     def _release(self) -> bool:
+        self._reconnect_if_forked()
         if not self._local_lock.locked():
             raise _not_held(self._name)
         released: Future[bool] = Future()

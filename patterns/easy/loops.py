@@ -43,6 +43,12 @@ class Loop(Protocol):
         """Run `action` in the event loop. If the loop has ended, raise RuntimeError, or WrongServer if it
         ended because the endpoint had the wrong server type or encryption key."""
 
+    def wake(self) -> None:
+        """Make the loop run its timers soon. Safe to call from any thread, and from a signal handler."""
+
+    def stop(self) -> None:
+        """End the loop after the current iteration. Call this from within the loop."""
+
 
 class Work(Protocol):
     """The interface through which an event loop runs a client's or server's sockets and timers."""
@@ -82,7 +88,8 @@ class ThreadLoop:
         self._on_end = on_end
         self._reactor = Reactor(work.wake_at, work.tick)
         self._actions: deque[Callable[[], object]] = deque()
-        self._lock = threading.Lock()
+        # Reentrant, because a signal handler may call `wake` while its thread holds the lock.
+        self._lock = threading.RLock()
         self._pid = os.getpid()
         self._ended = False
         self._released: Future[None] = Future()
@@ -114,6 +121,13 @@ class ThreadLoop:
             self._actions.append(action)
             os.eventfd_write(self._wakeup_fd, 1)
 
+    def wake(self) -> None:
+        with suppress(RuntimeError, WrongServer):  # the loop has already ended
+            self.do(lambda: None)
+
+    def stop(self) -> None:
+        self._reactor.stop()
+
     def wait(self) -> None:
         """Block until the loop has ended, and raise the exception that ended it, if any."""
         self._thread.join()
@@ -130,8 +144,10 @@ class ThreadLoop:
 
     def close(self) -> None:
         """Stop the loop and wait for it. May be called repeatedly, from any thread except the loop's."""
+        if os.getpid() != self._pid:
+            return  # the loop belongs to the parent process
         try:
-            self.do(self._reactor.stop)
+            self.do(self.stop)
         except (RuntimeError, WrongServer):
             pass  # the loop has already ended
         with suppress(WrongServer):  # already logged, and raised to all waiting callers
@@ -205,6 +221,13 @@ class AsyncioLoop:
             raise _closed(self._failure)
         action()
         self._wake()
+
+    def wake(self) -> None:
+        if not self._has_ended:
+            self._loop.call_soon_threadsafe(self._wake)
+
+    def stop(self) -> None:
+        self._loop.call_soon(self.close)
 
     def close(self) -> None:
         """Stop the loop. Safe to call more than once."""

@@ -38,6 +38,7 @@ from patterns.easy.publisher import Publishing, Step, Subscribing, frame_of
 from patterns.easy.servers import Server
 from patterns.easy.values import unpack
 from patterns.errors import RemoteError
+from patterns.zeromq.forks import ReconnectsAfterFork
 
 #: Request types in addition to a subscriber's: a heartbeat (member id and frame), and a leave (member id).
 _HERE: Final = b"h"
@@ -237,19 +238,26 @@ class _Roster:
         return self.changes.pop(next(iter(self.changes))) if self.changes else None
 
 
-class Presence:
+class Presence(ReconnectsAfterFork):
     """A group membership client that joins as `name` and shares `value`. Without a name, it only watches."""
 
     def __init__(
         self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None
     ) -> None:
+        self._endpoint = to_connect(endpoint)
+        self._frame = _frame_for(name, value)
+        self._keys = keys_of(key)
+        super().__init__()
+
+    def _connect(self) -> None:
         self._roster = _Roster()
         self._updated = threading.Condition()
-        self._work = _PresenceIO(to_connect(endpoint), _frame_for(name, value), self._note, self._on_synced)
-        self._loop = ThreadLoop(self._work, "Presence", self._end, keys=keys_of(key))
+        self._work = _PresenceIO(self._endpoint, self._frame, self._note, self._on_synced)
+        self._loop = ThreadLoop(self._work, "Presence", self._end, keys=self._keys)
 
     def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
         """Return all members' values by name. Raises TimeoutError if the server does not reply in time."""
+        self._reconnect_if_forked()
         with self._updated:
             limit = seconds("timeout_s", timeout_s)
             self._updated.wait_for(lambda: self._roster.is_known or self._roster.is_closed, limit)
@@ -262,6 +270,7 @@ class Presence:
         """Return the next membership change. The first changes list the existing members. Raises TimeoutError
         if none arrives in time, or EOFError after `close`."""
         limit = None if timeout_s is None else seconds("timeout_s", timeout_s)
+        self._reconnect_if_forked()
         with self._updated:
             self._updated.wait_for(lambda: self._roster.changes or self._roster.is_closed, limit)
             change = self._roster.take()
@@ -274,6 +283,7 @@ class Presence:
 
     def close(self) -> None:
         """Leave the group and disconnect."""
+        self._stop_reconnecting()
         left: Future[None] = Future()
         try:
             self._loop.do(lambda: self._work.leave(left))

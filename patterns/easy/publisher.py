@@ -23,6 +23,7 @@ Built on `patterns/easy/history.py` and `patterns/snapshot.py`.
 
 import asyncio
 import os
+import queue
 import secrets
 import struct
 import time
@@ -33,7 +34,6 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self
 
 import zmq
@@ -47,6 +47,7 @@ from patterns.easy.links import Links, Promise, bound
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.values import Value, pack, unpack
 from patterns.errors import RemoteError
+from patterns.zeromq.forks import ReconnectsAfterFork
 from patterns.zeromq.service import Service as Router
 
 if TYPE_CHECKING:
@@ -524,7 +525,7 @@ class _Inbox:
         self._position = None
 
 
-class Subscriber(Generic[Value]):
+class Subscriber(ReconnectsAfterFork, Generic[Value]):
     """An endless iterator over the updates of the publisher at `endpoint`. Not thread-safe.
 
     `path` is an optional file that records the subscriber's position, so that it resumes after a restart.
@@ -534,21 +535,28 @@ class Subscriber(Generic[Value]):
     """
 
     def __init__(self, endpoint: str, path: "str | Path | None" = None, *, key: Key = None) -> None:
-        self._inbox = _Inbox(path)
-        self._deliveries: SimpleQueue[list[Step] | Whole | None] = SimpleQueue()
+        self._endpoint = to_connect(endpoint)
+        self._path = path
+        self._keys = keys_of(key)
+        super().__init__()
+
+    def _connect(self) -> None:
+        self._inbox = _Inbox(self._path)
+        self._deliveries: queue.SimpleQueue[list[Step] | Whole | None] = queue.SimpleQueue()
         self._work = Subscribing(
-            to_connect(endpoint),
+            self._endpoint,
             self._inbox.load(),
             self._deliveries.put,
-            wants_all=path is not None,
+            wants_all=self._path is not None,
             whole=self._deliveries.put,
         )
         on_end = partial(self._deliveries.put, None)
-        self._loop = ThreadLoop(self._work, "Subscriber", on_end, keys=keys_of(key))
+        self._loop = ThreadLoop(self._work, "Subscriber", on_end, keys=self._keys)
 
     def get(self, timeout_s: float | None = None) -> Update[Value]:
         """Return the next update. Raises TimeoutError, or EOFError after `close`."""
         deadline = inf if timeout_s is None else time.monotonic() + seconds("timeout_s", timeout_s)
+        self._reconnect_if_forked()
         while (update := self._inbox.next()) is None:
             if not self._receive(deadline):
                 raise TimeoutError(f"no update within {timeout_s:g} s")
@@ -558,6 +566,7 @@ class Subscriber(Generic[Value]):
         """Return a consistent snapshot of all topics, from which updates continue. Raises TimeoutError, or
         RuntimeError if the subscriber has a position file or has already returned data."""
         deadline = time.monotonic() + seconds("timeout_s", timeout_s)
+        self._reconnect_if_forked()
         while (values := self._inbox.snapshot()) is None:
             if not self._receive(deadline):
                 raise TimeoutError(f"no snapshot within {timeout_s:g} s")
@@ -569,7 +578,7 @@ class Subscriber(Generic[Value]):
             delivery = self._deliveries.get(
                 timeout=None if deadline == inf else max(0.0, deadline - time.monotonic())
             )
-        except Empty:
+        except queue.Empty:
             return False
         if delivery is None:
             self._deliveries.put(None)
@@ -584,6 +593,7 @@ class Subscriber(Generic[Value]):
         """Disconnect from the publisher. The last returned update is not marked as processed, so the next
         subscriber with this position file gets it again. Leaving a `with` block without error does mark it.
         """
+        self._stop_reconnecting()
         self._loop.close()
 
     def __iter__(self) -> Iterator[Update[Value]]:

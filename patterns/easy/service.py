@@ -45,6 +45,7 @@ from patterns.easy.links import Links, Promise, bound, earliest
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.values import Value, pack_call, unpack_outcome
 from patterns.errors import RemoteError
+from patterns.zeromq.forks import ReconnectsAfterFork
 from patterns.zeromq.service import Service as Router
 
 #: Request types: the first byte of a request. _HELLO checks that the service is alive and gets its load.
@@ -280,7 +281,7 @@ class _ClientIO:
             promise.set_exception(error)
 
 
-class Client:
+class Client(ReconnectsAfterFork):
     """A thread-safe RPC client that sends each call to the least loaded service among `endpoints`.
 
     `timeout_s` is the default timeout of a call. `retries` is how many times a call is resent, to another
@@ -289,9 +290,15 @@ class Client:
 
     def __init__(self, *endpoints: str, timeout_s: float = 30.0, retries: int = 0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _ClientIO(_checked(endpoints), at_least("retries", retries, 0), Kind.SERVICE)
+        self._endpoints = _checked(endpoints)
+        self._retries = at_least("retries", retries, 0)
         self._numbers = itertools.count()
-        self._loop = ThreadLoop(self._work, "Client", keys=keys_of(key))
+        self._keys = keys_of(key)
+        super().__init__()
+
+    def _connect(self) -> None:
+        self._work = _ClientIO(self._endpoints, self._retries, Kind.SERVICE)
+        self._loop = ThreadLoop(self._work, "Client", keys=self._keys)
 
     @overload
     def call(
@@ -319,6 +326,7 @@ class Client:
         self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
         """Call a remote method and return its result. The module docstring lists the possible errors."""
+        self._reconnect_if_forked()
         frame = pack_call(method, arguments, keywords)
         future: Future[Any] = Future()
         call = _Call(frame, self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s), future)
@@ -332,6 +340,7 @@ class Client:
 
     def close(self) -> None:
         """Disconnect. Pending calls in other threads raise ConnectionError."""
+        self._stop_reconnecting()
         self._loop.close()
 
     def __enter__(self) -> Self:

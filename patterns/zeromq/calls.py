@@ -13,6 +13,7 @@ from patterns.errors import RemoteError
 from patterns.request_reply import Requester
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.endpoints import connect, reconsider
+from patterns.zeromq.greenlets import threads_are_greenlets
 from patterns.zeromq.readiness import nobody_to_tell
 from patterns.zeromq.rotation import RekeyingMonitor, Rotating
 from patterns.zeromq.sockets import COPIED_MAX_BYTES, make_socket
@@ -82,8 +83,10 @@ class Calls(Generic[Tag]):
             if data is None:
                 socket.send(frame, zmq.NOBLOCK)
             else:
+                # A zero-copy send starts a blocking thread in pyzmq, which must not be a greenlet.
+                must_copy = len(data) <= COPIED_MAX_BYTES or threads_are_greenlets()
                 socket.send(frame, _MORE)
-                socket.send(data, zmq.NOBLOCK, copy=len(data) <= COPIED_MAX_BYTES)
+                socket.send(data, zmq.NOBLOCK, copy=must_copy)
         except zmq.Again:
             self.counters["not-sent-full"] += 1
         return request_id

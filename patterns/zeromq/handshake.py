@@ -16,6 +16,7 @@ import zmq
 from patterns.address import Address
 from patterns.zeromq.curve import Secure, dial
 from patterns.zeromq.endpoints import connect
+from patterns.zeromq.readiness import Readiness
 from patterns.zeromq.sockets import DEFAULT_HWM, is_readable
 from patterns.zeromq.zap import NOBODY
 
@@ -127,12 +128,16 @@ def _event(endpoint: str, secure: Secure, until: float) -> int:
         dealer.setsockopt(zmq.LINGER, 0)
         secure(dealer)
         monitor = dealer.get_monitor_socket(_EVENTS)
+        readiness = Readiness()  # unlike the socket's own `poll`, it does not block gevent
         try:
+            readiness.add(monitor)
             connect(dealer, endpoint)
-            if monitor.poll(int(1000 * _remaining_s(until))):
-                return int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
-            return 0
+            while not readiness.wait(_remaining_s(until)):
+                if time.monotonic() >= until:
+                    return 0
+            return int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
         finally:
+            readiness.close()
             dealer.disable_monitor()
             monitor.close(0)
 

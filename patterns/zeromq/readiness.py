@@ -15,6 +15,7 @@ from typing import Any, Final
 import zmq
 from zmq import zmq_poll
 
+from patterns.zeromq.greenlets import make_epoll, threads_are_greenlets, wait_cooperatively
 from patterns.zeromq.sockets import is_readable
 
 Source = zmq.Socket[bytes] | int
@@ -38,7 +39,7 @@ class Readiness:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._epoll = select.epoll()
+        self._epoll = make_epoll()
         self._pid = os.getpid()
         self._check_all_at = 0.0
         self._by_descriptor: dict[int, Any] = {}
@@ -104,9 +105,13 @@ class Readiness:
         that were added with `is_told=True`, because this method does not touch them.
         """
         known = {None, *found}
+        timeout_s = 0 if found else timeout_s
+        if threads_are_greenlets():
+            wait_cooperatively(self._epoll.fileno(), timeout_s)
+            timeout_s = 0
         # Fetch all events, or a request could time out although its reply has already arrived.
         at_most = len(self._by_descriptor) or 1
-        for descriptor, _ in self._epoll.poll(0 if found else timeout_s, at_most):
+        for descriptor, _ in self._epoll.poll(timeout_s, at_most):
             source: Any = self._by_descriptor.get(descriptor)
             if source not in known and (source not in self._unreported or is_readable(source)):
                 found.append(source)

@@ -192,13 +192,6 @@ def test_a_handler_that_exits_ends_nothing_else() -> None:
         assert client.call("same", 1) == 1
 
 
-def test_a_forked_process_is_told_to_make_its_own(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as forked:
-        forked.setattr("os.getpid", lambda: -1)
-        with pytest.raises(RuntimeError, match="cannot use this object after a fork"):
-            client.call("same", 1)
-
-
 def test_asyncio_has_the_same() -> None:
     async def main() -> None:
         service = AsyncService(ANY_PORT, tasks=3)

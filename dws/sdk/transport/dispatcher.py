@@ -165,10 +165,10 @@ class Dispatcher(ABC):
 
     def check_usable(self) -> None:
         """Raise DwsError if the client is closed, or WrongThread after a fork (libzmq's threads are gone)."""
-        if os.getpid() != self._pid:
-            raise WrongThread("a client cannot be used in a forked process; connect again after the fork")
         if self.closed:
             raise DwsError(_CLOSED)
+        if os.getpid() != self._pid:
+            raise WrongThread("this connection belongs to the parent process; connect again after the fork")
 
     async def result(self, operation: Operation, on_step: Callable[[], None] | None = None) -> Any:
         """Run an operation and return its result, or raise its error. `on_step` is called under the lock

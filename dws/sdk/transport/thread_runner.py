@@ -7,6 +7,7 @@ background thread exists only if the client's encryption key can be rotated, to 
 """
 
 import os
+import queue
 import random
 import sys
 import threading
@@ -17,7 +18,6 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
 from math import inf
-from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 import zmq
@@ -100,7 +100,7 @@ class Runner(Dispatcher):
         """The id of the thread that polls the sockets."""
         self._sleeps_until = -inf
         """When the polling thread's poll times out, or -inf if that thread is awake or being woken."""
-        self._followers: dict[SimpleQueue[None], None] = {}
+        self._followers: dict[queue.SimpleQueue[None], None] = {}
         """One wake-up queue per thread that waits while another thread polls, in arrival order."""
         self._has_coalesced = False
         """True once any call was queued to be batched with others. Until then, that queue is not checked."""
@@ -115,8 +115,10 @@ class Runner(Dispatcher):
         # At interpreter exit, everything is freed anyway and this module's globals may be gone.
         if not self.closed and not is_ending():
             try:
-                text = f"unclosed client of {self.balancers.given}"
-                warnings.warn(text, ResourceWarning, stacklevel=2, source=self)
+                # A forked process is expected to drop the runner that it inherited.
+                if os.getpid() == self._pid:
+                    text = f"unclosed client of {self.balancers.given}"
+                    warnings.warn(text, ResourceWarning, stacklevel=2, source=self)
             finally:
                 self.close()
 
@@ -225,7 +227,8 @@ class Runner(Dispatcher):
     def _follow(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
         """Sleep until the call finishes or no thread is polling. The sleep has a timeout, because a
         KeyboardInterrupt may keep the polling thread from waking this one."""
-        woken: SimpleQueue[None] = SimpleQueue()
+        # Look the class up now, because gevent may have replaced it since this module was imported.
+        woken: queue.SimpleQueue[None] = queue.SimpleQueue()
         try:
             with self.lock:
                 if is_over() or (self._poller is None and not self._should_yield_polling()):
@@ -233,7 +236,7 @@ class Runner(Dispatcher):
                 self._hand_over()
                 self._followers[woken] = None
                 self._waiters.add(works, is_over, partial(woken.put, None))
-            with suppress(Empty):
+            with suppress(queue.Empty):
                 woken.get(timeout=_LONGEST_WAIT_S)
         finally:
             # Do not take the lock here, because Ctrl-C can interrupt the wait for it.
