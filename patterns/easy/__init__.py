@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
+    from patterns.easy.aborts import JobAborted as JobAborted
     from patterns.easy.files import FileServer as FileServer
     from patterns.easy.files import fetch as fetch
     from patterns.easy.files import fetch_async as fetch_async
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from patterns.easy.values import HandlerError as HandlerError
 
 _EXPORTS: Final = {
+    "aborts": ("JobAborted",),
     "files": ("FileServer", "fetch", "fetch_async"),
     "history": ("Update",),
     "jobs": ("AsyncProducer", "AsyncWorker", "JobQueue", "Producer", "Worker"),

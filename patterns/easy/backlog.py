@@ -2,16 +2,19 @@
 
 Guarantees
   - A job finishes once, with a worker's result or with an error. It fails if its task raises GiveUp or has
-    raised on every allowed attempt (the job's own `tries`, by default `tries_max`), or if `tries_max` workers
-    in a row were lost while running it.
+    raised on every allowed attempt (the job's own `tries`, by default `tries_max`), if `tries_max` workers in
+    a row died while running only this job, if an attempt exceeds its time limit, or if it is cancelled.
   - A job is assigned to one worker at a time. A worker that is silent for `lost_after_s` is considered dead,
-    and its jobs move to the front of the queue.
+    and its jobs move to the front of the queue. They are then isolated (see `Isolation`), so that a job that
+    kills workers does not make other jobs fail. This does not apply if the worker announced its shutdown.
   - A job that raised an exception is retried after `retry_after_s`, and the delay doubles each time.
   - Workers request jobs, and get only tasks that they support. The least loaded worker is served first.
   - If there are workers but none supports a task, its jobs fail and are forgotten, so they can be
     resubmitted. They fail after one second (UNKNOWN_S) if the producer is waiting and no worker ever had the
     task, and otherwise after ten minutes (ABSENT_S).
-  - At most `jobs_max` jobs are unfinished, and the last `results_max` outcomes are kept.
+  - At most `jobs_max` jobs are unfinished, and the last `results_max` outcomes are kept. Jobs that are
+    submitted by other jobs may exceed that limit by `overflow_max`, because a worker that waits for free
+    capacity cannot create any.
 A job may run more than once: a silent worker may be alive, or a worker may die just before reporting. Jobs
 must therefore be idempotent. The first report wins.
 """
@@ -19,12 +22,13 @@ must therefore be idempotent. The first report wins.
 import heapq
 from collections import OrderedDict
 from collections.abc import Container, Iterable
+from enum import IntEnum
 from hashlib import blake2b
 from itertools import count
 from typing import Final, NamedTuple
 
 from patterns import heartbeat
-from patterns.easy.values import is_error, is_given_up, method_of, pack_error
+from patterns.easy.values import is_error, is_given_up, method_of, pack_error, pack_failure
 from patterns.errors import LocalError
 
 #: Workers that start together, or reconnect to a restarted queue, arrive within this time of each other.
@@ -36,6 +40,8 @@ LOOK_S: Final = 0.25
 #: How many task names are remembered as having been supported by a worker.
 _TASKS_MAX: Final = 10_000
 _RETRY_MAX_S: Final = 300.0
+#: The outcome of a cancelled job.
+CANCELLED: Final = pack_failure("Cancelled", "the job was cancelled")
 
 
 class Give(NamedTuple):
@@ -89,12 +95,33 @@ def _heartbeat_id(worker: bytes) -> bytes:
     return blake2b(worker, digest_size=16).digest()
 
 
-class _Job:
-    __slots__ = ("call", "pause_s", "task", "tries", "tries_left", "turn", "worker", "workers_lost")
+class Isolation(IntEnum):
+    """Which other jobs may run on the same worker as a job. Each death of its worker raises the level.
 
-    def __init__(self, call: bytes, tries: int | None, tries_max: int, pause_s: float) -> None:
+    Workers die for many reasons, so the first death leaves them fully usable. Only a job that has seen two
+    deaths occupies a whole worker. A death counts against a job only if the worker had no other job.
+    """
+
+    NONE = 0
+    SUSPECT = 1
+    """The job runs only beside jobs of level NONE."""
+    ALONE = 2
+    """The job runs beside no other job."""
+
+
+class _Job:
+    __slots__ = (
+        "call", "isolation", "pause_s", "task", "time_limit_s", "tries", "tries_left", "turn", "worker",
+        "workers_lost",
+    )  # fmt: skip
+
+    def __init__(
+        self, call: bytes, tries: int | None, tries_max: int, pause_s: float, time_limit_s: float | None
+    ) -> None:
         self.call = call
         self.tries = tries
+        self.time_limit_s = time_limit_s
+        self.isolation = Isolation.NONE
         self.task = method_of(call)
         self.tries_left = tries or tries_max
         self.pause_s = min(pause_s, _RETRY_MAX_S)
@@ -105,7 +132,7 @@ class _Job:
 
 
 class _Worker:
-    __slots__ = ("jobs", "requests", "room", "tasks", "turn")
+    __slots__ = ("is_leaving", "isolation", "jobs", "requests", "room", "tasks", "to_abort", "turn")
 
     def __init__(self) -> None:
         # The task names that the worker supports. None means any task.
@@ -113,30 +140,46 @@ class _Worker:
         self.room = 1
         self.requests = 0
         self.jobs: list[bytes] = []
+        # The level of the worker's isolated job. A worker has at most one.
+        self.isolation = Isolation.NONE
+        self.is_leaving = False
+        # Jobs that were cancelled or timed out on this worker, until it is notified.
+        self.to_abort: list[bytes] = []
         # Tie-breaker between equally loaded workers. The lowest value gets the next job.
         self.turn = 0
 
     def supported_of(self, tasks: Iterable[str]) -> Iterable[str]:
         return tasks if self.tasks is None else self.tasks.intersection(tasks)
 
+    def accepts(self, isolation: Isolation) -> bool:
+        """Return True if a job of this level may run beside the worker's current jobs."""
+        if isolation is Isolation.ALONE:
+            return not self.jobs
+        if isolation is Isolation.SUSPECT:
+            return self.isolation is Isolation.NONE
+        return self.isolation is not Isolation.ALONE
+
 
 class Backlog:
     """The job queue's state machine: tracks jobs and workers, and returns instructions for the server."""
 
     def __init__(
-        self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float
-    ) -> None:
+        self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float,
+        overflow_max: int = 0,
+    ) -> None:  # fmt: skip
         self._jobs_max = jobs_max
+        self._overflow_max = overflow_max
         self._results_max = results_max
         self._tries_max = tries_max
         self._retry_after_s = retry_after_s
         self._jobs: dict[bytes, _Job] = {}
         self._outcomes: dict[bytes, bytes] = {}
-        # The retry time of each failed job, and a heap of these times, which may contain finished jobs.
-        self._retry_at: dict[bytes, float] = {}
-        self._retry_heap: list[tuple[float, bytes]] = []
-        # Jobs waiting for a worker, by task name, in queue order.
-        self._waiting: dict[str, OrderedDict[bytes, _Job]] = {}
+        # Each job has at most one timer: its time limit while it runs, or else the end of its delay or retry
+        # backoff. The heap may also contain timers that were removed.
+        self._timers: dict[bytes, float] = {}
+        self._timer_heap: list[tuple[float, bytes]] = []
+        # Jobs waiting for a worker, by isolation level and task name, in queue order.
+        self._waiting: dict[Isolation, dict[str, OrderedDict[bytes, _Job]]] = {each: {} for each in Isolation}
         self._turns = count(1)
         # Workers by connection id. A worker that returns after it was declared lost counts as new.
         self._workers: dict[bytes, _Worker] = {}
@@ -155,8 +198,9 @@ class Backlog:
         """Return True if the job is unfinished, or if its result or error is still stored."""
         return job in self._jobs or job in self._outcomes
 
-    def has_room(self) -> bool:
-        return len(self._jobs) < self._jobs_max
+    def has_room(self, parent: bytes = b"") -> bool:
+        """Return True if a job can be added. `parent` is the job that submits it, if any."""
+        return len(self._jobs) < self._jobs_max + (self._overflow_max if parent in self._jobs else 0)
 
     def outcome(self, job: bytes) -> bytes | None:
         return self._outcomes.get(job)
@@ -165,27 +209,47 @@ class Backlog:
         """Return the job's own limit on attempts, or None if it uses the default or has finished."""
         return self._jobs[job].tries if job in self._jobs else None
 
-    def add(self, job: bytes, call: bytes, now: float, tries: int | None = None) -> list[Effect]:
-        """Queue a job, unless its id is already known. `tries` overrides the default limit on attempts.
-        Raises LocalError if the queue is full, and RemoteError if the encoded function call is malformed."""
+    def add(
+        self, job: bytes, call: bytes, now: float, tries: int | None = None, *, delay_s: float = 0.0,
+        time_limit_s: float | None = None, parent: bytes = b"",
+    ) -> list[Effect]:  # fmt: skip
+        """Queue a job, unless its id is already known.
+
+        Args:
+            tries: Overrides the default limit on attempts.
+            delay_s: How long to wait before the job may start.
+            time_limit_s: How long one attempt may take.
+            parent: The id of the job that submits this one, if any.
+
+        Raises:
+            LocalError: The queue is full.
+            RemoteError: The encoded function call is malformed.
+        """
         if job in self:
             return []
-        if not self.has_room():
-            raise LocalError(f"the job queue is full (limit: {self._jobs_max} unfinished jobs)")
-        self._jobs[job] = _Job(call, tries, self._tries_max, self._retry_after_s)
-        self._enqueue(job)
+        if not self.has_room(parent):
+            raise self._full()
+        self._insert(job, call, now, tries, delay_s, time_limit_s)
         return self._serve(now)
 
     def restore(
-        self, job: bytes, call: bytes, outcome: bytes | None, now: float, tries: int | None = None
-    ) -> None:
+        self, job: bytes, call: bytes, outcome: bytes | None, now: float, tries: int | None = None, *,
+        delay_s: float = 0.0, time_limit_s: float | None = None,
+    ) -> None:  # fmt: skip
         """Reload a job after a restart, before workers connect. Raises LocalError if the queue is full."""
-        if outcome is None:
-            self.add(job, call, now, tries)
-            # Allow time for a worker with this task to restart: it may have died together with the queue.
-            self._ever_supported.add(self._jobs[job].task)
-        else:
+        if outcome is not None:
             self._outcomes[job] = outcome
+            return
+        if len(self._jobs) >= self._jobs_max + self._overflow_max:
+            raise self._full()
+        self._insert(job, call, now, tries, delay_s, time_limit_s)
+        # Allow time for a worker with this task to restart: it may have died together with the queue.
+        self._ever_supported.add(self._jobs[job].task)
+        self._check_at = now + LOOK_S
+
+    def cancel(self, job: bytes, now: float) -> list[Effect]:
+        """End an unfinished job with the outcome CANCELLED. If it is running, its worker must abort it."""
+        return self._abort(job, CANCELLED) + self._serve(now) if job in self._jobs else []
 
     def asks(self, worker: bytes, room: int, now: float, tasks: frozenset[str] | None = None) -> list[Effect]:
         """Record that a worker, which can run `room` jobs at once, requests one more job. The request stays
@@ -206,36 +270,51 @@ class Backlog:
         self._watcher.join(watched, 0, now)
         return self._serve(now)
 
+    def take_aborted(self, worker: bytes) -> list[bytes]:
+        """Return and forget the jobs that a worker must abort, because they were cancelled or timed out."""
+        each = self._workers.get(worker, _Worker())
+        jobs, each.to_abort = each.to_abort, []
+        return jobs
+
+    def leaves(self, worker: bytes, now: float) -> list[Effect]:
+        """Record that a worker is shutting down. It gets no more jobs, and keeps its own until it is gone."""
+        each = self._workers.setdefault(worker, _Worker())
+        each.is_leaving, each.requests = True, 0
+        return [Dismiss(worker), *self.heard(worker, now, each.tasks)]
+
     def reported(self, worker: bytes, job: bytes, outcome: bytes, now: float) -> list[Effect]:
         """Record the result or error that a worker reports for a job."""
         each = self._jobs.get(job)
         if each is None:
             return []
         if not is_error(outcome) or is_given_up(outcome):
-            return self._end(job, outcome)
+            return self._end(job, outcome) + self._serve(now)
         if each.worker != worker:
             return []  # the job has been reassigned
         each.tries_left -= 1
         if not each.tries_left:
-            return self._end(job, outcome)
+            return self._end(job, outcome) + self._serve(now)
         self._withdraw(job)
-        self._retry_at[job] = retry_at = now + each.pause_s
-        heapq.heappush(self._retry_heap, (retry_at, job))
+        self._set_timer(job, now + each.pause_s)
         each.pause_s = min(2 * each.pause_s, _RETRY_MAX_S)
-        each.workers_lost = 0
-        return [Retry(job, outcome)]
+        each.workers_lost, each.isolation = 0, Isolation.NONE
+        return [Retry(job, outcome), *self._serve(now)]
 
     def gone(self, worker: bytes, now: float) -> list[Effect]:
-        """Remove a lost worker and requeue its jobs."""
+        """Remove a worker that has died or shut down, and requeue its jobs."""
         watched = _heartbeat_id(worker)
         self._watched.pop(watched, None)
         self._watcher.forget(watched)
         effects: list[Effect] = [Dismiss(worker)]
+        lost = self._workers.pop(worker, _Worker())
         # Reverse the order, because each job is inserted at the front.
-        for job in reversed(self._workers.pop(worker, _Worker()).jobs):
+        for job in reversed(lost.jobs):
             each = self._jobs[job]
             each.worker = None
-            each.workers_lost += 1
+            self._timers.pop(job, None)
+            if not lost.is_leaving:
+                each.isolation = Isolation(min(each.isolation + 1, Isolation.ALONE))
+                each.workers_lost += len(lost.jobs) == 1
             if each.workers_lost < self._tries_max:
                 self._enqueue(job, in_front=True)
             else:
@@ -244,85 +323,149 @@ class Backlog:
         return effects + self._serve(now)
 
     def tick(self, now: float, awaited: Container[bytes] = ()) -> list[Effect]:
-        """Detect dead workers, requeue jobs that are due for a retry, and fail jobs that no worker can run.
-        Call this after handling all pending messages. `awaited` holds the jobs that a producer waits for."""
+        """Detect dead workers, run the jobs' timers, and fail jobs that no worker can run.
+
+        Call this after handling all pending messages. `awaited` holds the jobs that a producer waits for.
+        """
         effects: list[Effect] = []
         for watched, state in self._watcher.poll(now):
             if state == heartbeat.DEAD:
                 effects += self.gone(self._watched[watched], now)
-        while self._retry_heap and self._retry_heap[0][0] <= now:
-            retry_at, job = heapq.heappop(self._retry_heap)
-            if self._retry_at.get(job) == retry_at:
-                del self._retry_at[job]
-                self._enqueue(job)
-                effects += self._serve(now)
+        while self._timer_heap and self._timer_heap[0][0] <= now:
+            due_at, job = heapq.heappop(self._timer_heap)
+            if self._timers.get(job) == due_at:
+                del self._timers[job]
+                effects += self._on_timer(job) + self._serve(now)
         if self._check_at is not None and now >= self._check_at:
             effects += self._refuse_unknown(now, awaited)
         return effects
 
     def wake_at(self) -> float | None:
-        times = [self._watcher.wake_at(), self._check_at, *(at for at, _ in self._retry_heap[:1])]
+        times = [self._watcher.wake_at(), self._check_at, *(at for at, _ in self._timer_heap[:1])]
         return min((at for at in times if at is not None), default=None)
+
+    def _full(self) -> LocalError:
+        return LocalError(f"the job queue is full (limit: {self._jobs_max} unfinished jobs)")
+
+    def _insert(
+        self, job: bytes, call: bytes, now: float, tries: int | None, delay_s: float,
+        time_limit_s: float | None,
+    ) -> None:  # fmt: skip
+        self._jobs[job] = _Job(call, tries, self._tries_max, self._retry_after_s, time_limit_s)
+        if delay_s > 0:
+            self._set_timer(job, now + delay_s)
+        else:
+            # Beyond the limit, run the newest jobs first. A tree of jobs is then traversed depth first, which
+            # keeps the number of unfinished jobs small.
+            self._enqueue(job, in_front=len(self._jobs) > self._jobs_max)
+
+    def _set_timer(self, job: bytes, due_at: float) -> None:
+        if len(self._timer_heap) > 2 * len(self._timers):
+            # Drop the removed timers, which could otherwise pile up until their distant due times.
+            self._timer_heap = sorted((at, each) for each, at in self._timers.items())
+        self._timers[job] = due_at
+        heapq.heappush(self._timer_heap, (due_at, job))
+
+    def _on_timer(self, job: bytes) -> list[Effect]:
+        each = self._jobs[job]
+        if each.worker is None:
+            self._enqueue(job)
+            return []
+        text = f"the job exceeded its time limit of {each.time_limit_s:g} s"
+        return self._abort(job, pack_failure("TimeLimitExceeded", text))
+
+    def _abort(self, job: bytes, outcome: bytes) -> list[Effect]:
+        if (worker := self._jobs[job].worker) is not None:
+            self._workers[worker].to_abort.append(job)
+        return self._end(job, outcome)
 
     def _enqueue(self, job: bytes, *, in_front: bool = False) -> None:
         each = self._jobs[job]
         each.turn = -next(self._turns) if in_front else next(self._turns)
-        waiting = self._waiting.setdefault(each.task, OrderedDict())
+        waiting = self._waiting[each.isolation].setdefault(each.task, OrderedDict())
         waiting[job] = each
         waiting.move_to_end(job, last=not in_front)
 
     def _withdraw(self, job: bytes) -> None:
+        """Remove a job from its worker or from the queue, and remove its timer."""
         each = self._jobs[job]
+        self._timers.pop(job, None)
+        waiting = self._waiting[each.isolation]
         if each.worker is not None:
-            self._workers[each.worker].jobs.remove(job)
-            each.worker = None
-        elif job in self._waiting.get(each.task, ()):
-            del self._waiting[each.task][job]
-            if not self._waiting[each.task]:
-                del self._waiting[each.task]
-        else:
-            self._retry_at.pop(job, None)
+            worker, each.worker = self._workers[each.worker], None
+            worker.jobs.remove(job)
+            if each.isolation is not Isolation.NONE:
+                worker.isolation = Isolation.NONE
+        elif job in waiting.get(each.task, ()):
+            del waiting[each.task][job]
+            if not waiting[each.task]:
+                del waiting[each.task]
+
+    def _reserved_workers(self) -> set[bytes]:
+        """Return the workers that get no other jobs, so that they become idle for a job that must run alone.
+
+        The least busy worker of each such task is chosen. Otherwise, a busy pool would never run the job.
+        """
+        reserved = set()
+        for task in self._waiting[Isolation.ALONE]:
+            candidates = [
+                (len(worker.jobs), name)
+                for name, worker in self._workers.items()
+                if worker.supported_of([task]) and not worker.is_leaving
+            ]
+            if candidates:
+                reserved.add(min(candidates)[1])
+        return reserved
 
     def _next_match(self) -> tuple[bytes, bytes] | None:
         """Return the oldest queued job that an available worker can run, and the least loaded such worker."""
         matches = []
-        for name, worker in self._workers.items():
-            if worker.requests:
-                for task in worker.supported_of(self._waiting):
-                    job, each = next(iter(self._waiting[task].items()))
-                    matches.append((each.turn, len(worker.jobs) / worker.room, worker.turn, job, name))
+        for isolation, waiting in self._waiting.items():
+            if not waiting:
+                continue
+            reserved = set() if isolation is Isolation.ALONE else self._reserved_workers()
+            for name, worker in self._workers.items():
+                if worker.requests and worker.accepts(isolation) and name not in reserved:
+                    for task in worker.supported_of(waiting):
+                        job, each = next(iter(waiting[task].items()))
+                        matches.append((each.turn, len(worker.jobs) / worker.room, worker.turn, job, name))
         return min(matches)[-2:] if matches else None
 
     def _serve(self, now: float) -> list[Effect]:
         given: list[Effect] = []
-        while self._waiting and (found := self._next_match()):
+        while found := self._next_match():
             job, name = found
             each, worker = self._jobs[job], self._workers[name]
             self._withdraw(job)
             each.worker = name
             worker.jobs.append(job)
+            worker.isolation = max(worker.isolation, each.isolation)
             worker.requests -= 1
             worker.turn = next(self._turns)
+            if each.time_limit_s is not None:
+                self._set_timer(job, now + each.time_limit_s)
             given.append(Give(name, job, each.call))
-        if self._waiting and self._check_at is None:
+        if self._check_at is None and any(self._waiting.values()):
             self._check_at = now + LOOK_S
         return given
 
+    def _waiting_jobs(self, task: str) -> list[bytes]:
+        return [job for waiting in self._waiting.values() for job in waiting.get(task, ())]
+
     def _refuse_unknown(self, now: float, awaited: Container[bytes]) -> list[Effect]:
         workers = self._workers.values()
-        known = {task for worker in workers for task in worker.supported_of(self._waiting)}
+        tasks = [task for waiting in self._waiting.values() for task in waiting]
+        known = {task for worker in workers for task in worker.supported_of(tasks)}
         self._unknown_since = {
-            task: self._unknown_since.get(task, now)
-            for task in self._waiting
-            if workers and task not in known
+            task: self._unknown_since.get(task, now) for task in tasks if workers and task not in known
         }
         self._check_at = now + LOOK_S if self._unknown_since else None
         refused: list[Effect] = []
         for task, since in self._unknown_since.items():
             if now >= since + ABSENT_S:
-                refused += self._refuse(task, list(self._waiting[task]))
+                refused += self._refuse(task, self._waiting_jobs(task))
             elif now >= since + UNKNOWN_S and task not in self._ever_supported:
-                refused += self._refuse(task, [job for job in self._waiting[task] if job in awaited])
+                refused += self._refuse(task, [job for job in self._waiting_jobs(task) if job in awaited])
         return refused
 
     def _refuse(self, task: str, jobs: list[bytes]) -> list[Effect]:
@@ -345,14 +488,19 @@ class Backlog:
         return ended
 
     def check(self) -> None:
-        """Assert that each job is either running, queued or awaiting a retry, that the size limits hold, and
-        that no job is queued while a worker could take it."""
+        """Assert that each job is either running, queued or delayed, that the size limits and isolation
+        levels hold, and that no job is queued while a worker could take it."""
         self._watcher.check()
         assert not self._jobs.keys() & self._outcomes.keys()
-        assert len(self._jobs) <= self._jobs_max
+        assert len(self._jobs) <= self._jobs_max + self._overflow_max
         assert len(self._outcomes) <= self._results_max
         at_workers = [job for worker in self._workers.values() for job in worker.jobs]
-        waiting = [job for jobs in self._waiting.values() for job in jobs]
-        assert sorted([*at_workers, *waiting, *self._retry_at]) == sorted(self._jobs)
-        assert self._retry_at.items() <= {(job, at) for at, job in self._retry_heap}
+        waiting = [job for level in self._waiting.values() for jobs in level.values() for job in jobs]
+        delayed = [job for job in self._timers if self._jobs[job].worker is None]
+        assert sorted([*at_workers, *waiting, *delayed]) == sorted(self._jobs)
+        assert self._timers.items() <= {(job, at) for at, job in self._timer_heap}
+        for worker in self._workers.values():
+            levels = [self._jobs[job].isolation for job in worker.jobs if self._jobs[job].isolation]
+            assert levels == ([worker.isolation] if worker.isolation else [])
+            assert worker.isolation is not Isolation.ALONE or len(worker.jobs) == 1
         assert self._next_match() is None

@@ -6,13 +6,16 @@ A handler's exception is logged under "patterns.easy", and its class name and me
 import asyncio
 import inspect
 import logging
+import queue
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from queue import SimpleQueue
+from contextvars import ContextVar
+from functools import partial
 from threading import Thread
 from types import MappingProxyType
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, NamedTuple, Protocol, Self
 
+from patterns.easy.aborts import Abortable, JobAborted
 from patterns.easy.arguments import at_least
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, Work
@@ -23,10 +26,16 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: A callback that receives a call's encoded outcome in the socket loop.
 Done = Callable[[bytes], object]
+#: A function that interrupts a call. The call's `Done` callback still runs.
+Abort = Callable[[], object]
 #: Keyword arguments that a handler receives only if it has parameters with these names.
 Keywords = Mapping[str, object]
 _NO_KEYWORDS: Final[Keywords] = MappingProxyType({})
 _BY_KEYWORD: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+_ABORTED: Final = pack_error(JobAborted())
+
+#: The id of the job that the current thread or asyncio task is running, or b"".
+current_job: Final = ContextVar("current_job", default=b"")
 
 
 class Handlers:
@@ -57,7 +66,7 @@ class Handlers:
     def outcome(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
         """Run an encoded RPC or job; return its encoded result or error. KeyboardInterrupt propagates."""
         try:
-            return pack_value(self._invoke(frame, optional))
+            return self._encode(self._invoke(frame, optional))
         except (Exception, SystemExit) as error:
             return self._failed(error)
 
@@ -65,7 +74,7 @@ class Handlers:
         """Run an encoded RPC or job, which may be async, and return its encoded result or error."""
         try:
             value = self._invoke(frame, optional)
-            return pack_value(await value if inspect.isawaitable(value) else value)
+            return self._encode(await value if inspect.isawaitable(value) else value)
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
@@ -79,6 +88,9 @@ class Handlers:
         handler = self.find(call)
         accepted = {name: value for name, value in optional.items() if _accepts(handler, call, name)}
         return handler(*call.arguments, **accepted | call.keywords)
+
+    def _encode(self, result: object) -> bytes:
+        return pack_value(result)
 
     def _failed(self, error: BaseException) -> bytes:
         if isinstance(error, GiveUp):
@@ -105,13 +117,20 @@ class Crew(Protocol):
 
     room: int
 
-    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS) -> None: ...
+    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"") -> Abort:
+        """Start a call. `job` becomes the value of `current_job` during the call."""
 
 
 def _deliver(loop: Loop | None, done: Done, outcome: bytes) -> None:
     assert loop is not None
     with suppress(RuntimeError):  # the loop has closed, so the caller sees a disconnect
         loop.do(lambda: done(outcome))
+
+
+class _QueuedCall(NamedTuple):
+    run: Callable[[], bytes]
+    done: Done
+    job: bytes
 
 
 class _Threads:
@@ -121,11 +140,13 @@ class _Threads:
         self.room = room
         self.loop: Loop | None = None
         self._handlers = handlers
-        self._todo: SimpleQueue[tuple[bytes, Done, Keywords] | None] = SimpleQueue()
+        self._todo: queue.SimpleQueue[_QueuedCall | None] = queue.SimpleQueue()
         self._stopped = False
 
-    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS) -> None:
-        self._todo.put((frame, done, optional))
+    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"") -> Abort:
+        call = Abortable(partial(self._handlers.outcome, frame, optional))
+        self._todo.put(_QueuedCall(call.run, done, job))
+        return call.abort
 
     def start(self, count: int) -> None:
         for number in range(count):
@@ -133,9 +154,13 @@ class _Threads:
 
     def work(self) -> None:
         # `ThreadHost.run` also calls this, for handlers that must run in the caller's thread.
-        while (todo := self._todo.get()) is not None and not self._stopped:
-            frame, done, optional = todo
-            _deliver(self.loop, done, self._handlers.outcome(frame, optional))
+        while (call := self._todo.get()) is not None and not self._stopped:
+            current_job.set(call.job)
+            try:
+                outcome = call.run()
+            except JobAborted:
+                outcome = _ABORTED
+            _deliver(self.loop, call.done, outcome)
 
     def stop(self) -> None:
         """Stop the threads. Handlers that are already running continue, but their results are discarded."""
@@ -150,21 +175,26 @@ class _Tasks:
         self.loop: Loop | None = None
         self._handlers = handlers
         self._slots = asyncio.Semaphore(room)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[bytes]] = set()
 
-    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS) -> None:
-        task = asyncio.get_running_loop().create_task(self._execute(frame, done, optional))
+    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"") -> Abort:
+        task = asyncio.get_running_loop().create_task(self._execute(frame, optional, job))
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(partial(self._on_done, done))
+        return task.cancel
 
     def stop(self) -> None:
         for task in self._tasks:
             task.cancel()
 
-    async def _execute(self, frame: bytes, done: Done, optional: Keywords) -> None:
+    async def _execute(self, frame: bytes, optional: Keywords, job: bytes) -> bytes:
+        current_job.set(job)
         async with self._slots:
-            outcome = await self._handlers.awaited(frame, optional)
-        _deliver(self.loop, done, outcome)
+            return await self._handlers.awaited(frame, optional)
+
+    def _on_done(self, done: Done, task: "asyncio.Task[bytes]") -> None:
+        self._tasks.discard(task)
+        _deliver(self.loop, done, _ABORTED if task.cancelled() else task.result())
 
 
 class ThreadHost(Threaded):

@@ -55,7 +55,7 @@ class _File:
         """Close the file, discarding uncommitted changes."""
         self._database.close()
 
-    def _execute(self, statement: str, *values: bytes | str | int | None) -> None:
+    def _execute(self, statement: str, *values: bytes | str | float | None) -> None:
         if not self._database.in_transaction:
             self._database.execute("BEGIN")
         self._database.execute(statement, values)
@@ -68,16 +68,28 @@ class JobsFile(_File):
 
     def _open(self, path: str | Path) -> None:
         super()._open(path)
-        # Files from older releases lack this column. Those releases ignore it once it is added.
-        if ("tries",) not in self._database.execute("SELECT name FROM pragma_table_info('jobs')").fetchall():
-            self._database.execute("ALTER TABLE jobs ADD COLUMN tries INTEGER")
+        # Files from older releases lack these columns. Those releases ignore them once they are added.
+        existing = self._database.execute("SELECT name FROM pragma_table_info('jobs')").fetchall()
+        for column, kind in (("tries", "INTEGER"), ("start_at", "REAL"), ("time_limit_s", "REAL")):
+            if (column,) not in existing:
+                self._database.execute(f"ALTER TABLE jobs ADD COLUMN {column} {kind}")
 
     def jobs(self) -> Iterator[tuple[bytes, bytes, bytes | None, int | None]]:
         """Yield (id, encoded call, result or None, attempt limit) for each stored job, oldest first."""
         yield from self._database.execute("SELECT id, call, outcome, tries FROM jobs ORDER BY rowid")
 
-    def add(self, job: bytes, call: bytes, tries: int | None = None) -> None:
-        self._execute("INSERT OR IGNORE INTO jobs (id, call, tries) VALUES (?, ?, ?)", job, call, tries)
+    def timing(self, job: bytes) -> tuple[float, float | None]:
+        """Return a stored job's earliest start as a Unix time (0 if it has no delay), and its time limit."""
+        statement = "SELECT start_at, time_limit_s FROM jobs WHERE id = ?"
+        start_at, time_limit_s = self._database.execute(statement, [job]).fetchone()
+        return start_at or 0.0, time_limit_s
+
+    def add(
+        self, job: bytes, call: bytes, tries: int | None = None, start_at: float = 0.0,
+        time_limit_s: float | None = None,
+    ) -> None:  # fmt: skip
+        statement = "INSERT OR IGNORE INTO jobs (id, call, tries, start_at, time_limit_s) VALUES (?,?,?,?,?)"
+        self._execute(statement, job, call, tries, start_at, time_limit_s)
 
     def end(self, job: bytes, outcome: bytes) -> None:
         # A finished job no longer needs its call.

@@ -1,10 +1,10 @@
 """Handles for submitted jobs: wait for one result, or for many in completion order, with a timeout."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator
+import queue
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
-from queue import Empty, SimpleQueue
-from typing import Final, Generic, cast
+from typing import Final, Generic, NoReturn, cast
 
 from patterns.easy.arguments import seconds
 from patterns.easy.values import Value, unpack_outcome
@@ -12,15 +12,29 @@ from patterns.easy.values import Value, unpack_outcome
 RESULT_S: Final = 3600.0
 
 
+def _no_producer() -> NoReturn:
+    raise RuntimeError("only a job handle that a producer returned can cancel its job")
+
+
 class Job(Generic[Value]):
     """A handle for a submitted job, returned by `Producer.submit`. `id` is the job's unique 16-byte id."""
 
-    def __init__(self, job: bytes, outcome: "Future[bytes]") -> None:
+    def __init__(
+        self, job: bytes, outcome: "Future[bytes]", cancel: Callable[[], bool] = _no_producer
+    ) -> None:
         self.id = job
         self._outcome = outcome
+        self._cancel = cancel
 
     def done(self) -> bool:
         return self._outcome.done()
+
+    def cancel(self) -> bool:
+        """Remove the job from the queue, or abort it if it is running. Return False if it had already ended.
+
+        `result` then raises a HandlerError of kind "Cancelled". Raises TimeoutError if the queue is down.
+        """
+        return self._cancel()
 
     def result(self, timeout_s: float = RESULT_S) -> Value:
         """Wait for the task's return value. Raises HandlerError if the job failed, or TimeoutError."""
@@ -34,12 +48,20 @@ class Job(Generic[Value]):
 class AsyncJob(Generic[Value]):
     """A handle for a submitted job, returned by `AsyncProducer.submit`."""
 
-    def __init__(self, job: bytes, outcome: "asyncio.Future[bytes]") -> None:
+    def __init__(
+        self, job: bytes, outcome: "asyncio.Future[bytes]",
+        cancel: Callable[[], Awaitable[bool]] = _no_producer,
+    ) -> None:  # fmt: skip
         self.id = job
         self._outcome = outcome
+        self._cancel = cancel
 
     def done(self) -> bool:
         return self._outcome.done()
+
+    async def cancel(self) -> bool:
+        """Remove the job from the queue, or abort it if it is running. See `Job.cancel`."""
+        return await self._cancel()
 
     async def result(self, timeout_s: float = RESULT_S) -> Value:
         """Wait for the task's return value. Raises HandlerError if the job failed, or TimeoutError."""
@@ -53,13 +75,13 @@ class AsyncJob(Generic[Value]):
 
 def finished(jobs: Iterable[Job[Value]], timeout_s: float) -> Iterator[Job[Value]]:
     left = {job._outcome: job for job in jobs}
-    ended: SimpleQueue[Future[bytes]] = SimpleQueue()
+    ended: queue.SimpleQueue[Future[bytes]] = queue.SimpleQueue()
     for outcome in left:
         outcome.add_done_callback(ended.put)
     while left:
         try:
             outcome = ended.get(timeout=timeout_s)
-        except Empty:
+        except queue.Empty:
             raise _none_ended(len(left), timeout_s) from None
         yield left.pop(outcome)
 

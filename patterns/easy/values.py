@@ -124,8 +124,13 @@ def pack_value(value: object) -> bytes:
 
 def pack_error(error: BaseException) -> bytes:
     kind = GiveUp if isinstance(error, GiveUp) else type(error)
+    return pack_failure(kind.__name__, str(error))
+
+
+def pack_failure(kind: str, text: str) -> bytes:
+    """Encode the outcome that the caller receives as `HandlerError(kind, text)`."""
     # Truncate the message, so that the error always fits in a frame.
-    return pack(["error", kind.__name__, str(error)[:10_000]])
+    return pack(["error", kind, text[:10_000]])
 
 
 def is_error(outcome: bytes | memoryview) -> bool:

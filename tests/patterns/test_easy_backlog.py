@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from patterns.easy.backlog import (
     ABSENT_S,
+    CANCELLED,
     LOOK_S,
     UNKNOWN_S,
     Backlog,
@@ -22,7 +23,7 @@ from patterns.easy.backlog import (
     Refuse,
     Retry,
 )
-from patterns.easy.values import GiveUp, is_error, pack_call, pack_error, pack_value
+from patterns.easy.values import GiveUp, is_error, pack_call, pack_error, pack_failure, pack_value
 from patterns.errors import LocalError
 
 DONE, RAISED = pack_value("done"), pack_error(ValueError("no"))
@@ -76,10 +77,10 @@ def test_a_broken_connection_is_noticed_at_once() -> None:
     jobs = backlog()
     jobs.asks(b"A", 1, 0)
     jobs.asks(b"B", 1, 0)
-    [given_to] = jobs.add(b"1", ONE, 0)
-    assert isinstance(given_to, Give)
-    other = b"B" if given_to.worker == b"A" else b"A"
-    assert jobs.gone(given_to.worker, 0) == [Dismiss(given_to.worker), Give(other, b"1", ONE)]
+    [give] = jobs.add(b"1", ONE, 0)
+    assert isinstance(give, Give)
+    other = b"B" if give.worker == b"A" else b"A"
+    assert jobs.gone(give.worker, 0) == [Dismiss(give.worker), Give(other, b"1", ONE)]
 
 
 def test_a_job_that_raises_is_tried_again_after_growing_pauses_and_ends_with_the_error() -> None:
@@ -106,6 +107,134 @@ def test_a_job_that_kills_its_workers_ends_before_it_has_killed_all() -> None:
     [dismissed, ended] = jobs.gone(b"C", 0)
     assert dismissed == Dismiss(b"C")
     assert isinstance(ended, End) and is_error(ended.outcome)
+
+
+def given_to(jobs: Backlog, worker: bytes, room: int) -> list[bytes]:
+    """Let a worker ask for `room` jobs, and return those that it gets."""
+    effects = [effect for _ in range(room) for effect in jobs.asks(worker, room, 0)]
+    jobs.check()
+    return [effect.job for effect in effects if isinstance(effect, Give)]
+
+
+def test_only_the_job_that_kills_workers_is_blamed() -> None:
+    jobs = backlog(tries_max=1)
+    for job in (b"poison", b"1", b"2", b"3"):
+        jobs.add(job, ONE, 0)
+    assert given_to(jobs, b"A", 3) == [b"poison", b"1", b"2"]
+    assert jobs.gone(b"A", 0) == [Dismiss(b"A")]
+    assert given_to(jobs, b"B", 3) == [b"poison", b"3"], "one suspect at a time"
+    assert jobs.gone(b"B", 0) == [Dismiss(b"B")]
+    assert given_to(jobs, b"C", 3) == [b"poison"], "alone after the second death"
+    assert [type(effect) for effect in jobs.gone(b"C", 0)] == [Dismiss, End]
+    assert given_to(jobs, b"D", 3) == [b"3"]
+    assert jobs.reported(b"D", b"3", DONE, 0) == [End(b"3", DONE), Give(b"D", b"1", ONE)]
+
+
+def test_one_busy_worker_is_drained_for_a_job_that_must_run_alone() -> None:
+    jobs = backlog()
+    jobs.add(b"poison", ONE, 0)
+    for worker in (b"A", b"B"):
+        given_to(jobs, worker, 1)
+        if worker == b"B":
+            for job in (b"1", b"2", b"3", b"4", b"5"):
+                jobs.add(job, ONE, 0)
+            assert given_to(jobs, b"C", 1) + given_to(jobs, b"D", 2) == [b"1", b"2", b"3"]
+        jobs.gone(worker, 0)
+    assert given_to(jobs, b"C", 1) == [], "the least busy worker is reserved"
+    assert given_to(jobs, b"D", 1) == [b"4"], "the others continue"
+    assert jobs.reported(b"C", b"1", DONE, 0) == [End(b"1", DONE), Give(b"C", b"poison", ONE)]
+
+
+def test_a_leaving_worker_gets_no_job_and_hands_its_own_back_without_blame() -> None:
+    jobs = backlog(tries_max=1)
+    jobs.add(b"1", ONE, 0)
+    assert given_to(jobs, b"A", 2) == [b"1"]
+    assert jobs.leaves(b"A", 0) == [Dismiss(b"A")]
+    assert jobs.add(b"2", ONE, 0) == []
+    assert jobs.gone(b"A", 0) == [Dismiss(b"A")]
+    assert given_to(jobs, b"B", 2) == [b"1", b"2"]
+
+
+def test_a_delay_comes_first_and_the_time_limit_counts_from_each_start() -> None:
+    jobs = backlog()
+    jobs.asks(b"A", 1, 0)
+    assert jobs.add(b"1", ONE, 0, delay_s=3, time_limit_s=2) == []
+    assert pass_time(jobs, 2.9, b"A") == []
+    assert pass_time(jobs, 3, b"A") == [Give(b"A", b"1", ONE)]
+    assert jobs.reported(b"A", b"1", RAISED, 4.5) == [Retry(b"1", RAISED)]
+    jobs.asks(b"A", 1, 4.5)
+    assert pass_time(jobs, 7.4, b"A") == [Give(b"A", b"1", ONE)]
+    outcome = pack_failure("TimeLimitExceeded", "the job exceeded its time limit of 2 s")
+    assert pass_time(jobs, 7.5, b"A") == [End(b"1", outcome)]
+    assert (jobs.take_aborted(b"A"), jobs.take_aborted(b"A")) == ([b"1"], [])
+    assert jobs.reported(b"A", b"1", DONE, 8) == []
+
+
+@pytest.mark.parametrize("state", ["waiting", "delayed", "running"])
+def test_an_unfinished_job_can_be_cancelled(state: str) -> None:
+    jobs = backlog()
+    jobs.add(b"1", ONE, 0, delay_s=1 if state == "delayed" else 0)
+    if state == "running":
+        jobs.asks(b"A", 1, 0)
+    assert jobs.cancel(b"1", 0) == [End(b"1", CANCELLED)]
+    assert jobs.take_aborted(b"A") == ([b"1"] if state == "running" else [])
+    assert jobs.cancel(b"1", 0) == jobs.asks(b"A", 1, 0) == pass_time(jobs, 2, b"A") == []
+
+
+def test_the_timers_of_cancelled_jobs_do_not_pile_up() -> None:
+    jobs = backlog()
+    for number in range(1000):
+        jobs.add(b"%d" % number, ONE, 0, delay_s=86_400)
+        jobs.cancel(b"%d" % number, 0)
+    assert len(jobs._timer_heap) < 10
+
+
+def test_only_jobs_may_overfill_the_queue_and_their_newest_job_runs_first() -> None:
+    jobs = Backlog(2, 10, 3, AGAIN_S, LOST_S, overflow_max=2)
+    for job in (b"parent", b"other"):
+        jobs.add(job, ONE, 0)
+    assert given_to(jobs, b"A", 1) == [b"parent"]
+    assert not jobs.has_room() and not jobs.has_room(b"a job of another queue")
+    for job in (b"child 1", b"child 2"):
+        jobs.add(job, ONE, 0, parent=b"parent")
+    assert not jobs.has_room(b"parent")
+    assert given_to(jobs, b"B", 3) == [b"child 2", b"child 1", b"other"]
+    restarted = Backlog(2, 10, 3, AGAIN_S, LOST_S, overflow_max=2)
+    for job in (b"1", b"2", b"3", b"4"):
+        restarted.restore(job, ONE, None, 0)
+    assert len(restarted) == 4
+
+
+@given(st.lists(st.booleans(), max_size=10), st.lists(st.integers(1, 4), min_size=1), st.randoms())
+def test_exactly_the_jobs_that_kill_workers_fail(is_poison: list[bool], rooms: list[int], rng) -> None:
+    jobs = backlog(tries_max=2)
+    for number in range(len(is_poison)):
+        jobs.add(bytes([number]), ONE, 0)
+    running: dict[bytes, list[bytes]] = {}
+
+    def note(effects: list[Effect]) -> None:
+        jobs.check()
+        for effect in effects:
+            if isinstance(effect, Give):
+                running[effect.worker].append(effect.job)
+
+    for step in range(1000):
+        if len(running) < 2:
+            running[worker := b"%d" % step] = []
+            for _ in range(room := rooms[step % len(rooms)]):
+                note(jobs.asks(worker, room, 0))
+        elif busy := [worker for worker in running if running[worker]]:
+            worker = rng.choice(busy)
+            job = running[worker].pop(rng.randrange(len(running[worker])))
+            if is_poison[job[0]]:
+                del running[worker]
+                note(jobs.gone(worker, 0))
+            else:
+                note(jobs.reported(worker, job, DONE, 0))
+                note(jobs.asks(worker, 4, 0))
+        else:
+            break
+    assert [is_error(jobs.outcome(bytes([number]))) for number in range(len(is_poison))] == is_poison
 
 
 def test_jobs_and_results_are_bounded() -> None:
@@ -196,6 +325,9 @@ EVENTS = st.one_of(
     st.tuples(st.just("done"), WORKERS),
     st.tuples(st.just("raised"), WORKERS),
     st.tuples(st.just("gone"), WORKERS),
+    st.tuples(st.just("leaves"), WORKERS),
+    st.tuples(st.just("cancel"), JOBS),
+    st.tuples(st.just("add timed"), JOBS),
     st.tuples(st.just("wait"), st.sampled_from([AGAIN_S, 2 * AGAIN_S, 1.2 * LOST_S])),
 )
 
@@ -231,6 +363,12 @@ def test_whatever_happens_a_job_ends_once_and_no_worker_has_more_than_it_asked_f
         elif event == "asks" and not asked[what] and not has[what]:
             asked[what] += 1
             note(jobs.asks(what, 1, now))
+        elif event == "add timed" and jobs.has_room():
+            note(jobs.add(what, ONE, now, delay_s=AGAIN_S, time_limit_s=AGAIN_S))
+        elif event == "cancel":
+            note(jobs.cancel(what, now))
+        elif event == "leaves":
+            note(jobs.leaves(what, now))
         elif event == "gone":
             has[what].clear()
             note(jobs.gone(what, now))

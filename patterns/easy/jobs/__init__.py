@@ -1,0 +1,42 @@
+"""A distributed job queue: producers submit jobs, and workers, which may crash, run them.
+
+    JobQueue("tcp://*:5556", "jobs.sqlite").run()
+
+    worker = Worker("tcp://queue:5556")          # start any number of workers, at any time
+
+    @worker.task
+    def square(number):
+        return number * number
+
+    worker.run()
+
+    with Producer("tcp://queue:5556") as producer:
+        print(producer.submit("square", 7).result())
+
+Guarantees
+  - Once `submit` returns, the job will run even if a worker or the producer crashes. It also survives a
+    restart of the queue, if the queue has a file or the producer is still running.
+  - A job that raises is retried with exponential backoff, and producers log the exception. After the last
+    attempt, or if the task raises GiveUp, `result` raises HandlerError.
+  - A job is not retried if it is cancelled, exceeds its time limit, or has a result that cannot be encoded.
+  - A job that kills its workers fails in the end, and the jobs that ran beside it do not.
+  - On SIGTERM, a worker takes no new jobs, and finishes its running jobs within its grace period.
+  - A job goes to a worker that has its task. If there are workers but none ever had the task, `result` raises
+    HandlerError within two seconds. If the task's workers have left but others remain, the job waits ten
+    minutes for one to return.
+  - Jobs submitted under the same name (`submit_as`) are one job, whatever the producer and the arguments.
+  - When the queue is full, `submit` waits for space and eventually raises TimeoutError. Tasks that submit
+    further jobs have extra capacity.
+A job may run more than once, because a worker may die just before reporting it, so jobs must be idempotent.
+Only the last `results_max` results are kept. A task that is stuck in a blocking call may occupy its thread
+forever; see `patterns/easy/aborts.py`.
+
+Built on `patterns/easy/backlog.py` and `patterns/heartbeat.py`.
+"""
+
+from patterns.easy.jobs.producer import AsyncProducer, Producer
+from patterns.easy.jobs.server import JobQueue
+from patterns.easy.jobs.worker import AsyncWorker, Task, Worker
+from patterns.easy.results import AsyncJob, Job
+
+__all__ = ["AsyncJob", "AsyncProducer", "AsyncWorker", "Job", "JobQueue", "Producer", "Task", "Worker"]

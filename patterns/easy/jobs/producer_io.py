@@ -1,0 +1,214 @@
+"""The socket code that the blocking and the asyncio producer share."""
+
+import logging
+import time
+from collections import deque
+from functools import partial
+from math import inf
+from typing import Final
+
+from patterns.easy.jobs import protocol
+from patterns.easy.jobs.protocol import NO, OK, YES, JobOptions
+from patterns.easy.kinds import Kind
+from patterns.easy.links import Links, Promise, earliest
+from patterns.easy.loops import Loop
+from patterns.easy.values import HandlerError, method_of, unpack_outcome
+
+_log: Final = logging.getLogger("patterns.easy")
+
+#: The delay before a producer retries a full queue.
+_RESUBMIT_S: Final = 0.2
+
+
+class _Submitted:
+    """A job whose result a producer is waiting for. `call` is empty if the job was only looked up by id."""
+
+    def __init__(self, job: bytes, call: bytes, options: JobOptions) -> None:
+        self.job = job
+        self.call = call
+        self.options = options
+        self.start_at = time.monotonic() + options.delay_s
+        self.is_result_requested = False
+        # These lists have several futures if the same job was submitted or looked up more than once.
+        self.accepted: list[Promise] = []
+        self.outcomes: list[Promise] = []
+
+    def request(self) -> bytes:
+        # The delay does not start again when the job is resubmitted.
+        delay_s = max(0.0, self.start_at - time.monotonic())
+        return protocol.pack_submit(self.job, self.call, self.options._replace(delay_s=delay_s))
+
+
+class ProducerIO:
+    """The socket code of a job queue's client. It resubmits unfinished jobs if the queue loses them."""
+
+    def __init__(self, endpoint: str) -> None:
+        self._endpoint = endpoint
+        self._jobs: dict[bytes, _Submitted] = {}
+        self._resubmits: deque[tuple[float, _Submitted]] = deque()
+        # The requests of `query` that have no reply yet.
+        self._queries: dict[Promise, bytes] = {}
+        # The last logged warning, used to suppress repeats from many jobs.
+        self._logged = ""
+        self._links: Links
+
+    def open(self, loop: Loop) -> None:
+        self._links = Links(loop, self._on_link, Kind.QUEUE)
+        self._links.connect(self._endpoint)
+
+    def submit(
+        self, job: bytes, call: bytes, options: JobOptions, accepted: Promise, outcome: Promise
+    ) -> None:
+        """Submit a job. The future `accepted` resolves once it is queued, `outcome` once it finishes."""
+        each = self._jobs.setdefault(job, _Submitted(job, call, options))
+        each.call = each.call or call
+        each.accepted.append(accepted)
+        each.outcomes.append(outcome)
+        self._offer(each)
+
+    def watch(self, job: bytes, outcome: Promise) -> None:
+        """Resolve the future `outcome` once a job that is already in the queue finishes."""
+        if job not in self._jobs:
+            self._jobs[job] = _Submitted(job, b"", JobOptions())
+            self._offer(self._jobs[job])
+        self._jobs[job].outcomes.append(outcome)
+
+    def forget(self, job: bytes) -> None:
+        """Drop a job that nobody waits for, so that it is not resubmitted if the job queue loses it."""
+        self._jobs.pop(job, None)
+
+    def query(self, request: bytes, reply: Promise) -> None:
+        """Send an idempotent request, again after each reconnect, and resolve `reply` with the reply."""
+        self._queries[reply] = request
+        if self._links.stands(self._endpoint):
+            self._links.ask(self._endpoint, request, partial(self._on_query_reply, reply), inf)
+
+    def forget_query(self, reply: Promise) -> None:
+        self._queries.pop(reply, None)
+
+    def tick(self, now: float) -> None:
+        self._links.tick(now)
+        while self._resubmits and self._resubmits[0][0] <= now:
+            self._offer(self._resubmits.popleft()[1])
+
+    def wake_at(self) -> float | None:
+        return earliest(self._links.wake_at(), self._resubmits[0][0] if self._resubmits else None)
+
+    def end(self) -> None:
+        error = self._links.failure or ConnectionError("the producer was closed")
+        _fail(list(self._queries), error)
+        for each in self._jobs.values():
+            _fail(each.accepted + each.outcomes, error)
+
+    def _on_link(self, _endpoint: str, stands: bool) -> None:
+        self._resubmits.clear()
+        if stands:
+            # Jobs go first, so that a restarted queue knows them when it gets a query about them.
+            for each in self._jobs.values():
+                self._offer(each)
+            for reply, request in self._queries.items():
+                self.query(request, reply)
+
+    def _on_query_reply(self, reply: Promise, body: memoryview | None) -> None:
+        if body is None or self._queries.pop(reply, None) is None:
+            return
+        if bytes(body) == YES:
+            _fail([reply], self._too_old("this request"))
+        else:
+            _settle([reply], bytes(body))
+
+    def _offer(self, each: _Submitted) -> None:
+        if self._jobs.get(each.job) is not each or not self._links.stands(self._endpoint):
+            return
+        if not self._links.has_room():
+            self._offer_later(each)
+        elif each.call:
+            request = each.request()
+            self._links.ask(self._endpoint, request, partial(self._offered, each, request[:1]), inf)
+        else:
+            self._await(each)
+
+    def _offer_later(self, each: _Submitted) -> None:
+        self._resubmits.append((time.monotonic() + _RESUBMIT_S, each))
+
+    def _offered(self, each: _Submitted, kind: bytes, body: memoryview | None) -> None:
+        if body is None:
+            return
+        if bytes(body) == NO:
+            self._offer_later(each)
+        elif kind != protocol.SUBMIT and bytes(body) != OK:
+            self._offer_to_older_queue(each, kind)
+        else:
+            _settle(each.accepted, None)
+            self._await(each)
+
+    def _offer_to_older_queue(self, each: _Submitted, unknown_kind: bytes) -> None:
+        """Submit a job without the options that the queue does not know, unless the job depends on them."""
+        if each.options.delay_s or each.options.time_limit_s:
+            self._give_up(each, self._too_old("delay_s and time_limit_s"))
+            return
+        if unknown_kind == protocol.SUBMIT_TRIES:
+            self._warn(f"the job queue at {self._endpoint} is too old for tries=; using its own tries_max")
+            each.options = JobOptions()
+        else:
+            each.options = JobOptions(each.options.tries)
+        self._offer(each)
+
+    def _await(self, each: _Submitted) -> None:
+        if not each.is_result_requested:
+            each.is_result_requested = True
+            self._links.ask(self._endpoint, protocol.RESULT + each.job, partial(self._ended, each), inf)
+
+    def _ended(self, each: _Submitted, body: memoryview | None) -> None:
+        each.is_result_requested = False
+        if body is None:
+            return
+        if bytes(body) == NO and each.call:
+            self._offer_later(each)
+        elif bytes(body) == NO:
+            self._give_up(each, unknown_job(each.job))
+        elif bytes(body[:1]) == protocol.TRIED:
+            self._log_error(each, body[1:])
+            self._await(each)
+        else:
+            self.forget(each.job)
+            _settle(each.accepted, None)
+            _settle(each.outcomes, bytes(body))
+
+    def _give_up(self, each: _Submitted, error: Exception) -> None:
+        self.forget(each.job)
+        _fail(each.accepted + each.outcomes, error)
+
+    def _too_old(self, feature: str) -> RuntimeError:
+        return RuntimeError(f"the job queue at {self._endpoint} is too old for {feature}; upgrade it first")
+
+    def _log_error(self, each: _Submitted, outcome: memoryview) -> None:
+        try:
+            unpack_outcome(outcome)
+        except HandlerError as error:
+            task = repr(method_of(each.call)) if each.call else f"job {each.job.hex()}"
+            self._warn(f"{task} raised {error}; the job will be retried")
+
+    def _warn(self, text: str) -> None:
+        if text != self._logged:
+            self._logged = text
+            _log.warning("%s", text)
+
+
+def unknown_job(job: bytes) -> LookupError:
+    return LookupError(f"unknown job {job.hex()}: the queue never had it, or no longer keeps its result")
+
+
+def _settle(promises: list[Promise], result: object) -> None:
+    for promise in promises:
+        if not promise.done():
+            promise.set_result(result)
+    promises.clear()
+
+
+def _fail(promises: list[Promise], error: Exception) -> None:
+    for promise in promises:
+        if not promise.done():
+            promise.set_exception(error)
+            # Retrieve the exception, so that asyncio does not warn about an unawaited future.
+            promise.exception()

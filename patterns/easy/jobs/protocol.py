@@ -1,0 +1,90 @@
+"""The requests that producers and workers send to a job queue, and the queue's replies.
+
+The first byte of a request is its type. A queue replies YES to a type that it does not know. Requests that
+older queues lack therefore never use YES as their reply, unless the client works without them.
+"""
+
+import struct
+from math import inf
+from typing import Final, NamedTuple
+
+from patterns.errors import RemoteError
+
+SUBMIT: Final = b"s"
+"""A request to add a job to the queue. Payload: job id, encoded function call. Reply: YES, or NO if the queue
+is full."""
+SUBMIT_TRIES: Final = b"S"
+"""A request to add a job that has its own limit on attempts. Payload: job id, u16 limit, call. Reply: OK, or
+NO if the queue is full."""
+SUBMIT_OPTIONS: Final = b"o"
+"""A request to add a job with any options. Payload: job id, `JobOptions`, call. Reply: OK or NO."""
+RESULT: Final = b"r"
+"""A producer's request for a job's result. Payload: job id. Reply: the result or error once the job has
+finished, TRIED plus the error if an attempt failed and will be retried, or NO if the job is unknown."""
+LOOK_UP: Final = b"l"
+"""A request for a job's current state. Payload: job id. Reply: the result or error, OK if the job is
+unfinished, or NO if it is unknown."""
+CANCEL: Final = b"c"
+"""A request to cancel a job. Payload: job id. Reply: OK if the job is now cancelled, otherwise NO."""
+LENGTH: Final = b"n"
+"""A request for the number of unfinished jobs. Reply: u64."""
+ASK: Final = b"a"
+"""A worker's request for a job. Payload: u16 worker concurrency, task names, WANTS_TRIES. Reply: job id and
+call once available, or NO to request again. If the job has its own limit on attempts, WITH_TRIES and the u16
+limit precede the call. Older workers omit WANTS_TRIES and do not receive the limit."""
+DONE: Final = b"d"
+"""A worker's report that it has run a job. Payload: job id, encoded result or error. Reply: YES."""
+BEAT: Final = b"b"
+"""A worker's heartbeat. Payload: the worker's task names, which older workers omit. Reply: YES, followed by
+the ids of the jobs that the worker must abort."""
+LEAVE: Final = b"x"
+"""A worker's notice that it is shutting down. Reply: YES, after NO to each of its pending job requests."""
+
+YES: Final = b"y"
+OK: Final = b"Y"
+NO: Final = b""
+#: No outcome starts with this byte.
+TRIED: Final = b"t"
+WANTS_TRIES: Final = "tries"
+#: No call begins with this byte.
+WITH_TRIES: Final = b"n"
+
+CONCURRENCY: Final = struct.Struct(">H")
+TRIES: Final = struct.Struct(">H")
+TRIES_MAX: Final = 0xFFFF
+JOB_BYTES: Final = 16
+
+#: The fields of `JobOptions`. Zeros stand for an option that is not set.
+_OPTIONS: Final = struct.Struct(f">Hdd{JOB_BYTES}s")
+
+
+class JobOptions(NamedTuple):
+    """The options of one job. `parent` is the id of the job whose task submitted it, if any."""
+
+    tries: int | None = None
+    delay_s: float = 0.0
+    time_limit_s: float | None = None
+    parent: bytes = b""
+
+
+def pack_submit(job: bytes, call: bytes, options: JobOptions) -> bytes:
+    """Encode the request that adds a job, using the oldest request type that can carry its options."""
+    tries, delay_s, time_limit_s, parent = options
+    if delay_s or time_limit_s or parent:
+        return SUBMIT_OPTIONS + job + _OPTIONS.pack(tries or 0, delay_s, time_limit_s or 0.0, parent) + call
+    return SUBMIT + job + call if tries is None else SUBMIT_TRIES + job + TRIES.pack(tries) + call
+
+
+def unpack_submit(kind: bytes, payload: memoryview) -> tuple[bytes, JobOptions]:
+    """Return the call and the options from the part of a request after the job id.
+
+    Raises RemoteError or struct.error if the request is malformed.
+    """
+    if kind == SUBMIT:
+        return bytes(payload), JobOptions()
+    if kind == SUBMIT_TRIES:
+        return bytes(payload[TRIES.size :]), JobOptions(TRIES.unpack_from(payload)[0])
+    tries, delay_s, time_limit_s, parent = _OPTIONS.unpack_from(payload)
+    if not (0 <= delay_s < inf and 0 <= time_limit_s < inf):
+        raise RemoteError(f"invalid delay or time limit: {delay_s} s, {time_limit_s} s")
+    return bytes(payload[_OPTIONS.size :]), JobOptions(tries or None, delay_s, time_limit_s or None, parent)

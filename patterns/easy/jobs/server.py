@@ -1,0 +1,256 @@
+"""The job queue server: it passes requests to the state machine `Backlog`, and persists the jobs."""
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import zmq
+
+from patterns.easy.arguments import at_least, seconds
+from patterns.easy.backlog import CANCELLED, Backlog, Dismiss, Effect, End, Forget, Give, Refuse, Retry
+from patterns.easy.jobs import protocol
+from patterns.easy.jobs.protocol import CONCURRENCY, JOB_BYTES, NO, OK, TRIES, YES, JobOptions
+from patterns.easy.keys import Key
+from patterns.easy.kinds import Kind
+from patterns.easy.links import Absences, bound, earliest
+from patterns.easy.loops import Loop
+from patterns.easy.servers import Server
+from patterns.easy.values import unpack
+from patterns.errors import RemoteError
+from patterns.zeromq.service import Service as Router
+
+if TYPE_CHECKING:
+    from patterns.easy.journal import JobsFile
+
+_log: Final = logging.getLogger("patterns.easy")
+
+#: The limit on deferred replies: awaited results plus workers' job requests. Further requests get NO.
+_DEFERRED_MAX: Final = 1 << 20
+
+
+def _tasks_in(frame: memoryview) -> frozenset[str] | None:
+    match unpack(frame):
+        case []:
+            return None
+        case [list(names), *_] if all(isinstance(name, str) for name in names):
+            return frozenset(names)
+    raise RemoteError("malformed list of task names")
+
+
+class _QueueIO:
+    """The I/O layer of a JobQueue: its socket, and the optional SQLite file that persists its jobs."""
+
+    def __init__(self, endpoint: str, path: "str | Path | None", backlog: Backlog) -> None:
+        self.endpoint = endpoint
+        self._path = path
+        self._backlog = backlog
+        self._journal: JobsFile | None = None
+        self._router: Router
+        self._absences: Absences
+        # Tokens of deferred replies: each worker's job requests, and the producers waiting for each job.
+        self._job_requests: dict[bytes, deque[int]] = {}
+        self._waiting: dict[bytes, dict[bytes, int]] = {}
+        self._workers_wanting_tries: set[bytes] = set()
+        # Replies are held back until the changes that they report are on disk.
+        self._outbox: list[Callable[[], object]] = []
+
+    def open(self, loop: Loop) -> None:
+        self._router = bound(loop, self.endpoint, self._on_request, _DEFERRED_MAX, Kind.QUEUE)
+        self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        self._absences = Absences(loop, self._router, self._peers, self._forget)
+        if self._path is not None:
+            from patterns.easy.journal import JobsFile  # only processes with a journal load SQLite
+
+            self._journal = JobsFile(self._path)
+            for job, call, outcome, tries in self._journal.jobs():
+                start_at, time_limit_s = self._journal.timing(job)
+                self._backlog.restore(
+                    job, call, outcome, time.monotonic(), tries, delay_s=start_at - time.time(),
+                    time_limit_s=time_limit_s,
+                )  # fmt: skip
+
+    def tick(self, now: float) -> None:
+        effects = self._backlog.tick(now, awaited=self._waiting)
+        if any(isinstance(effect, Dismiss) for effect in effects):
+            _log.warning(
+                "a worker was silent for lost_after_s, so its jobs will run again; "
+                "raise that setting if a task can hold the GIL for so long"
+            )
+        self._apply(effects)
+        self._absences.tick(now)
+        if self._journal is not None:
+            self._journal.commit()
+        outbox, self._outbox = self._outbox, []
+        for send in outbox:
+            send()
+
+    def wake_at(self) -> float | None:
+        if self._outbox:
+            return 0.0
+        return earliest(self._backlog.wake_at(), self._absences.wake_at())
+
+    def end(self) -> None:
+        if self._journal is not None:
+            self._journal.close()
+
+    def _peers(self) -> Iterable[bytes]:
+        return chain(self._job_requests, *self._waiting.values())
+
+    def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
+        now = time.monotonic()
+        kind, rest = bytes(body[:1]), body[1:]
+        job = bytes(rest[:JOB_BYTES])
+        if kind in (protocol.ASK, protocol.RESULT):
+            room = CONCURRENCY.unpack_from(rest)[0] if kind == protocol.ASK else 0
+            tasks = _tasks_in(rest[CONCURRENCY.size :]) if kind == protocol.ASK else None
+            try:
+                token = self._router.replier.defer(peer, frame)
+            except RemoteError:
+                self._router.reply(peer, frame, NO)
+                return
+            if kind == protocol.ASK:
+                self._job_requests.setdefault(peer, deque()).append(token)
+                if protocol.WANTS_TRIES in unpack(rest[CONCURRENCY.size :]):
+                    self._workers_wanting_tries.add(peer)
+                self._apply(self._backlog.asks(peer, max(1, room), now, tasks))
+            else:
+                self._wait(peer, job, token)
+            return
+        answer = self._answer(peer, kind, rest, now)
+        self._outbox.append(partial(self._router.reply, peer, frame, answer))
+
+    def _answer(self, peer: bytes, kind: bytes, payload: memoryview, now: float) -> bytes:
+        """Handle a request whose reply is not deferred, and return that reply."""
+        backlog, job = self._backlog, bytes(payload[:JOB_BYTES])
+        match kind:
+            case protocol.SUBMIT | protocol.SUBMIT_TRIES | protocol.SUBMIT_OPTIONS:
+                if not self._store(job, *protocol.unpack_submit(kind, payload[JOB_BYTES:]), now):
+                    return NO
+                return YES if kind == protocol.SUBMIT else OK
+            case protocol.LOOK_UP:
+                return backlog.outcome(job) or (OK if job in backlog else NO)
+            case protocol.CANCEL:
+                self._apply(backlog.cancel(job, now))
+                return OK if backlog.outcome(job) == CANCELLED else NO
+            case protocol.LENGTH:
+                return len(backlog).to_bytes(8)
+            case protocol.DONE:
+                self._apply(backlog.reported(peer, job, bytes(payload[JOB_BYTES:]), now))
+            case protocol.BEAT:
+                self._apply(backlog.heard(peer, now, _tasks_in(payload)))
+                self._watch_for_disconnect(peer)
+                return YES + b"".join(backlog.take_aborted(peer))
+            case protocol.LEAVE:
+                self._apply(backlog.leaves(peer, now))
+                self._watch_for_disconnect(peer)
+        return YES
+
+    def _watch_for_disconnect(self, worker: bytes) -> None:
+        self._job_requests.setdefault(worker, deque())
+
+    def _store(self, job: bytes, call: bytes, options: JobOptions, now: float) -> bool:
+        """Add a job, if new, to the queue and its optional SQLite file. Return False if the queue is full."""
+        tries, delay_s, time_limit_s, parent = options
+        if job not in self._backlog and self._backlog.has_room(parent):
+            effects = self._backlog.add(
+                job, call, now, tries, delay_s=delay_s, time_limit_s=time_limit_s, parent=parent
+            )
+            self._apply(effects)
+            if self._journal is not None:
+                self._journal.add(job, call, tries, time.time() + delay_s if delay_s else 0.0, time_limit_s)
+        return job in self._backlog
+
+    def _wait(self, peer: bytes, job: bytes, token: int) -> None:
+        outcome = self._backlog.outcome(job)
+        if outcome is not None or job not in self._backlog:
+            self._resolve(token, outcome or NO)
+            return
+        waiting = self._waiting.setdefault(job, {})
+        if peer in waiting:
+            self._resolve(waiting[peer], NO)
+        waiting[peer] = token
+
+    def _apply(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            match effect:
+                case Give(worker, job, call):
+                    tries = self._backlog.tries(job) if worker in self._workers_wanting_tries else None
+                    option = b"" if tries is None else protocol.WITH_TRIES + TRIES.pack(tries)
+                    self._resolve(self._job_requests[worker].popleft(), job + option + call)
+                case Dismiss(worker):
+                    self._workers_wanting_tries.discard(worker)
+                    for token in self._job_requests.pop(worker, ()):
+                        self._resolve(token, NO)
+                case Retry(job, outcome):
+                    for token in self._waiting.pop(job, {}).values():
+                        self._resolve(token, protocol.TRIED + outcome)
+                case End(job, outcome):
+                    if self._journal is not None:
+                        self._journal.end(job, outcome)
+                    for token in self._waiting.pop(job, {}).values():
+                        self._resolve(token, outcome)
+                case Forget(job):
+                    if self._journal is not None:
+                        self._journal.forget(job)
+                case Refuse(job, task, outcome):
+                    if job not in self._waiting:
+                        _log.warning("dropped a job: no worker supports its task %r", task)
+                    self._apply([End(job, outcome), Forget(job)])
+
+    def _resolve(self, token: int, body: bytes) -> None:
+        peer, frame = self._router.replier.resolve(token, body)
+        self._outbox.append(partial(self._absences.send, peer, frame))
+
+    def _forget(self, peer: bytes) -> None:
+        """Clean up after a disconnected worker or producer. If it reconnects, it counts as a new one."""
+        for job, waiting in list(self._waiting.items()):
+            if peer in waiting:
+                self._router.replier.resolve(waiting.pop(peer), NO)
+            if not waiting:
+                del self._waiting[job]
+        if peer in self._job_requests:
+            self._apply(self._backlog.gone(peer, time.monotonic()))
+
+
+class JobQueue(Server):
+    """A server that queues jobs from producers and assigns them to workers.
+
+    Args:
+        path: An optional SQLite file that persists the jobs across restarts.
+        jobs_max: The maximum number of unfinished jobs.
+        results_max: How many results are kept.
+        tries_max: The maximum number of attempts per job.
+        retry_after_s: The first retry delay, which doubles after each failure.
+        lost_after_s: A worker is considered dead after this much silence. A killed one is noticed at once.
+            A worker is also silent while one of its tasks holds the GIL.
+        overflow_max: How far jobs that are submitted by running tasks may exceed `jobs_max`.
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        path: "str | Path | None" = None,
+        *,
+        jobs_max: int = 10_000,
+        results_max: int = 10_000,
+        tries_max: int = 10,
+        retry_after_s: float = 1.0,
+        lost_after_s: float = 10.0,
+        overflow_max: int = 30_000,
+        key: Key = None,
+    ) -> None:
+        make_backlog = partial(
+            Backlog,
+            at_least("jobs_max", jobs_max, 1),
+            at_least("results_max", results_max, 1),
+            at_least("tries_max", tries_max, 1),
+            seconds("retry_after_s", retry_after_s),
+            seconds("lost_after_s", lost_after_s),
+            at_least("overflow_max", overflow_max, 0),
+        )
+        super().__init__(endpoint, lambda endpoint: _QueueIO(endpoint, path, make_backlog()), key)

@@ -1,0 +1,275 @@
+"""Delays, time limits, cancelling, lookups and graceful stops of jobs, over TCP and within one process."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from patterns.easy import AsyncProducer, AsyncWorker, HandlerError, JobAborted, JobQueue, Producer, Worker
+from patterns.easy.aborts import Abortable
+from patterns.easy.jobs import protocol, server
+from patterns.easy.journal import JobsFile
+
+ANY_PORT = "tcp://127.0.0.1:*"
+WITHIN_S = 60
+
+
+@pytest.fixture
+def queue() -> Iterator[JobQueue]:
+    with JobQueue(ANY_PORT, retry_after_s=0.01) as running:
+        yield running
+
+
+@pytest.fixture
+def producer(queue: JobQueue) -> Iterator[Producer]:
+    with Producer(queue.endpoint) as connected:
+        yield connected
+
+
+def worker_of(queue: JobQueue, *tasks, **options) -> Worker:
+    worker = Worker(queue.endpoint, **options)
+    for task in tasks:
+        worker.task(task)
+    return worker
+
+
+class Gate:
+    """A task that runs Python code until it is opened or aborted."""
+
+    __name__ = "gate"
+
+    def __init__(self) -> None:
+        self.entered, self.opened, self.aborted = threading.Event(), threading.Event(), threading.Event()
+        self.calls = 0
+
+    def __call__(self) -> str:
+        self.calls += 1
+        try:
+            self.entered.set()
+            while not self.opened.is_set():
+                time.sleep(0.005)
+        except JobAborted:
+            self.aborted.set()
+            raise
+        return "passed"
+
+
+def kind_of_failure(job) -> str:
+    with pytest.raises(HandlerError) as failure:
+        job.result(WITHIN_S)
+    return failure.value.kind
+
+
+@pytest.mark.parametrize("result", [datetime.now(UTC), bytes(17 << 20)], ids=["type", "size"])
+def test_a_result_that_cannot_be_encoded_fails_once(queue: JobQueue, producer: Producer, result) -> None:
+    calls = []
+
+    def send_mail():
+        calls.append(1)
+        return result
+
+    reason = "the task succeeded, but its result cannot be encoded: .*(datetime|too large)"
+    with worker_of(queue, send_mail), pytest.raises(HandlerError, match=reason):
+        producer.submit(send_mail).result()
+    assert calls == [1]
+
+
+def test_a_worker_refuses_an_async_task() -> None:
+    with pytest.raises(TypeError, match="use AsyncWorker"):
+        Worker("tcp://127.0.0.1:9").task(asyncio.sleep)
+
+
+def test_a_delayed_job_waits_and_holds_up_no_other(queue: JobQueue, producer: Producer) -> None:
+    def now(delay_s: int = 0) -> list[float]:
+        return [time.monotonic(), delay_s]
+
+    with worker_of(queue, now):
+        tomorrow = producer.with_options(delay_s=86_400).submit(now)
+        submitted_at = time.monotonic()
+        started_at, argument = producer.with_options(delay_s=0.2).submit(now, delay_s=7).result()
+        assert started_at >= submitted_at + 0.2 and argument == 7
+        assert producer.with_options(delay_s=0).submit(now).result()
+        assert not tomorrow.done() and producer.queue_length() == 1
+
+
+def test_delays_limits_and_cancellations_survive_a_restart(tmp_path: Path) -> None:
+    file, gate = tmp_path / "jobs.sqlite", Gate()
+    with JobQueue(ANY_PORT, file) as queue, Producer(queue.endpoint) as producer:
+        delayed = producer.with_options(delay_s=86_400).submit("gate").id
+        limited = producer.with_options(time_limit_s=0.1).submit("gate").id
+        cancelled = producer.submit("gate")
+        assert cancelled.cancel()
+    with closing(JobsFile(file)) as stored:
+        assert stored.timing(delayed)[0] == pytest.approx(time.time() + 86_400, abs=600)
+    with JobQueue(ANY_PORT, file) as queue, Producer(queue.endpoint) as producer, worker_of(queue, gate):
+        assert kind_of_failure(producer.job(limited)) == "TimeLimitExceeded"
+        assert kind_of_failure(producer.job(cancelled.id)) == "Cancelled"
+        assert producer.queue_length() == 1 and not producer.job(delayed).done()
+        assert gate.aborted.wait(WITHIN_S) and gate.calls == 1
+
+
+def test_a_running_job_is_aborted_and_frees_its_thread(queue: JobQueue, producer: Producer) -> None:
+    gate = Gate()
+    with worker_of(queue, gate, abs):
+        job = producer.submit("gate")
+        assert gate.entered.wait(WITHIN_S)
+        assert job.cancel() and job.cancel()
+        assert kind_of_failure(job) == "Cancelled"
+        done = producer.submit(abs, -1)
+        assert done.result() == 1 and gate.aborted.is_set() and gate.calls == 1
+        assert not done.cancel() and done.result() == 1
+
+
+def test_an_abort_never_hits_the_next_call() -> None:
+    """Abort calls at random moments, most of them just before or after their end."""
+    calls: list[Abortable] = []
+    outcomes = []
+
+    def work() -> None:
+        for _ in range(3000):
+            calls.append(call := Abortable(lambda: time.sleep(0) or b"done"))
+            try:
+                outcomes.append(call.run())
+            except JobAborted:
+                outcomes.append(b"aborted")
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    while thread.is_alive():
+        if calls:
+            calls[-1].abort()
+        time.sleep(0)
+    assert len(outcomes) == 3000
+
+
+def test_any_producer_finds_a_job_by_its_id(queue: JobQueue, producer: Producer) -> None:
+    gate = Gate()
+    job = producer.submit("gate")
+    with Producer(queue.endpoint) as other, worker_of(queue, gate):
+        handles = [other.job(job.id), other.job(job.id.hex().upper()), producer.job(job.id)]
+        assert not any(handle.done() for handle in handles)
+        gate.opened.set()
+        assert [handle.result() for handle in [*handles, job]] == ["passed"] * 4
+        assert other.job(job.id).done() and other.queue_length() == 0
+        with pytest.raises(LookupError, match="unknown job 0000"):
+            other.job(bytes(16))
+
+
+def test_a_job_that_was_looked_up_and_is_lost_raises() -> None:
+    with JobQueue(ANY_PORT) as queue:
+        with Producer(queue.endpoint) as producer:
+            job_id = producer.submit("abs", 1).id
+        other = Producer(queue.endpoint)
+        job = other.job(job_id)
+    with other, JobQueue(queue.endpoint), pytest.raises(LookupError, match="unknown job"):
+        job.result(WITHIN_S)
+
+
+def test_mistakes_and_silence_are_reported(producer: Producer) -> None:
+    for options in ({"delay_s": -1}, {"delay_s": "5s"}, {"time_limit_s": 0}, {"time_limit_s": float("nan")}):
+        with pytest.raises(ValueError, match=next(iter(options))):
+            producer.with_options(**options)
+    with pytest.raises(ValueError, match="expected a job's `id`"):
+        producer.job("report")
+    with Producer("tcp://127.0.0.1:9", timeout_s=0.01) as alone, pytest.raises(TimeoutError, match="unreach"):
+        alone.queue_length()
+
+
+def test_tasks_can_submit_jobs_to_a_full_queue() -> None:
+    visited = []
+    with JobQueue(ANY_PORT, jobs_max=2) as queue, Producer(queue.endpoint) as producer:
+
+        def crawl(path: str) -> None:
+            visited.append(path)
+            for link in "abc" if len(path) < 4 else "":
+                producer.submit(crawl, path + link)
+
+        with worker_of(queue, crawl, threads=2):
+            producer.submit(crawl, "").result()
+            while producer.queue_length():
+                time.sleep(0.01)
+    assert len(visited) == len(set(visited)) == 1 + 3 + 9 + 27 + 81
+
+
+def test_an_older_queue_refuses_what_it_cannot_do(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = server._QueueIO._answer
+    known = (protocol.SUBMIT, protocol.SUBMIT_TRIES, protocol.DONE, protocol.BEAT)
+
+    def older_answer(self, peer, kind, *rest):
+        return answer(self, peer, kind, *rest) if kind in known else protocol.YES
+
+    monkeypatch.setattr(server._QueueIO, "_answer", older_answer)
+    with JobQueue(ANY_PORT) as queue, Producer(queue.endpoint) as producer:
+
+        def parent() -> int:
+            return producer.submit(abs, -1, tries=2).result()
+
+        with worker_of(queue, parent, abs, threads=2) as worker:
+            job = producer.submit(parent)
+            assert job.result() == 1
+            worker.stop()
+        delayed = producer.with_options(delay_s=1)
+        for call in (job.cancel, producer.queue_length, lambda: delayed.submit(abs, 1)):
+            with pytest.raises(RuntimeError, match="is too old for"):
+                call()
+
+
+def test_a_stopped_worker_finishes_its_job_and_takes_no_other(queue: JobQueue, producer: Producer) -> None:
+    gate = Gate()
+    worker = worker_of(queue, gate, abs, grace_s=WITHIN_S)
+    with worker:
+        running, waiting = producer.submit("gate"), producer.submit(abs, -1)
+        assert gate.entered.wait(WITHIN_S)
+        worker.stop()
+        gate.opened.set()
+    assert running.result() == "passed" and producer.queue_length() == 1
+    with worker:
+        assert waiting.result() == 1
+
+
+def test_a_job_that_outlasts_the_grace_period_is_handed_back_without_blame() -> None:
+    gate = Gate()
+    with JobQueue(ANY_PORT, tries_max=1) as queue, Producer(queue.endpoint) as producer:
+        with worker_of(queue, gate, grace_s=1) as worker:
+            job = producer.submit("gate")
+            assert gate.entered.wait(WITHIN_S)
+            worker.stop()
+        assert gate.aborted.wait(WITHIN_S)
+        gate.opened.set()
+        with worker_of(queue, gate):
+            assert job.result() == "passed"
+
+
+def test_asyncio_has_the_same(queue: JobQueue) -> None:
+    async def main() -> None:
+        worker = AsyncWorker(queue.endpoint, tasks=1)
+        entered, may_end = asyncio.Event(), asyncio.Event()
+
+        @worker.task
+        async def wait() -> str:
+            entered.set()
+            await may_end.wait()
+            return "done"
+
+        async with AsyncProducer(queue.endpoint) as producer:
+            running = asyncio.create_task(worker.run())
+            with pytest.raises(HandlerError, match="TimeLimitExceeded"):
+                await (await producer.with_options(time_limit_s=0.1).submit(wait)).result()
+            delayed = await producer.with_options(delay_s=86_400).submit(wait)
+            assert await producer.queue_length() == 1
+            assert await (await producer.job(delayed.id)).cancel()
+            await entered.wait()
+            entered.clear()
+            job = await producer.submit(wait)
+            await entered.wait()
+            worker.stop()
+            may_end.set()
+            await running
+            assert await job.result() == await (await producer.job(job.id.hex())).result() == "done"
+
+    asyncio.run(main())

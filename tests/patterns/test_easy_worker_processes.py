@@ -1,0 +1,207 @@
+"""Worker processes that get signals, die, or hold the GIL."""
+
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from patterns.easy import HandlerError, JobQueue, Producer
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+WITHIN_S = 120
+PROGRAM = """
+import asyncio, ctypes, multiprocessing, os, signal, sys, time
+from patterns.easy import AsyncWorker, Worker
+
+endpoint, kind, slots, grace_s = sys.argv[1], sys.argv[2], int(sys.argv[3]), float(sys.argv[4])
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+
+def note(file, text):
+    with open(file, "a") as lines:
+        lines.write(f"{text}\\n")
+
+if kind == "asyncio":
+    worker = AsyncWorker(endpoint, tasks=slots, grace_s=grace_s)
+
+    @worker.task
+    async def work(number, seconds):
+        note("begun", f"{number} {os.getpid()}")
+        await asyncio.sleep(seconds)
+        return number
+
+    async def main():
+        running = asyncio.create_task(worker.run())
+        await asyncio.Event().wait()
+
+    asyncio.run(main())
+
+worker = Worker(endpoint, threads=slots, grace_s=grace_s)
+
+@worker.task
+def work(number, seconds):
+    try:
+        note("begun", f"{number} {os.getpid()}")
+        time.sleep(seconds)
+    finally:
+        note("cleaned", number)
+    return number
+
+@worker.task
+def innocent_or_poison(number):
+    note("begun", number)
+    while len(open("begun").readlines()) < slots:
+        time.sleep(0.01)
+    if number == 0:
+        os._exit(9)
+    while not os.path.exists("died"):
+        time.sleep(0.01)
+    return number
+
+@worker.task
+def hold_the_gil(seconds):
+    note("begun", "held")
+    ctypes.PyDLL(None).sleep(seconds)
+
+@worker.task
+def terminate_a_child():
+    child = multiprocessing.get_context("fork").Process(target=work, args=["child", 3600])
+    child.start()
+    while not os.path.exists("begun"):
+        time.sleep(0.01)
+    child.terminate()
+    child.join()
+    return child.exitcode
+
+if kind == "own handler":
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(42))
+asyncio.run(worker.run_async()) if kind == "threads in asyncio" else worker.run()
+"""
+Start = Callable[..., subprocess.Popen]
+
+
+@pytest.fixture
+def queue(request: pytest.FixtureRequest) -> Iterator[JobQueue]:
+    """A queue in which a job fails if it is blamed for a single death."""
+    with JobQueue("tcp://127.0.0.1:*", tries_max=1, **getattr(request, "param", {})) as running:
+        yield running
+
+
+@pytest.fixture
+def producer(queue: JobQueue) -> Iterator[Producer]:
+    with Producer(queue.endpoint) as connected:
+        yield connected
+
+
+@pytest.fixture
+def start(queue: JobQueue, tmp_path: Path) -> Iterator[Start]:
+    started = []
+
+    def start_worker(kind: str = "threads", slots: int = 1, grace_s: float = 3600) -> subprocess.Popen:
+        command = [sys.executable, "-c", PROGRAM, queue.endpoint, kind, str(slots), str(grace_s)]
+        started.append(subprocess.Popen(command, cwd=tmp_path))
+        return started[-1]
+
+    yield start_worker
+    for process in started:
+        process.kill()
+        process.wait()
+
+
+@pytest.fixture
+def lines(tmp_path: Path) -> Callable[[str], list[str]]:
+    def read(name: str) -> list[str]:
+        return (tmp_path / name).read_text("utf-8").splitlines() if (tmp_path / name).exists() else []
+
+    return read
+
+
+def test_a_pool_is_restarted_under_load_and_every_job_runs_once(producer, start: Start, lines) -> None:
+    kinds = [("threads", 1), ("threads", 4), ("asyncio", 8), ("threads in asyncio", 2)]
+    pool = [start(*kind) for kind in kinds]
+    jobs = []
+
+    def is_working(process: subprocess.Popen) -> bool:
+        while producer.queue_length() < 100:
+            jobs.append(producer.submit("work", len(jobs), 0.05))
+        return any(line.endswith(f" {process.pid}") for line in lines("begun"))
+
+    for turn in range(3 * len(pool)):
+        place = turn % len(pool)
+        until(lambda place=place: is_working(pool[place]), "the worker has begun a job")
+        pool[place].terminate()
+        assert pool[place].wait(WITHIN_S) == 0
+        pool[place] = start(*kinds[place])
+    assert [job.result(WITHIN_S) for job in jobs] == [*range(len(jobs))]
+    assert Counter(int(line.split()[0]) for line in lines("begun")) == Counter(range(len(jobs)))
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_job_that_outlasts_the_grace_period_goes_to_another_worker(
+    producer, start: Start, lines, number: int
+) -> None:
+    job, worker = producer.submit("work", 1, 3600), start(grace_s=1)
+    until(lambda: lines("begun"), "the job has begun")
+    worker.send_signal(number)
+    assert worker.wait(WITHIN_S) == 0 and lines("cleaned") == ["1"]
+    start()
+    until(lambda: len(lines("begun")) == 2, "the job has begun again")
+    assert not job.done()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_second_signal_stops_the_worker_at_once(producer, start: Start, lines, number: int) -> None:
+    producer.submit("work", 1, 3600)
+    worker = start()
+    until(lambda: lines("begun"), "the job has begun")
+    until(lambda: worker.send_signal(number) or worker.poll() is not None, "the worker has stopped")
+    # After KeyboardInterrupt, `run` returns normally, unless yet another signal hits the exiting process.
+    assert worker.returncode in ((-number,) if number == signal.SIGTERM else (0, -number))
+
+
+def test_the_handler_of_the_program_and_the_default_of_a_child_stay(producer, start: Start, lines) -> None:
+    worker = start()
+    assert producer.submit("terminate_a_child").result(WITHIN_S) == -signal.SIGTERM
+    worker.terminate()
+    assert worker.wait(WITHIN_S) == 0
+    worker = start("own handler")
+    producer.submit("work", 1, 0).result(WITHIN_S)
+    worker.terminate()
+    assert worker.wait(WITHIN_S) == 42
+
+
+def test_a_time_limit_interrupts_a_sleep_in_the_main_thread(producer, start: Start, lines) -> None:
+    start()
+    with pytest.raises(HandlerError, match="TimeLimitExceeded"):
+        producer.with_options(time_limit_s=1).submit("work", 1, 3600).result(WITHIN_S)
+    assert producer.submit("work", 2, 0).result(WITHIN_S) == 2
+
+
+def test_only_the_job_that_kills_its_workers_fails(producer, start: Start, tmp_path: Path) -> None:
+    jobs = [producer.submit("innocent_or_poison", number) for number in range(6)]
+    worker = start(slots=4)
+
+    def have_all_ended() -> bool:
+        nonlocal worker
+        if worker.poll() is not None:
+            (tmp_path / "died").touch()
+            worker = start(slots=4)
+        return all(job.done() for job in jobs)
+
+    until(have_all_ended, "all jobs have ended")
+    assert [job.result() for job in jobs[1:]] == [1, 2, 3, 4, 5]
+    with pytest.raises(HandlerError, match="died while running this job"):
+        jobs[0].result()
+
+
+@pytest.mark.parametrize("queue", [{"lost_after_s": 1.0}], indirect=True)
+def test_the_queue_names_the_setting_for_a_task_that_holds_the_gil(producer, start: Start, caplog) -> None:
+    start()
+    producer.submit("hold_the_gil", 3600)
+    until(lambda: "raise that setting if a task can hold the GIL" in caplog.text, "the queue warns")
+    assert "lost_after_s" in caplog.text
