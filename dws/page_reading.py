@@ -54,6 +54,7 @@ class PageReading:
         start, end = span or (0, page.size)
         last = min(page.size, -(-end // CHUNK_BYTES) * CHUNK_BYTES)
         self._transfer = Transfer(last, CHUNK_BYTES, _CREDIT_BYTES, start - start % CHUNK_BYTES)
+        self._first_offset = self._transfer.position
         self._pieces = Pieces(self._transfer)
         self._unverified: dict[int, tuple[Chunk, set[int]]] = {}
         """Offset → (chunk, servers that sent it), for chunks that arrived before the digests to check them.
@@ -67,8 +68,8 @@ class PageReading:
 
     @property
     def has_begun(self) -> bool:
-        """True if the next byte to deliver to the caller is not the first byte of the page."""
-        return self._transfer.position > 0
+        """True once a chunk has been delivered."""
+        return self._transfer.position > self._first_offset
 
     @property
     def digests_request(self) -> Digests | None:

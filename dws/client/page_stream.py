@@ -1,6 +1,7 @@
 """Streams one page of any size in order. If a replica fails, the next one resumes at the same byte."""
 
 from collections import deque
+from collections.abc import Callable
 from math import inf
 from typing import Any
 
@@ -10,6 +11,9 @@ from dws.messages import DigestList, ReadData
 from dws.page_reading import PageReading, WrongBytes
 from patterns.line import LATE_S, Share
 from patterns.pieces import Chunk
+
+#: Takes a page's size, and returns the byte range (start, end) to read from it.
+SelectRange = Callable[[int], tuple[int, int]]
 
 
 class StreamPage(LocatePages):
@@ -21,6 +25,7 @@ class StreamPage(LocatePages):
     Args:
         patience_s: The longest time without progress.
         span: Read only the chunks that cover bytes (start, end) of `page`. Fails if that version is gone.
+        select: Like `span`, but for whichever version the lookup finds.
         digests: The concatenated digests of the page's chunks, if they are known.
         ready_max: Stop requesting data while this many chunks are in `ready`.
         version: Read this current or kept version, and fail with NotFound if it is gone.
@@ -35,6 +40,7 @@ class StreamPage(LocatePages):
         page: Page | None = None,
         *,
         span: tuple[int, int] | None = None,
+        select: SelectRange | None = None,
         digests: bytes = b"",
         ready_max: float = inf,
         version: int = 0,
@@ -48,6 +54,7 @@ class StreamPage(LocatePages):
         self.arrived_bytes = 0
         """The number of bytes received, including those of incomplete chunks."""
         self._span = span
+        self._select = select
         self._ready_max = ready_max
         self._is_paused = False
         self._patience_s = patience_s
@@ -80,7 +87,8 @@ class StreamPage(LocatePages):
             self._reading, self.digests, self._since_round = None, b"", self._round
         self.page = page
         if self._reading is None:
-            self._reading = PageReading(page, self._span, self.digests)
+            span = self._select(page.size) if self._select is not None else self._span
+            self._reading = PageReading(page, span, self.digests)
             self.ready = self._reading.ready
         return self._begin(self._reading, page.holders[0], now)
 
@@ -116,7 +124,7 @@ class StreamPage(LocatePages):
         self._ignored.discard(holder)
         self.share = share = Share(self.directory.line(holder))
         request = reading.digests_request
-        if request is None:
+        if request is None or reading.done:
             return self._request_more(reading, share, now)
         first = Send(holder, request, ("digests", self._round, holder, share, now), share.line.patience_s)
         return [first, *self._request_more(reading, share, now)]

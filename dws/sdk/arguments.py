@@ -4,10 +4,12 @@ import io
 from collections.abc import AsyncIterable, Callable, Container, Iterable, Mapping, Sequence
 from datetime import datetime
 from inspect import iscoroutinefunction
+from os import PathLike
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final, SupportsIndex
 
 from dws.auth.keys import ClientKey
+from dws.client.page_stream import SelectRange
 from dws.errors import BadRequest, ConfigError, OverBound
 from dws.limits import (
     BATCH_MAX_PAGES,
@@ -22,6 +24,8 @@ from dws.messages import ObjectLock, Span
 from dws.names import check_name
 from dws.places import parse_place
 from dws.sdk.sources import SizedStream
+
+LocalPath = str | PathLike[str]
 
 _PLAIN_SOURCES: Final = (bytes, bytearray, memoryview, Path)
 
@@ -71,7 +75,9 @@ def check_pages(pages: Any, *, can_await: bool) -> None:
                 raise TypeError(f"pages[{name!r}]: {_kind(stream)} is asynchronous; use dws.connect_async")
         elif not callable(read) or isinstance(stream, io.TextIOBase):
             what = f"pages[{name!r}]: expected bytes, a pathlib.Path or a binary stream"
-            raise TypeError(f"{what}, not {_kind(source)}")
+            # A str is never taken for a path, because text from a user could then name a local file.
+            advice = "; use text.encode() or Path(file_name)" if isinstance(source, str) else ""
+            raise TypeError(f"{what}, not {_kind(source)}{advice}")
 
 
 def _check_spans(what: str, spans: Sequence[Any]) -> None:
@@ -165,16 +171,42 @@ def check_listing(limit: object, **texts: object) -> None:
             raise BadRequest(f"{argument} must be {rule}, got {text[:80]!r}")
 
 
-def check_target(target: Any, *, can_await: bool) -> None:
+def range_selector(start: object, end: object) -> SelectRange:
+    """Return a function that resolves `[start:end]` for a page's size. An empty range becomes (0, 0)."""
+    for argument, offset in (("start", start), ("end", end)):
+        if offset is not None and (isinstance(offset, bool) or not isinstance(offset, SupportsIndex)):
+            raise TypeError(f"{argument}: expected a byte offset (int) or None, not {_kind(offset)}")
+
+    def select(size: int) -> tuple[int, int]:
+        first, last, _ = slice(start, end).indices(size)
+        return (first, last) if first < last else (0, 0)
+
+    return select
+
+
+def checked_target(target: Any, *, can_await: bool) -> Path | BinaryIO:
     if not can_await and iscoroutinefunction(getattr(target, "write", None)):
         raise TypeError(f"target: {_kind(target)} is asynchronous; use dws.connect_async")
-    if not (isinstance(target, Path) or callable(getattr(target, "write", None))):
-        raise TypeError(f"target: expected a pathlib.Path or a binary stream, not {_kind(target)}")
+    # A stream may also have a path, as the files of fsspec's local file system do.
+    if callable(getattr(target, "write", None)) and not isinstance(target, Path):
+        stream: BinaryIO = target
+        return stream
+    if not isinstance(target, str | PathLike):
+        raise TypeError(f"target: expected a path or a binary stream, not {_kind(target)}")
+    return _checked_path("target", target)
 
 
-def check_is_directory_path(directory: Any) -> None:
-    if not isinstance(directory, Path):
-        raise TypeError(f"directory: expected a pathlib.Path, not {_kind(directory)}")
+def checked_directory(directory: object) -> Path:
+    if not isinstance(directory, str | PathLike):
+        raise TypeError(f"directory: expected a path, not {_kind(directory)}")
+    return _checked_path("directory", directory)
+
+
+def _checked_path(argument: str, path: LocalPath) -> Path:
+    # Path("") is the current directory, which an unset variable must not select by accident.
+    if path == "":
+        raise ConfigError(f"{argument}: the path is empty")
+    return Path(path)
 
 
 def check_exclude(patterns: Any) -> None:

@@ -20,6 +20,7 @@ from dws.client.batching.coalescer import can_share
 from dws.client.download import Page, ReadPages
 from dws.client.operation import SimpleRequest
 from dws.client.outbox import PutItem
+from dws.client.page_stream import SelectRange
 from dws.client.upload import BatchResult, RemovePages
 from dws.errors import BadRequest, NotFound, OverBound, Refused
 from dws.limits import (
@@ -47,19 +48,21 @@ from dws.messages import (
 )
 from dws.names import check_name, check_sendable
 from dws.sdk.arguments import (
+    LocalPath,
     check_batch,
     check_copies,
     check_exclude,
     check_expiry,
-    check_is_directory_path,
     check_is_name,
     check_listing,
     check_pages,
     check_per_page,
-    check_target,
     check_version,
+    checked_directory,
     checked_lock,
     checked_names,
+    checked_target,
+    range_selector,
 )
 from dws.sdk.content_types import content_type
 from dws.sdk.file_scan import scan_tree
@@ -113,15 +116,19 @@ class ClientState:
 
 
 class ClientCalls(ClientState):
-    async def get(self, name: str, *, version: int = 0) -> bytes:
+    async def get(
+        self, name: str, *, version: int = 0, start: int | None = None, end: int | None = None
+    ) -> bytes:
         """Return the content of a page, or with `version`, of that current or kept version.
 
-        Raises NotFound if the page does not exist, and OverBound if it exceeds 64 MiB (use `download` then).
+        `start` and `end` select the bytes `content[start:end]`, and only their chunks are downloaded. Raises
+        NotFound if the page does not exist, and OverBound if the result exceeds 64 MiB (use `open` then).
         """
         check_is_name(name)
-        if version != 0:
-            with closing(await self._open(name, version)) as reader:
-                return await _read_whole(reader)
+        if version != 0 or start is not None or end is not None:
+            select = range_selector(start, end)
+            with closing(await self._open(name, version, select)) as reader:
+                return await _read_range(reader, select)
         try:
             small, large = await self._read_small([name], None)
             return await self._read_large(large[0]) if large else small[name]
@@ -170,7 +177,7 @@ class ClientCalls(ClientState):
 
     async def _read_large(self, page: Page) -> bytes:
         with closing(ChunkReader(self._runner, self.timeout_s, page.name, page)) as reader:
-            return await _read_whole(reader)
+            return await _read_range(reader, range_selector(None, None))
 
     async def _read_with_progress(
         self, reading: ReadPages, names: list[str], on_progress: Callable[[Progress], None]
@@ -192,10 +199,10 @@ class ClientCalls(ClientState):
         runner.raise_if_failed(reading)
         return reading.result
 
-    async def _open(self, name: str, version: int = 0) -> ChunkReader:
+    async def _open(self, name: str, version: int = 0, select: SelectRange | None = None) -> ChunkReader:
         check_is_name(name)
         check_version(version)
-        reader = ChunkReader(self._runner, self.timeout_s, name, version=version)
+        reader = ChunkReader(self._runner, self.timeout_s, name, version=version, select=select)
         try:
             await reader.locate()
         except BaseException:
@@ -204,7 +211,7 @@ class ClientCalls(ClientState):
         return reader
 
     async def download(
-        self, name: str, target: Path | BinaryIO, on_progress: OnProgress = None, *, version: int = 0
+        self, name: str, target: LocalPath | BinaryIO, on_progress: OnProgress = None, *, version: int = 0
     ) -> Page:
         """Write a page of any size to a file or binary stream, and return its name, version and size.
 
@@ -214,7 +221,7 @@ class ClientCalls(ClientState):
         """
         check_is_name(name)
         check_version(version)
-        check_target(target, can_await=self._runner.can_await)
+        target = checked_target(target, can_await=self._runner.can_await)
         if isinstance(target, Path):
             return await self._download_file(name, target, on_progress, version)
         with closing(ChunkReader(self._runner, self.timeout_s, name, None, on_progress, version)) as reader:
@@ -313,7 +320,7 @@ class ClientCalls(ClientState):
 
     async def upload(
         self,
-        directory: Path,
+        directory: LocalPath,
         to: str = "/",
         *,
         follow_links: bool = False,
@@ -337,7 +344,7 @@ class ClientCalls(ClientState):
         Raises:
             BadName: Some files cannot be stored. The error lists them all, and nothing was sent.
         """
-        check_is_directory_path(directory)
+        directory = checked_directory(directory)
         check_exclude(exclude)
         scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude)
         files = await self._runner.offload(scan)
@@ -348,7 +355,7 @@ class ClientCalls(ClientState):
 
     async def upload_files(
         self,
-        files: Sequence[tuple[str, Path, int]],
+        files: Sequence[tuple[str, LocalPath, int]],
         *,
         copies: int | None = None,
         keep_s: float | None = None,
@@ -359,6 +366,7 @@ class ClientCalls(ClientState):
         """Store files given as (page name, path, size) tuples, with the same behavior as `upload`."""
         check_copies(copies)
         check_expiry(keep_s, {})
+        planned = [(name, path if isinstance(path, Path) else Path(path), size) for name, path, size in files]
         size_bytes = sum(size for _, _, size in files)
         total = Progress(0, len(files), 0, size_bytes, 0, copies or _DEFAULT_COPIES, "")
         result = UploadResult(0, 0, 0, 0, total.copies)
@@ -379,8 +387,8 @@ class ClientCalls(ClientState):
                 on_progress(total)
 
         # A single batch is atomic, so it needs no order.
-        is_one_batch = len(list(_split_into_batches(files))) == 1
-        stages = ([], files) if is_one_batch else storing_stages(lambda: files, itemgetter(0))
+        is_one_batch = len(list(_split_into_batches(planned))) == 1
+        stages = ([], planned) if is_one_batch else storing_stages(lambda: planned, itemgetter(0))
         headers, others = map(list, stages)
         # `keep_s` counts from each batch. `_headers` files get their expiry last, so that they expire last.
         await store(headers, keep_s=0.0, on_stored=on_stored, on_sent=on_sent)
@@ -610,17 +618,20 @@ class IsWantedGuard:
             return False
 
 
-async def _read_whole(reader: ChunkReader) -> bytes:
-    page = reader.page
-    if page.size > GET_MAX_BYTES:
+async def _read_range(reader: ChunkReader, select: SelectRange) -> bytes:
+    """Return the bytes that `select` chooses, from a reader of the chunks that cover them."""
+    chunks = [await reader.next()]
+    # Only now is the version certain: until the first chunk, the reader may switch to a newer one.
+    start, end = select(reader.page.size)
+    if end - start > GET_MAX_BYTES:
         raise OverBound(
-            f"{page.name} is too large for get: {page.size:,} bytes (limit: {GET_MAX_BYTES:,}); "
+            f"{reader.page.name} is too large for get: {end - start:,} bytes (limit: {GET_MAX_BYTES:,}); "
             f"use download or open"
         )
-    chunks = []
     while chunk := await reader.next():
         chunks.append(chunk)
-    return b"".join(chunks)
+    skipped = start % CHUNK_BYTES
+    return b"".join(chunks)[skipped : skipped + end - start]
 
 
 def _add_batch(result: UploadResult, items: list[PutItem], stored: BatchResult) -> None:

@@ -1,19 +1,15 @@
 """The blocking, thread-safe client, and `dws.connect`, which creates it."""
 
-import io
 import random
-import sys
-import warnings
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from datetime import datetime
-from functools import wraps
-from typing import Any, Concatenate, ParamSpec
+from functools import partial, wraps
+from typing import Any, Concatenate, Literal, ParamSpec, TypedDict, Unpack, overload
 
 import zmq
 
 from dws import messages
 from dws.auth.keys import ClientKey
-from dws.client.download import Page
 from dws.sdk.arguments import (
     checked_key,
     checked_place,
@@ -22,17 +18,30 @@ from dws.sdk.calls import ClientCalls, ClientState
 from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.history_calls import HistoryCalls
+from dws.sdk.page_reader import OpenPage
+from dws.sdk.page_writer import PageWriter
 from dws.sdk.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.site_calls import SiteCalls
-from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.dispatcher import Key, OnSilence, Result
 from dws.sdk.transport.thread_runner import Runner, complete
 from dws.sdk.transport.trace_hooks import Observer
 from dws.sdk.version_calls import VersionCalls
+from patterns.zeromq.forks import ReconnectsAfterFork
 
-__all__ = ["Client", "OpenPage", "Progress", "PutResult", "RemoveResult", "UploadResult", "connect"]
+__all__ = [
+    "Client", "OpenPage", "PageWriter", "Progress", "PutResult", "RemoveResult", "UploadResult", "connect",
+]  # fmt: skip
 
 _Arguments = ParamSpec("_Arguments")
+
+
+class _WriteOptions(TypedDict, total=False):
+    content_type: str | None
+    extra: Mapping[str, str] | None
+    copies: int | None
+    keep_s: float | None
+    if_version: int | None
+    timeout_s: float
 
 
 def connect(
@@ -82,16 +91,16 @@ def _blocking(
 ) -> Callable[Concatenate["Client", _Arguments], Result]:
     @wraps(call)
     def method(client: "Client", /, *arguments: _Arguments.args, **options: _Arguments.kwargs) -> Result:
-        return complete(call(client._calls, *arguments, **options))
+        return complete(call(calls_of(client), *arguments, **options))
 
     return method
 
 
-class Client(ClientState):
+class Client(ClientState, ReconnectsAfterFork):
     """A blocking client of a dws cluster. Create it with `dws.connect`.
 
-    All threads of a process can share it, but a forked process must create its own. Cluster failures raise a
-    subclass of `dws.DwsError`.
+    All threads of a process can share it. In a forked process, it connects again by itself. Cluster failures
+    raise a subclass of `dws.DwsError`.
     """
 
     def __init__(
@@ -107,10 +116,20 @@ class Client(ClientState):
         max_stale_s: float = 0.0,
         place: str = "",
     ) -> None:
-        rng, place = random.Random(seed), checked_place(place)
-        runner = Runner(balancer, context, rng, observer, on_silence, key, max_stale_s, place)
+        self._timeout_s = timeout_s
+        self._context, self._seed = context, seed
+        self._make_runner = partial(
+            Runner, balancer, observer=observer, on_silence=on_silence, key=key, max_stale_s=max_stale_s,
+            place=checked_place(place),
+        )  # fmt: skip
+        ReconnectsAfterFork.__init__(self)
+
+    def _connect(self) -> None:
+        runner = self._make_runner(self._context, random.Random(self._seed))
+        # A forked process cannot use this context, and with this seed it would repeat its parent's batch ids.
+        self._context, self._seed = None, None
         self._calls = HistoryCalls(runner)
-        super().__init__(runner, timeout_s=timeout_s)
+        ClientState.__init__(self, runner, timeout_s=self._timeout_s)
 
     def __enter__(self) -> "Client":
         return self
@@ -120,15 +139,16 @@ class Client(ClientState):
 
     def close(self) -> None:
         """Close the client's connections. Calls in progress in other threads raise DwsError."""
+        self._stop_reconnecting()
         self._runner.close()
 
     @property
     def timeout_s(self) -> float:
-        return self._calls.timeout_s
+        return self._timeout_s
 
     @timeout_s.setter
     def timeout_s(self, timeout_s: float) -> None:
-        self._calls.timeout_s = timeout_s
+        self._timeout_s = self._calls.timeout_s = timeout_s
 
     get = _blocking(ClientCalls.get)
     get_many = _blocking(ClientCalls.get_many)
@@ -183,9 +203,27 @@ class Client(ClientState):
     restore_version = _blocking(HistoryCalls.restore_version)
     purge = _blocking(HistoryCalls.purge)
 
-    def open(self, name: str, *, version: int = 0) -> "OpenPage":
-        """Open a page of any size as a binary stream, with its digests verified. Raises NotFound."""
-        return OpenPage(complete(self._calls._open(name, version)))
+    @overload
+    def open(self, name: str, mode: Literal["rb"] = "rb", *, version: int = 0) -> OpenPage: ...
+    @overload
+    def open(self, name: str, mode: Literal["wb"], **options: Unpack[_WriteOptions]) -> PageWriter: ...
+    def open(self, name: str, mode: str = "rb", **options: Any) -> OpenPage | PageWriter:
+        """Open a page of any size as a buffered, seekable binary file.
+
+        With mode "rb", the file stays on one version, and fetches and verifies only the chunks that are read.
+        Raises NotFound. With mode "wb", the page is stored atomically when the file is closed cleanly.
+
+        Args:
+            version: For reading, a current or kept version. The default is the current one.
+            if_version: For writing, the version that the page must have. 0 means that it must not exist.
+            content_type, extra, copies, keep_s, timeout_s: For writing, as the arguments of `put`.
+        """
+        if mode == "rb":
+            return OpenPage(partial(calls_of, self), name, **options)
+        if mode == "wb":
+            calls_of(self)._runner.check_usable()
+            return PageWriter(self.put, name, **options)
+        raise ValueError(f"mode must be 'rb' or 'wb', got {mode!r}; for text, use io.TextIOWrapper")
 
     def list(self, prefix: str = "/", *, at: float | datetime | None = None) -> Iterator[messages.Record]:
         """Yield the metadata of every page whose name starts with `prefix`, sorted by name.
@@ -193,63 +231,16 @@ class Client(ClientState):
         With `at`, yield the pages of that time. Folders whose history does not reach it are left out.
         """
         if at is not None:
-            past = complete(self._calls._start_listing_at(prefix, at))
+            past = complete(calls_of(self)._start_listing_at(prefix, at))
             while (records := complete(past.next())) is not None:
                 yield from records
             return
         listing = None
-        while listing := complete(self._calls._next_listing(prefix, listing)):
+        while listing := complete(calls_of(self)._next_listing(prefix, listing)):
             yield from listing.records
 
 
 def calls_of(client: Client) -> HistoryCalls:
     """Return the coroutine API behind a blocking client, so that code can be shared with the asyncio one."""
+    client._reconnect_if_forked()
     return client._calls
-
-
-class OpenPage(io.RawIOBase):
-    """A readable binary stream of a page's content. It cannot seek, and is not thread-safe."""
-
-    def __init__(self, reader: ChunkReader) -> None:
-        self._reader = reader
-        self._rest: memoryview = memoryview(b"")
-
-    @property
-    def page(self) -> Page:
-        return self._reader.page
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        """Fill `buffer` and return the number of bytes read, which is smaller only at the page's end."""
-        target = memoryview(buffer).cast("B")
-        filled = 0
-        while filled < len(target) and (rest := self._unread()):
-            count = min(len(target) - filled, len(rest))
-            target[filled : filled + count] = rest[:count]
-            self._rest = rest[count:]
-            filled += count
-        return filled
-
-    def peek(self, size: int = 0, /) -> bytes:
-        """Return some of the next bytes without consuming them. `readline` uses this to find a line's end."""
-        return bytes(self._unread()[: max(size, io.DEFAULT_BUFFER_SIZE)])
-
-    def _unread(self) -> memoryview:
-        """Return the rest of the current chunk, or else the next chunk. It is empty at the page's end."""
-        if not self._rest:
-            self._rest = memoryview(complete(self._reader.next()))
-        return self._rest
-
-    def __del__(self, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
-        if not self.closed and not is_ending():
-            try:
-                # Omit `source`: a recorded warning would keep this page, and so its client, alive.
-                warnings.warn(f"unclosed page {self.page.name}", ResourceWarning, stacklevel=2)
-            finally:
-                self.close()
-
-    def close(self) -> None:
-        self._reader.close()
-        super().close()

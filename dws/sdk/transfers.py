@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from dws.client.download import Page
 from dws.client.outbox import PutItem
-from dws.client.page_stream import StreamPage
+from dws.client.page_stream import SelectRange, StreamPage
 from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
 from dws.errors import OverBound
@@ -43,11 +43,15 @@ _BYTES: Final = (bytes, bytearray, memoryview)
 
 
 class ChunkReader:
-    """Reads one page chunk by chunk, for one caller at a time. Close it if you stop before the end."""
+    """Reads one page chunk by chunk, for one caller at a time. Close it if you stop before the end.
+
+    With `select`, it reads only the chunks that cover a byte range. See `StreamPage` for the arguments.
+    """
 
     def __init__(
         self, runner: Dispatcher, timeout_s: float, name: str, page: Page | None = None,
-        on_progress: OnProgress = None, version: int = 0,
+        on_progress: OnProgress = None, version: int = 0, *, select: SelectRange | None = None,
+        digests: bytes = b"",
     ) -> None:  # fmt: skip
         self._runner = runner
         self._on_progress = on_progress
@@ -55,8 +59,9 @@ class ChunkReader:
         self._is_waiting = False
         now = time.monotonic()
         self._stream = StreamPage(
-            runner.directory, now, timeout_s, name, page, ready_max=_READY_MAX, version=version
-        )
+            runner.directory, now, timeout_s, name, page, select=select, digests=digests,
+            ready_max=_READY_MAX, version=version,
+        )  # fmt: skip
         runner.begin(self._stream)
 
     @property
@@ -64,6 +69,11 @@ class ChunkReader:
         """The page being read. Available after `locate` or the first chunk."""
         assert self._stream.page is not None
         return self._stream.page
+
+    @property
+    def digests(self) -> bytes:
+        """The digests of the page's chunks, or b"" if they have not been fetched."""
+        return self._stream.digests
 
     @property
     def is_in_progress(self) -> bool:

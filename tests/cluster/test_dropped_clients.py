@@ -1,4 +1,4 @@
-"""Clients and open pages that nobody closed, or a fork left behind: nothing hangs, all is freed and told.
+"""Clients and open pages that nobody closed: nothing hangs, all is freed and told.
 
 Each test is a child process of its own, since what it looks for would hang this one.
 """
@@ -104,33 +104,3 @@ def test_a_program_that_closes_nothing_ends(running: ClusterUnderTest) -> None:
     """
     done = run(running, script, "-W", "always::ResourceWarning")
     assert (done.stdout, done.stderr) == ("done\n", "")
-
-
-def test_after_a_fork_the_parents_client_is_refused(running: ClusterUnderTest) -> None:
-    script = """
-        client = dws.connect(endpoint, timeout_s=60)
-        page = client.open("/large")
-        page.read(9)
-        child = os.fork()
-        if not child:
-            for use in (lambda: client.get("/g"), lambda: list(client.list()), page.readall):
-                try:
-                    use()
-                except dws.WrongThread as error:
-                    print(error, flush=True)
-            with dws.connect(endpoint) as own:
-                print(own.get("/g"), flush=True)
-            page.close()
-            client.close()
-            sys.exit(7)
-        _, status = os.waitpid(child, 0)
-        assert os.waitstatus_to_exitcode(status) == 7, status
-        assert len(page.readall()) == (3 << 20) - 9  # the child's close is its own matter
-        assert client.get("/g") == b"good"
-        page.close()
-        client.close()
-    """
-    lines = run(running, script).stdout.splitlines()
-    assert len(lines) == 4
-    assert all("cannot be used in a forked process" in line for line in lines[:3])
-    assert lines[3] == "b'good'"

@@ -25,6 +25,8 @@ COMMANDS = {
     "fastapi": "uvicorn --app-dir examples files_fastapi:app --port 0",
     "flask": "flask --app examples/files_flask.py run --port 0",
     "gunicorn": "gunicorn --pythonpath examples files_flask:app --threads 4 --bind 127.0.0.1:0",
+    "preload": "gunicorn --pythonpath examples files_flask:app --preload -w 2 --bind 127.0.0.1:0",
+    "gevent": "gunicorn --pythonpath examples files_flask:app --preload -k gevent --bind 127.0.0.1:0",
 }
 VISITORS = 16
 WITHIN_S = 120.0

@@ -1,0 +1,185 @@
+"""A stored page as a buffered, seekable file that stays on one version.
+
+Data is fetched and verified in chunks, and only when it is read. Sequential reads are served by read-ahead.
+"""
+
+import errno
+import io
+import os
+import sys
+import warnings
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import closing
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from dws.client.download import Page, replaced
+from dws.client.read_ahead import ReadAhead
+from dws.errors import NotFound
+from dws.limits import CHUNK_BYTES, KIB
+from dws.sdk.calls import ClientCalls
+from dws.sdk.transfers import ChunkReader
+from dws.sdk.transport.thread_runner import complete
+from patterns.pieces import Chunk
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+_BUFFER_BYTES: Final = 64 * KIB
+#: Formats such as ZIP and HDF5 alternate between an index and the data, so the last few chunks are cached.
+_CACHED_CHUNKS: Final = 4
+
+
+class _Download:
+    """A running download of consecutive chunks. `offset` is that of the next chunk."""
+
+    def __init__(self, calls: ClientCalls, reader: ChunkReader, offset: int, end: int) -> None:
+        self.calls = calls
+        self.reader = reader
+        self.offset = offset
+        self.end = end
+
+
+class _RawPage(io.RawIOBase):
+    """The unbuffered file of one page version. `get_calls` returns the client's calls in this process."""
+
+    def __init__(self, get_calls: Callable[[], ClientCalls], name: str, version: int) -> None:
+        self._download: _Download | None = None
+        self._chunks: OrderedDict[int, Chunk] = OrderedDict()
+        self._get_calls = get_calls
+        self._is_current_version = version == 0
+        self._position = 0
+        self._located_by = calls = get_calls()
+        # A small page is read at once, so that it stays readable when it is replaced. A cached location is
+        # checked by reading too, because the version that it names may be gone already.
+        may_be_stale = calls._directory.locations is not None
+
+        def select(size: int) -> tuple[int, int]:
+            return 0, (min(size, CHUNK_BYTES) if size <= CHUNK_BYTES or may_be_stale else 0)
+
+        with closing(complete(calls._open(name, version, select))) as reader:
+            while chunk := complete(reader.next()):
+                self._chunks[0] = chunk
+        self.page, self._digests = reader.page, reader.digests
+        self._read_ahead = ReadAhead(self.page.size, CHUNK_BYTES * len(self._chunks))
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
+        base = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self.page.size}.get(whence)
+        if base is None or base + offset < 0:
+            # A local file raises the same error, and `zipfile` relies on that.
+            raise OSError(errno.EINVAL, f"invalid seek in {self.page.name}: offset {offset}, whence {whence}")
+        self._position = base + offset
+        return self._position
+
+    def readinto(self, buffer: "WriteableBuffer", /) -> int:
+        target = memoryview(buffer).cast("B")
+        # A request of this size only fills the buffer, and does not mean that the caller wants all of it.
+        wanted_bytes = len(target) if len(target) > _BUFFER_BYTES else 1
+        data = self._peek(wanted_bytes)[: len(target)]
+        target[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+    def readall(self) -> bytes:
+        whole = io.BytesIO()
+        while data := self._peek(self.page.size):
+            self._position += whole.write(data)
+        return whole.getvalue()
+
+    def close(self) -> None:
+        self._stop_download()
+        self._chunks.clear()
+        super().close()
+
+    def _peek(self, wanted_bytes: int) -> memoryview:
+        """Return the bytes from the current position to the end of their chunk, fetching it if necessary."""
+        if self._position >= self.page.size:
+            return memoryview(b"")
+        offset = self._position - self._position % CHUNK_BYTES
+        if offset not in self._chunks:
+            self._chunks[offset] = self._fetch(offset, self._position + wanted_bytes)
+            if len(self._chunks) > _CACHED_CHUNKS:
+                self._chunks.popitem(last=False)
+        self._chunks.move_to_end(offset)
+        return memoryview(self._chunks[offset])[self._position - offset :]
+
+    def _fetch(self, offset: int, wanted_end: int) -> Chunk:
+        calls, download = self._get_calls(), self._download
+        end = self._read_ahead.advance(offset, wanted_end)
+        if download is None or download.offset != offset or download.calls is not calls:
+            self._stop_download()
+            download = self._download = self._start_download(calls, offset, end)
+        try:
+            chunk = complete(download.reader.next())
+            download.offset += len(chunk)
+            if download.offset >= download.end:
+                complete(download.reader.next())  # ends the download, and updates the client's statistics
+                self._stop_download()
+        except BaseException as error:
+            self._stop_download()
+            if isinstance(error, NotFound) and self._is_current_version:
+                raise replaced(self.page.name) from None
+            raise
+        # The download may have found other replicas.
+        self._located_by, self._digests = calls, download.reader.digests
+        if download.reader.page.holders:
+            self.page = download.reader.page
+        return chunk
+
+    def _start_download(self, calls: ClientCalls, start: int, end: int) -> _Download:
+        # After a fork, the new connection knows no servers yet, so it must look the page up.
+        page = replace(self.page) if calls is self._located_by else None
+        reader = ChunkReader(
+            calls._runner, calls.timeout_s, self.page.name, page, version=self.page.version,
+            select=lambda _size: (start, end), digests=self._digests,
+        )  # fmt: skip
+        return _Download(calls, reader, start, end)
+
+    def _stop_download(self) -> None:
+        download, self._download = self._download, None
+        if download is not None:
+            download.reader.close()
+
+
+class OpenPage(io.BufferedReader):
+    """A readable, seekable binary file with the content of one page version. Create it with `Client.open`.
+
+    Reading raises Unavailable if the version has been deleted since the file was opened.
+    """
+
+    _raw: _RawPage | None = None  # stays None if the page cannot be opened
+
+    def __init__(self, get_calls: Callable[[], ClientCalls], name: str, version: int = 0) -> None:
+        raw = _RawPage(get_calls, name, version)
+        super().__init__(raw, _BUFFER_BYTES)
+        self._raw = raw
+
+    @property
+    def page(self) -> Page:
+        """The name, version and size of the page."""
+        assert self._raw is not None
+        return self._raw.page
+
+    @property
+    def size(self) -> int:
+        return self.page.size
+
+    def readall(self) -> bytes:
+        """Read to the end of the page, like `read()`."""
+        return self.read()
+
+    def __del__(self, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
+        if self._raw is not None and not self.closed and not is_ending():
+            try:
+                # Omit `source`: a recorded warning would keep this page, and so its client, alive.
+                warnings.warn(f"unclosed page {self.page.name}", ResourceWarning, stacklevel=2)
+            finally:
+                self.close()
