@@ -1,10 +1,11 @@
-"""A cluster client for hosted apps, shared by all threads of a process."""
+"""Cluster clients that all threads of a process share, for hosted apps and for the fsspec file system."""
 
 import os
 from typing import Final
 
 from dws.auth.keyring import Keyring
-from dws.sdk.client import Client, connect
+from dws.sdk.arguments import checked_key
+from dws.sdk.client import Client
 
 #: The same environment variables that programs outside the cluster use.
 _BALANCER: Final = "DWS_BALANCER"
@@ -20,8 +21,8 @@ class _HostCluster:
     keyring: Keyring | None = None
 
 
-#: Clients by process id, because a forked process cannot use its parent's client.
-_clients: Final[dict[int, Client]] = {}
+#: The shared clients, by their settings.
+_clients: Final[dict[tuple[object, ...], Client]] = {}
 
 
 def set_host_cluster(balancer: str, keyring: Keyring | None, place: str = "") -> None:
@@ -36,17 +37,27 @@ def client() -> Client:
     Outside a dws app worker, such as in tests or under another server, the client is configured from
     DWS_BALANCER, DWS_KEY and DWS_PLACE, like the command line.
     """
-    pid = os.getpid()
-    if pid not in _clients:
-        new = _connect()
-        if _clients.setdefault(pid, new) is not new:
+    return shared_client()
+
+
+def shared_client(
+    balancer: str | None = None, key: str | None = None, place: str | None = None, timeout_s: float = 10.0,
+    max_stale_s: float = 0.0,
+) -> Client:  # fmt: skip
+    """Return the shared client for these `dws.connect` arguments. `client` describes the defaults."""
+    is_hosted = balancer is None and bool(_HostCluster.balancer)
+    if is_hosted:
+        balancer, default_place = _HostCluster.balancer, _HostCluster.place
+    else:
+        balancer = os.environ.get(_BALANCER, "tcp://127.0.0.1:5600") if balancer is None else balancer
+        key = os.environ.get(_KEY) if key is None else key
+        default_place = os.environ.get(_PLACE, "")
+    place = default_place if place is None else place
+    settings = balancer, key, place, timeout_s, max_stale_s, is_hosted
+    if settings not in _clients:
+        keyring = _HostCluster.keyring if is_hosted and key is None else None
+        current_key = checked_key(key) if keyring is None else keyring.key
+        new = Client(balancer, key=current_key, place=place, timeout_s=timeout_s, max_stale_s=max_stale_s)
+        if _clients.setdefault(settings, new) is not new:
             new.close()  # another thread was quicker
-    return _clients[pid]
-
-
-def _connect() -> Client:
-    if not _HostCluster.balancer:
-        balancer = os.environ.get(_BALANCER, "tcp://127.0.0.1:5600")
-        return connect(balancer, key=os.environ.get(_KEY), place=os.environ.get(_PLACE, ""))
-    key = _HostCluster.keyring.key if _HostCluster.keyring is not None else None
-    return Client(_HostCluster.balancer, key=key, place=_HostCluster.place)
+    return _clients[settings]

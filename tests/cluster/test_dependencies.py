@@ -22,6 +22,7 @@ import pytest
 import zstandard
 from botocore.config import Config
 
+from dws.filesystem import DwsFileSystem
 from dws.limits import MIB
 from dws.runtime.processes import node_environment
 from dws.supervisor.options import ClusterOptions
@@ -129,3 +130,11 @@ def test_a_long_if_none_match_does_not_hang_the_gateway(served: Supervisor) -> N
     before_s = gateway.cpu_times().user
     assert request(served, "GET", "/index.html", {"If-None-Match": '"a,' * 20_000}) == (200, TEXT)
     assert gateway.cpu_times().user - before_s < 2.0
+
+
+def test_the_fsspec_file_system_works(served: Supervisor) -> None:
+    key = run(served, "dws", "keys", "show", "write").strip()
+    fs = DwsFileSystem(served.endpoint, key=key)
+    fs.pipe_file("/fsspec/a", TEXT, mode="create")
+    fs.copy("/fsspec", "/fsspec-copy", recursive=True)
+    assert fs.cat("/fsspec-copy/*") == {"/fsspec-copy/a": TEXT}
