@@ -135,7 +135,7 @@ def cli() -> None:
     "--requests",
     "listed",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="With a URL: file of requests to send in rotation, one per line: `GET /path?query`, just a path, "
+    help="File of requests to send in rotation, one per line: `GET /path?query`, just a path, a full URL, "
     'or a request with a body such as `POST /items {"id": 2}`.',
 )
 @click.option(
@@ -396,10 +396,13 @@ def run(
     from loadgen.cli_http import is_any_server, url_and_access
     from loadgen.clients import RunError
     from loadgen.connecting import take_key
+    from loadgen.http_requests import listed_origin
     from loadgen.live import LiveTable
 
     if url and http:
         raise PlanError("give either a URL argument or --http URL, not both")
+    if listed is not None and not (url or http):
+        url = listed_origin(listed)
     url, access = url_and_access(url or http, cacert, insecure=insecure)
     if stages is not None:
         flags |= _staged(stages, flags["clients"])

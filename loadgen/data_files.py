@@ -16,14 +16,15 @@ from typing import Final
 import msgspec
 
 from loadgen.plan import PlanError
-from loadgen.templates import Row
+from loadgen.templates import BOOLEANS, Row
 from loadgen.text_files import LINES_MAX, read_text
 
 _DELIMITERS: Final = ",;\t|"
 #: A title and notes may stand above the header.
 _HEADER_WITHIN_LINES: Final = 20
 #: A cell that JSON takes without quotes. 007 is none: it stays a string.
-_LITERAL: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?|true|false|null")
+#: An exponent needs its sign, as pandas and spreadsheets write it, so an id such as 12e45 stays a string.
+_LITERAL: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+][0-9]+)?|true|false|null")
 _JSON: Final = re.compile(r"\s*(?:\{|\[\s*[{\]])")
 _COMMENT: Final = re.compile(r"^[ \t]*(?:#|//|```).*", re.M)
 _Object = dict[str, msgspec.Raw]
@@ -118,4 +119,4 @@ def _header(path: Path, lines: Sequence[str], names: Sequence[str]) -> tuple[int
 
 
 def _value(cell: str) -> str:
-    return cell if _LITERAL.fullmatch(cell) else json.dumps(cell, ensure_ascii=False)
+    return cell if _LITERAL.fullmatch(cell) or cell in BOOLEANS else json.dumps(cell, ensure_ascii=False)

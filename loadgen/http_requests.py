@@ -22,6 +22,8 @@ from loadgen.templates import PLACEHOLDER, Row, media_type_of, names_in, text_of
 from loadgen.text_files import read_lines
 
 _LINE: Final = re.compile(r"(?:([A-Za-z]+)[ \t]+)?(/.*?)(?:[ \t]+HTTP/[\d.]+)?")
+#: A request line with a full URL, which may lack a path.
+_URL_LINE: Final = re.compile(r"(?P<method>[a-z]+[ \t]+)?(?P<origin>https?://[^/?#\s]+)/?(?P<rest>.*)", re.I)
 _PATH_AND_REST: Final = re.compile(rf"(?P<path>(?>{PLACEHOLDER.pattern}|\S)+)(?:\s+HTTP/\S+)?\s+(?P<rest>.+)")
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~\w-]+", re.ASCII)
 #: What a path and its query may hold as they stand; `%` too, since they may be encoded already.
@@ -90,7 +92,7 @@ def requests_of(
             raise PlanError(
                 "with --requests, methods and paths come from the file; remove --method and the URL's path"
             )
-        asked, bodies = _listed(listed)
+        asked, bodies = _listed(listed, url)
     if not _TOKEN.fullmatch(asked[0][0]):
         raise PlanError(f"invalid HTTP method {method!r}: expected a name such as GET or POST")
     authority = parts.netloc if parts.netloc.isascii() else f"{host}:{port}"
@@ -169,12 +171,12 @@ def _field(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _listed(path: Path) -> tuple[list[tuple[str, str]], dict[int, bytes]]:
+def _listed(path: Path, url: str) -> tuple[list[tuple[str, str]], dict[int, bytes]]:
     """The requests, and the bodies of those that have their own."""
     found: list[tuple[str, str]] = []
     bodies = {}
     for number, line in read_lines(path):
-        match = _LINE.fullmatch(line)
+        match = _LINE.fullmatch(_without_origin(line, url, f"{path}, line {number}"))
         if match is None:
             raise PlanError(f"{path}, line {number}: invalid request {line!r}: expected 'GET /path?query'")
         method, target = (match[1] or "GET").upper(), match[2]
@@ -186,6 +188,30 @@ def _listed(path: Path) -> tuple[list[tuple[str, str]], dict[int, bytes]]:
     if not found:
         raise PlanError(f"{path} contains no requests")
     return found, bodies
+
+
+def listed_origin(path: Path) -> str:
+    """Return the scheme, host and port of the first full URL in a file of requests, or "" if it has none."""
+    return next((match["origin"] for _, line in read_lines(path) if (match := _URL_LINE.fullmatch(line))), "")
+
+
+def _without_origin(line: str, url: str, where: str) -> str:
+    """Return a request line with a path in place of a full URL. Raise PlanError if that is not on `url`."""
+    match = _URL_LINE.fullmatch(line)
+    if match is None:
+        return line
+    origin = match["origin"]
+    if "@" in origin:
+        raise PlanError(f"{where}: a URL in the file cannot have credentials; put them in the URL argument")
+    if _normalized(origin) != _normalized(url):
+        raise PlanError(f"{where}: {origin} is not {url.rstrip('/')}; one run tests only one server")
+    # A fragment is never sent to the server.
+    return f"{match['method'] or ''}/" + re.sub(r"^([^#\s]*)#\S*", r"\1", match["rest"])
+
+
+def _normalized(origin: str) -> str:
+    origin = origin.lower().rstrip("/")
+    return origin.removesuffix(":443" if origin.startswith("https:") else ":80")
 
 
 def _is_body(method: str, rest: str) -> bool:

@@ -15,6 +15,10 @@ from urllib.parse import quote, quote_plus
 Row = dict[str, str]
 """Name → value as JSON, so that a number keeps its digits and is told from a string."""
 
+#: Booleans as pandas and spreadsheets write them, and their JSON form. A row keeps the original spelling,
+#: because only a JSON value needs the conversion.
+BOOLEANS: Final = {"True": "true", "TRUE": "true", "False": "false", "FALSE": "false"}
+
 _NAME: Final = r"\w(?:[\w .-]*\w)?"
 #: With two braces, too, as Postman and Artillery write it.
 PLACEHOLDER: Final = re.compile(rf"(\{{\{{ ?{_NAME} ?\}}\}}|\{{{_NAME}\}})")
@@ -60,6 +64,10 @@ class Template:
         return (text + self._end).encode()
 
 
+def _json(value: str) -> str:
+    return BOOLEANS.get(value, value)
+
+
 def _escape(media_type: str, *, is_quoted: bool) -> Callable[[str], str]:
     media_type = media_type.partition(";")[0].strip().lower()
     if media_type == URL:
@@ -67,7 +75,7 @@ def _escape(media_type: str, *, is_quoted: bool) -> Callable[[str], str]:
     if media_type == _FORM:
         return lambda value: quote_plus(text_of(value))
     if media_type.endswith("json"):
-        return (lambda value: json.dumps(text_of(value), ensure_ascii=False)[1:-1]) if is_quoted else str
+        return (lambda value: json.dumps(text_of(value), ensure_ascii=False)[1:-1]) if is_quoted else _json
     if media_type.endswith(("xml", "html")):
         return lambda value: html.escape(text_of(value))
     return text_of

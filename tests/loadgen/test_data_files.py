@@ -63,3 +63,14 @@ def test_a_value_arrives_as_it_was(value: str) -> None:
     assert parse_qs(filled("a={v}&b={n}")) == {"a": [value], "b": ["2"]}
     sent = json.loads(filled(r'{"a": "\"{v}", "b": {v}, "c": "{n}", "d": {n}}'))
     assert sent == {"a": f'"{value}', "b": value, "c": "2", "d": 2}
+
+
+@pytest.mark.parametrize(
+    ("cell", "as_json"),
+    [("False", "false"), ("TRUE", "true"), ("1e-05", "1e-05"), ("1.5E+20", "1.5E+20"), ("12e45", '"12e45"')],
+)
+def test_cells_from_pandas_are_json_values_and_stay_as_written_elsewhere(tmp_path, cell, as_json) -> None:
+    (tmp_path / "rows").write_text(f"id,value\n1,{cell}\n", "utf-8")
+    [row] = read_rows(tmp_path / "rows", ["value"])
+    assert Template('[{value}, "{value}"]', "application/json").fill(row).decode() == f'[{as_json}, "{cell}"]'
+    assert unquote(Template("/{value}", URL).fill(row)) == f"/{cell}"

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from loadgen.http_messages import Messages
-from loadgen.http_requests import requests_of, whole_url
+from loadgen.http_requests import listed_origin, requests_of, whole_url
 from loadgen.plan import PlanError
 
 
@@ -38,6 +38,14 @@ def test_a_file_of_requests_says_methods_and_paths(tmp_path: Path) -> None:
     assert [message.data.endswith(b"\r\n\r\nx") for message in messages] == [False, False, True]
 
 
+def test_a_file_of_requests_may_list_full_urls(tmp_path: Path) -> None:
+    lines = ["/first", "http://h/a?b=1#top", "HTTP://H:80", "http://h?q=1", 'POST http://h/c {"tag": "#1"}']
+    (listed := tmp_path / "requests").write_text("\r\n".join(lines))
+    asked = requests_of(listed_origin(listed), listed=listed)
+    assert [path for _, path in asked.requests] == ["/first", "/a?b=1", "/", "/?q=1", "/c"]
+    assert (asked.host, asked.requests[4][0], asked.bodies) == ("h", "POST", {4: b'{"tag": "#1"}'})
+
+
 def test_plain_words_after_a_space_belong_to_the_path(tmp_path: Path) -> None:
     (listed := tmp_path / "requests").write_text("POST /search?q=red shoes\n")
     assert requests_of("http://h:1", listed=listed).requests == [("POST", "/search?q=red%20shoes")]
@@ -62,7 +70,9 @@ def test_a_body_may_be_a_file(tmp_path: Path) -> None:
         ({"method": "G T"}, "invalid HTTP method"),
         ({"body": "@/nowhere"}, "cannot read the body file"),
         ({"listed": "GET"}, "line 2: invalid request 'GET'"),
-        ({"listed": "http://h/"}, "line 2"),
+        ({"listed": "http://other/a"}, "line 2: http://other is not http://h; one run tests only one server"),
+        ({"listed": "https://h/a"}, "line 2: https://h is not http://h"),
+        ({"listed": "http://me:secret@h/a"}, "line 2: a URL in the file cannot have credentials"),
         ({"listed": ""}, "no requests"),
         ({"listed": "/a", "url": "http://h/b"}, "remove --method and the URL's path"),
     ],
