@@ -1,6 +1,5 @@
 """Parsers for the values of settings. Each takes text and raises ValueError if the text is invalid."""
 
-import os
 import re
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, Final
@@ -80,8 +79,9 @@ def parse_peers(text: str) -> str:
 def parse_workers(text: str) -> int:
     word = text.strip().lower()
     if word == "auto":
-        memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        return workers_for(len(os.sched_getaffinity(0)), memory_bytes)
+        from dws.runtime.cgroups import usable_cores, usable_memory_bytes
+
+        return workers_for(usable_cores(), usable_memory_bytes())
     if not (word.isdecimal() and 1 <= int(word) <= _WORKERS_MAX):
         raise ValueError(f"{text!r} is neither auto nor a number from 1 to {_WORKERS_MAX}")
     return int(word)
