@@ -67,6 +67,11 @@ Examples:
     help="The first of the balancer's three ports; 0 picks free ones. Each further balancer adds 10.",
 )  # fmt: skip
 @click.option(
+    "--webserver-port", metavar="PORT", type=parse_port, default="0",
+    help="Give the web servers fixed ports: three each, for pages, jobs and HTTP, counting up from this one."
+    " By default, free ports are picked.",
+)  # fmt: skip
+@click.option(
     "--http-port", metavar="PORT", type=parse_port,
     help="The gateway's port, for browsers; 0 picks a free one.  [default: 8080, or 443 with --acme]",
 )  # fmt: skip
@@ -107,7 +112,8 @@ Examples:
 @click.make_pass_decorator(Session, ensure=True)
 def run(
     session: Session, /, webservers: int, balancers: int, places: tuple[str, ...], data: Path, host: str,
-    advertise: str, port: int, http_port: int | None, s3_port: int | None, console_port: int | None,
+    advertise: str, port: int, webserver_port: int, http_port: int | None, s3_port: int | None,
+    console_port: int | None,
     no_http: bool, site: Path | None, restart: str, rebuild: bool, record: Path | None, keys: str | None,
     pairs: tuple[str, ...],
 ) -> int:  # fmt: skip
@@ -142,6 +148,7 @@ def run(
             http_port=None if no_http else gateway_port(http_port, values, https),
             s3_port=s3_port,
             console_port=console_port,
+            webserver_port=webserver_port,
             config=values.pop("config"),
             site=site,
             restart=restart == "always",

@@ -19,6 +19,8 @@ from patterns.zeromq.resolver import bind_address
 
 #: The balancer uses consecutive ports for clients, web servers and heartbeats.
 BALANCER_PORTS: Final = 3
+#: A web server with fixed ports uses consecutive ones for pages, jobs and HTTP.
+WEBSERVER_PORTS: Final = 3
 #: The distance between the first ports of two balancers.
 BALANCERS_APART: Final = 10
 #: Each balancer brings an etcd member, and more members make etcd slower. Three survive the loss of one.
@@ -33,6 +35,8 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
         places: Failure domains, assigned to the web servers in turn. The gateway gets the first one.
         host: The address that the nodes bind, and announce unless `advertise` is set.
         port: The first balancer's first port. Each further balancer adds BALANCERS_APART.
+        webserver_port: The first web server's first port; 0 picks free ones. Each further one adds
+            WEBSERVER_PORTS.
         http_port: The gateway's port; 0 picks a free one. None turns off all HTTP.
         s3_port: The S3 gateway's port, or None. It shares the gateway's certificate, log and failure domain.
         console_port: The console's port, or None. Without keys, the console listens only on loopback.
@@ -51,6 +55,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     host: str = "127.0.0.1"
     advertise: str = ""
     port: int = 5600
+    webserver_port: int = 0
     http_port: int | None = None
     s3_port: int | None = None
     console_port: int | None = None
@@ -76,6 +81,12 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     start_timeout_s: float = 120.0
     log_level: str = "info"
     node_settings: dict[str, object] = {}
+
+    @property
+    def webserver_ports(self) -> range:
+        """The fixed ports of all web servers, if they have any."""
+        count = WEBSERVER_PORTS * self.webservers if self.webserver_port else 0
+        return range(self.webserver_port, self.webserver_port + count)
 
     @property
     def has_only_cluster_certificates(self) -> bool:
@@ -109,6 +120,7 @@ def check(options: ClusterOptions) -> None:
     last_port = 65_536 - BALANCER_PORTS - BALANCERS_APART * (options.balancers - 1)
     if not 0 <= options.port <= last_port:
         raise ConfigError(f"invalid port {options.port}: use 1 to {last_port}, or 0 to pick free ports")
+    _check_webserver_ports(options)
     if options.http_port is not None:
         _check_http(options.http_port)
     for host in (options.host, options.advertise):
@@ -150,6 +162,23 @@ def check_private(config: Config, keys: Path | None) -> None:
             f"private prefixes such as {config.private[0]} require a cluster with keys, because tokens are"
             " signed with them. Add --keys; see `dws keys --help`"
         )
+
+
+def _check_webserver_ports(options: ClusterOptions) -> None:
+    ports = options.webserver_ports
+    if not ports:
+        return
+    need = f"--webserver-port {ports[0]}: the web servers need ports {ports[0]} to {ports[-1]}"
+    if ports[0] < 0 or ports[-1] > 65_535:
+        raise ConfigError(f"{need}, but ports range from 1 to 65535")
+    others = {options.http_port: "--http-port", options.s3_port: "--s3-port"}
+    others[options.console_port] = "--console-port"
+    for number in range(options.balancers if options.port else 0):
+        first = options.port + BALANCERS_APART * number
+        others |= dict.fromkeys(range(first, first + BALANCER_PORTS), "--port")
+    for port in ports:
+        if port in others:
+            raise ConfigError(f"{need}, but {others[port]} also uses port {port}")
 
 
 def _check_http(port: int) -> None:

@@ -41,6 +41,7 @@ from dws.supervisor import etcd_members
 from dws.supervisor.options import (
     BALANCERS_APART,
     KEYS_FILE,
+    WEBSERVER_PORTS,
     ClusterOptions,
     address,
     balancer_name,
@@ -161,6 +162,8 @@ class Supervisor:
         options = self.options
         for number in range(options.balancers if options.port else 0):
             check_ports(options.host, options.port + BALANCERS_APART * number)
+        for port in options.webserver_ports:
+            check_free_port(options.host, port, "--webserver-port")
         if options.http_port:
             check_http_port(options.host, options.http_port)
         if options.s3_port:
@@ -313,14 +316,16 @@ class Supervisor:
         return node.endpoint
 
     def _start_webservers(self) -> None:
-        http = ["--http-port", "0"] if self.options.has_http_endpoints else []
+        fixed_ports = iter(self.options.webserver_ports)
         for number in range(1, self.options.webservers + 1):
             name = f"web-{number}"
+            pages_port, jobs_port, http_port = (str(next(fixed_ports, 0)) for _ in range(WEBSERVER_PORTS))
             arguments = [
-                *(WEBSERVER, "--name", name, "--balancer", self.endpoint, "--port", "0"),
+                *(WEBSERVER, "--name", name, "--balancer", self.endpoint),
+                *("--port", pages_port, "--jobs-port", jobs_port),
                 *("--bind", address(self.options.host)),
                 *("--advertise", self.options.advertise or self.options.host),
-                *http,
+                *(("--http-port", http_port) if self.options.has_http_endpoints else ()),
             ]
             self._node(name, WEBSERVER, arguments).start()
         for node in self._nodes:

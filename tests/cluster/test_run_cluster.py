@@ -6,6 +6,7 @@ Nothing here waits for a time: a test waits for a line, a file, an exit or a sta
 import errno
 import json
 import os
+import random
 import re
 import shlex
 import shutil
@@ -32,7 +33,7 @@ from dws.config import Config, impatient
 from dws.errors import ConfigError, DwsError, Refused, TimedOut
 from dws.runtime.processes import LOG_MAX_BYTES, Backoff, NodeProcess
 from dws.supervisor import supervisor
-from dws.supervisor.options import ClusterOptions, check, config_flags, webservers_in
+from dws.supervisor.options import ClusterOptions, check, config_flags, fault_of_port, webservers_in
 from dws.supervisor.supervisor import Supervisor
 from tests.waiting import until
 
@@ -509,6 +510,23 @@ def test_with_http(tmp_path: Path) -> None:
         assert all(is_gone(child.pid) for child in children)
 
 
+@pytest.mark.slow
+def test_web_servers_can_have_fixed_ports(tmp_path: Path) -> None:
+    # This range is below the ports that Linux and other tests choose from.
+    starts = random.sample(range(6000, 8000), 50)
+    first = next(at for at in starts if not any(fault_of_port("127.0.0.1", at + n) for n in range(6)))
+    flags = ("--webservers", "2", "--http-port", "0", "--webserver-port", str(first))
+    with Run(tmp_path / "data", *flags) as run:
+        nodes = {node["name"]: node for node in run.description["nodes"]}
+        for name, port in (("web-1", first), ("web-2", first + 3)):
+            assert nodes[name]["endpoint"] == f"tcp://127.0.0.1:{port}"
+            assert fault_of_port("127.0.0.1", port + 1) == "address already in use"
+            assert read(f"http://127.0.0.1:{port + 2}/_dws/livez")
+        code, output = refused(tmp_path / "other", "--webserver-port", str(first + 5))
+        assert code == 1 and "choose another --webserver-port" in output
+        assert run.stop() == 0
+
+
 def read(url: str) -> bytes:
     with urllib.request.urlopen(url, timeout=WITHIN_S) as response:
         body: bytes = response.read()
@@ -540,6 +558,9 @@ def test_nodes_get_exactly_the_supervisors_config(config: Config) -> None:
         ({"config": Config(copies=3)}, "3 copies"),
         ({"port": 65_534}, "port 65534"),
         ({"http_port": 65_536}, "HTTP port 65536"),
+        ({"webserver_port": 65_531}, "ports 65531 to 65536, but ports range"),
+        ({"webserver_port": 5597, "port": 5600}, "5597 to 5602, but --port also uses port 5600"),
+        ({"webserver_port": 8075, "http_port": 8080}, "--http-port also uses port 8080"),
         ({"advertise": "0.0.0.0"}, "cannot announce 0.0.0.0"),
         ({"host": "[::]"}, "cannot announce"),
         ({"host": "[::1]:5600"}, "must not include a port"),
