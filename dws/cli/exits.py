@@ -86,8 +86,10 @@ def line_of(error: BaseException) -> str:
     """Return the error message for an exception, with a hint if there is one, without the program name."""
     if isinstance(error, click.ClickException):
         context = getattr(error, "ctx", None)
-        see = f"; see `{context.command_path} --help`" if context else ""
-        return error.format_message().rstrip(".") + see
+        text = error.format_message().rstrip(".")
+        if context is None:
+            return text
+        return f"{text}{' See' if text.endswith(('?', '?)')) else '; see'} `{context.command_path} --help`"
     if isinstance(error, OSError) and error.strerror:
         where = f"{os.fspath(error.filename)!s}: " if error.filename is not None else ""
         return where + error.strerror

@@ -9,6 +9,7 @@ import click
 
 import dws
 from dws.cli import exits
+from dws.cli.lazy_group import LazyGroup
 from dws.cli.session import Session, client_options, json_option
 from patterns.zeromq import interrupts
 
@@ -70,7 +71,7 @@ class _Outline(click.Group):
 _OUTLINE: Final = _Outline(commands=[click.Command(name, help=text) for name, (_, text) in COMMANDS.items()])
 
 
-class Program(click.Group):
+class Program(LazyGroup):
     """A click group that imports each subcommand on first use, and exits with a code from exits.py."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:

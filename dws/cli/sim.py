@@ -5,6 +5,8 @@ from typing import Final
 
 import click
 
+from dws.cli.lazy_group import LazyGroup
+
 # Command → (module in dws.cli, attribute name). --help lists the commands in this order.
 _COMMANDS: Final = {
     "fuzz": ("fuzz", "fuzz"),
@@ -14,7 +16,7 @@ _COMMANDS: Final = {
 }
 
 
-class _Group(click.Group):
+class _Group(LazyGroup):
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(_COMMANDS)
 

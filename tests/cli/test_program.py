@@ -31,6 +31,19 @@ def test_a_group_without_a_command_shows_its_help_and_no_more(run: Run, group: s
     assert result.stderr == run(group, "--help").stdout
 
 
+@pytest.mark.parametrize(
+    ("typed", "says"),
+    [
+        ("bakup", "'bakup'. Did you mean 'backup'? See `dws --help`"),
+        ("sim fuz", "'fuz'. Did you mean 'fuzz'? See `dws sim --help`"),
+        ("xyzzy", "'xyzzy'; see `dws --help`"),
+    ],
+)
+def test_a_mistyped_command_gets_a_suggestion(run: Run, typed: str, says: str) -> None:
+    result = run(*typed.split())
+    assert (result.exit_code, result.stderr) == (2, f"dws: error: No such command {says}\n")
+
+
 def test_a_closed_pipe_is_no_traceback() -> None:
     """The reader has gone before the help is written."""
     read, write = os.pipe()
