@@ -28,6 +28,9 @@ class Clock:
         self._offset_s = 0.0
         self._trusted_offset_s = last_known - now if last_known else None
         self._doubted_until = -inf
+        # The last offset that was not behind the trusted one. After a long downtime, it is the only record of
+        # the true time if the clock then jumps back.
+        self._later_offset_s = -inf
 
     def tick(self, wall: float, now: float) -> float:
         """Compare the wall clock with the monotonic time `now`, to detect a jump since the last call.
@@ -43,6 +46,9 @@ class Clock:
             self._doubted_until = now + min(error_s, HOLD_MAX_S)
         if error_s <= JUMP_S or now >= self._doubted_until:
             self._trusted_offset_s = offset_s
+        assert self._trusted_offset_s is not None
+        if offset_s >= self._trusted_offset_s:
+            self._later_offset_s = offset_s
         return jump_s if abs(jump_s) > JUMP_S else 0.0
 
     def doubted_s(self, now: float) -> float:
@@ -61,5 +67,5 @@ class Clock:
     def bounds(self, now: float) -> tuple[float, float]:
         """Return the earlier and the later reading. They are equal while the clock is trusted."""
         assert self._trusted_offset_s is not None
-        shown, trusted = self.wall(now), now + self._trusted_offset_s
-        return min(shown, trusted), max(shown, trusted)
+        trusted = now + self._trusted_offset_s
+        return min(self.wall(now), trusted), max(now + self._later_offset_s, trusted)

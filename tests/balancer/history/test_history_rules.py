@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.core.clock import HOLD_MAX_S
+from dws.balancer.core.clock import HOLD_MAX_S, Clock
 from dws.limits import PERIODS_MAX
 from dws.messages import (
     NULL_VERSION,
@@ -145,6 +145,14 @@ def test_a_clock_that_is_wrong_for_a_minute_loses_nothing(error_s: int, restarts
     bucket.skip(HOUR_S - 600)
     assert bucket.versions() == [locked, current, dropped, meanwhile]
     assert (bucket.desk.version(A), bucket.desk.version("/b/c")) == (locked, current)
+
+
+def test_a_jump_back_after_a_long_downtime_shortens_no_period() -> None:
+    stopped_at, started_at = 1e9, 1e9 + 86_400
+    clock = Clock(stopped_at, now=0)
+    clock.tick(started_at, now=0)
+    clock.tick(started_at + 5 - YEAR_S, now=5)
+    assert clock.bounds(5) == (started_at + 5 - YEAR_S, started_at + 5)
 
 
 def test_a_clock_that_stays_ahead_is_trusted_in_the_end() -> None:
