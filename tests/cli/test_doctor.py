@@ -33,6 +33,9 @@ class FakeClient:
         self.pages: list[str] = []
         self._calls = self
 
+    def _reconnect_if_forked(self) -> None:
+        pass
+
     def __enter__(self) -> "FakeClient":
         return self
 
