@@ -48,6 +48,7 @@ class PageWriter(io.BufferedRandom):
             conditions=None if if_version is None else {name: if_version},
         )  # fmt: skip
         self._page_name = name
+        self._is_abandoned = False
         self._exception_at_open = sys.exception()
         self.result: PutResult | None = None
         """The result of the put, once the page is stored."""
@@ -74,7 +75,8 @@ class PageWriter(io.BufferedRandom):
         Wrappers such as `io.TextIOWrapper` also call `close` when their `with` block fails. If an exception
         is being handled, this method therefore discards the data and raises that exception again.
         """
-        if self.closed:
+        if self.closed or self._is_abandoned:
+            self.discard()
             return
         error = sys.exception()
         if error is not None and error is not self._exception_at_open:
@@ -96,11 +98,14 @@ class PageWriter(io.BufferedRandom):
             self._finish()
 
     def _dealloc_warn(self, _source: object, /) -> None:
-        """Discard the data. A wrapper from `io` calls this before `close` if it is garbage-collected."""
-        if not self.closed:
-            self.discard()
+        """Make `close` discard the data. A wrapper from `io` calls this when it is garbage-collected."""
+        if not (self.closed or self._is_abandoned):
+            self._is_abandoned = True
             warnings.warn(f"unclosed page {self._page_name} was not stored", ResourceWarning, stacklevel=2)
 
     def __del__(self) -> None:
         if self._is_ready:
-            self._dealloc_warn(self)
+            try:
+                self._dealloc_warn(self)
+            finally:
+                self.discard()

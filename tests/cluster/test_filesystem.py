@@ -204,9 +204,8 @@ def test_data_libraries_read_and_write_by_url() -> None:
 
 
 def test_reading_one_parquet_column_transfers_little_more_than_that_column() -> None:
-    """This also measures the figures in performance.md: run it with -s to see them."""
-    print(output := run(Path(__file__).with_name("parquet_column.py")))
-    file_bytes, column_bytes, received_bytes = map(int, output.splitlines()[1].split()[1:4])
+    output = run(Path(__file__).with_name("parquet_column.py"))
+    _, file_bytes, column_bytes, _, chunks = map(int, output.splitlines()[1].split())
     assert file_bytes > 200e6
     # Each of the two row groups may start and end inside a chunk, and the footer takes one more.
-    assert column_bytes <= received_bytes <= column_bytes + 5 * CHUNK_BYTES < file_bytes / 10
+    assert column_bytes <= chunks * CHUNK_BYTES <= column_bytes + 5 * CHUNK_BYTES < file_bytes / 10

@@ -117,7 +117,7 @@ def test_a_file_is_read_from_another_server_when_one_is_killed(cluster) -> None:
         client.put({"/large": LARGE})
         with client.open("/large") as file:
             assert file.read(9) == LARGE[:9]
-            running.kill(*client.served)
+            running.kill(next(iter(client.served)))
             file.seek(7 * CHUNK_BYTES)
             assert file.read() == LARGE[7 * CHUNK_BYTES :]
 
