@@ -10,10 +10,9 @@ module through an entry point, so the rest of dws does not depend on fsspec.
 import errno
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, NotRequired, TypedDict
 
@@ -27,6 +26,7 @@ from dws.errors import Conflict, NotAllowed, NotFound
 from dws.messages import ABSENT, Record, Span
 from dws.names import RESERVED_PREFIX
 from dws.sdk.arguments import LocalPath
+from dws.sdk.client import Client
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
 from dws.sdk.results import PutResult
@@ -49,6 +49,11 @@ class Info(TypedDict):
     content_type: NotRequired[str]
 
 
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError):
+        raise error
+
+
 class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     """The pages of a dws cluster as an fsspec file system. Paths are page names.
 
@@ -67,10 +72,20 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         timeout_s: float = 10.0, max_stale_s: float = 0.0, asynchronous: bool = False, anon: bool = False,
     ) -> None:  # fmt: skip
         super().__init__()
-        # fsspec creates one instance for each thread. They all use the same connections.
-        self._client = shared_client(balancer, key, place, timeout_s, max_stale_s)
+        self._settings = balancer, key, place, timeout_s, max_stale_s
         # The base class calls this on every path. Only an instance can reject the URL of another cluster.
-        self._strip_protocol = partial(_page_name, balancers=self._client.balancer)  # type: ignore[method-assign]
+        self._strip_protocol = self._checked_page_name  # type: ignore[method-assign]
+
+    @property
+    def _client(self) -> Client:
+        # fsspec caches an instance for each thread. They share one client, and must follow the environment.
+        return shared_client(*self._settings)
+
+    def _checked_page_name(self, path: LocalPath) -> str:
+        named = self._get_kwargs_from_urls(stringify_path(path)).get("balancer")
+        if named and named not in split_list(own := self._client.balancer):
+            raise ValueError(f"{path} is not in the cluster of this file system ({own})")
+        return _page_name(path)
 
     @classmethod
     def _strip_protocol(cls, path: LocalPath) -> str:
@@ -90,8 +105,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 return _directory_info(name)
         raise _os_error(errno.ENOENT, name)
 
+    # The base class versions of the next four methods take a missing key or a timeout for a missing file.
+
     def exists(self, path: LocalPath, **_hints: object) -> bool:
-        # The base class would also return False if the cluster is unreachable.
         try:
             self.info(path)
         except FileNotFoundError:
@@ -100,6 +116,18 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def isfile(self, path: LocalPath) -> bool:
         return self._record(self._strip_protocol(path)) is not None
+
+    def isdir(self, path: LocalPath) -> bool:
+        try:
+            return self.info(path)["type"] == "directory"
+        except FileNotFoundError:
+            return False
+
+    def walk(
+        self, path: LocalPath, maxdepth: int | None = None, topdown: bool = True,
+        on_error: str | Callable[[OSError], None] = _raise_unless_missing, **hints: object,
+    ) -> Iterator[tuple[str, Collection[str], Collection[str]]]:  # fmt: skip
+        yield from super().walk(path, maxdepth, topdown, on_error, **hints)
 
     def modified(self, path: LocalPath) -> datetime:
         return datetime.fromtimestamp(self._existing_record(path).modified, UTC)
@@ -177,15 +205,44 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         callback.set_size(source.stat().st_size)
         self._put({name: source}, on_progress=lambda progress: callback.absolute_update(progress.bytes_done))
 
-    def cp_file(self, path1: LocalPath, path2: LocalPath) -> None:
-        """Copy a page with its metadata inside the cluster. A directory needs no copy."""
+    def cp_file(
+        self, path1: LocalPath, path2: LocalPath, on_copied: Callable[[Record, str], None] | None = None
+    ) -> None:
+        """Copy a page with its metadata inside the cluster. A directory needs no copy.
+
+        `on_copied` is called with the source's record and the name of the copy.
+        """
         source, name = self._strip_protocol(path1), self._strip_protocol(path2)
         record = self._record(source)
         if record is not None:
             span = Span(source, record.version, 0, record.size)
             self._put({name: span}, content_types={name: record.content_type}, extras={name: record.extra})
+            if on_copied is not None:
+                on_copied(record, name)
         elif not self.exists(source):
             raise _os_error(errno.ENOENT, source)
+
+    def mv(
+        self, path1: LocalPath | list[LocalPath], path2: LocalPath | list[LocalPath], recursive: bool = False,
+        maxdepth: int | None = None,
+    ) -> None:  # fmt: skip
+        """Copy pages, and then remove exactly the versions that were copied.
+
+        The base class would remove whatever matches `path1` afterwards, which can include the copies.
+        """
+        sources: dict[str, int] = {}
+        copies: set[str] = set()
+
+        def note(source: Record, copy: str) -> None:
+            sources[source.name] = source.version
+            copies.add(copy)
+
+        self.copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise", on_copied=note)
+        if not sources:
+            raise OSError(errno.EISDIR, "no page was moved; a directory needs recursive=True", str(path1))
+        moved = {name: version for name, version in sources.items() if name not in copies}
+        with _os_errors(str(path1)):
+            self._client.remove(list(moved), conditions=moved)
 
     def rm(
         self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None
@@ -235,15 +292,11 @@ class _TransactionWriter(PageWriter):
             super().commit()
 
 
-def _page_name(path: LocalPath, balancers: str | None = None) -> str:
-    """Return the page name in a path or URL. Raise ValueError if the URL names none of `balancers`."""
+def _page_name(path: LocalPath) -> str:
+    """Return the page name in a path or URL."""
     text: str = stringify_path(path)
-    if url := _URL.fullmatch(text):
-        named = url["balancer"]
-        if named and balancers is not None and f"tcp://{named}" not in split_list(balancers):
-            raise ValueError(f"{text} is not in the cluster of this file system ({balancers})")
-        text = url["path"]
-    return "/" + text.strip("/")
+    url = _URL.fullmatch(text)
+    return "/" + (url["path"] if url else text).strip("/")
 
 
 def _prefix(directory: str) -> str:

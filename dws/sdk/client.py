@@ -219,6 +219,8 @@ class Client(ClientState, ReconnectsAfterFork):
             content_type, extra, copies, keep_s, timeout_s: For writing, as the arguments of `put`.
         """
         if mode == "rb":
+            if unknown := sorted(options.keys() - {"version"}):
+                raise TypeError(f"{unknown[0]} is not an option for reading; to write, pass the mode 'wb'")
             return OpenPage(partial(calls_of, self), name, **options)
         if mode == "wb":
             calls_of(self)._runner.check_usable()

@@ -5,6 +5,7 @@ and take any amount of time, and the put can start again on another server if on
 """
 
 import io
+import os
 import sys
 import tempfile
 import warnings
@@ -48,6 +49,7 @@ class PageWriter(io.BufferedRandom):
             conditions=None if if_version is None else {name: if_version},
         )  # fmt: skip
         self._page_name = name
+        self._pid = os.getpid()
         self._is_abandoned = False
         self._exception_at_open = sys.exception()
         self.result: PutResult | None = None
@@ -101,7 +103,9 @@ class PageWriter(io.BufferedRandom):
         """Make `close` discard the data. A wrapper from `io` calls this when it is garbage-collected."""
         if not (self.closed or self._is_abandoned):
             self._is_abandoned = True
-            warnings.warn(f"unclosed page {self._page_name} was not stored", ResourceWarning, stacklevel=2)
+            # Data is lost, so do not use ResourceWarning, which is hidden by default.
+            if os.getpid() == self._pid:
+                warnings.warn(f"unclosed page {self._page_name} was not stored", RuntimeWarning, stacklevel=2)
 
     def __del__(self) -> None:
         if self._is_ready:

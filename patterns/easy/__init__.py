@@ -58,6 +58,7 @@ _EXPORTS: Final = {
     "service": ("AsyncClient", "AsyncService", "Client", "Service"),
     "values": ("GiveUp", "HandlerError"),
 }
+__all__ = sorted(name for names in _EXPORTS.values() for name in names)  # noqa: PLE0605
 
 
 def __getattr__(name: str) -> Any:
@@ -68,4 +69,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted(name for names in _EXPORTS.values() for name in names)
+    return __all__

@@ -136,5 +136,5 @@ def test_the_fsspec_file_system_works(served: Supervisor) -> None:
     key = run(served, "dws", "keys", "show", "write").strip()
     fs = DwsFileSystem(served.endpoint, key=key)
     fs.pipe_file("/fsspec/a", TEXT, mode="create")
-    fs.copy("/fsspec", "/fsspec-copy", recursive=True)
+    fs.mv("/fsspec", "/fsspec-copy", recursive=True)
     assert fs.cat("/fsspec-copy/*") == {"/fsspec-copy/a": TEXT}

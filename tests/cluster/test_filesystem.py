@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -112,13 +113,39 @@ def test_a_move_keeps_the_metadata(fs, folder: str) -> None:
     assert (info["name"], info["content_type"]) == (f"{folder}/to/a", "text/x-mine")
 
 
+@pytest.mark.parametrize(
+    ("source", "target", "left"),
+    [
+        ("/*", "/archive/", "/archive/a"),
+        ("", "/old", "/old/a"),
+        ("/a", "/", "/a"),
+        ("/*", "/", "/a"),
+    ],
+)
+def test_a_move_into_its_own_source_loses_nothing(fs, folder: str, source, target, left) -> None:
+    fs.pipe(f"{folder}/a", b"text")
+    fs.mv(folder + source, folder + target, recursive=True)
+    assert fs.find(folder) == [folder + left] and fs.cat(folder + left) == b"text"
+
+
+def test_a_missing_key_is_reported_until_it_is_set(fs, folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    fs.pipe(f"{folder}/a", b"text")
+    with monkeypatch.context() as without_key:
+        without_key.delenv("DWS_KEY")
+        for call in (fs.isdir, lambda name: list(fs.walk(name))):
+            with pytest.raises(PermissionError, match="requires a key"):
+                call(folder)
+    assert list(fs.walk(folder)) == [(folder, [], ["a"])] and not list(fs.walk(f"{folder}/missing"))
+
+
 def test_errors_are_those_of_a_file_system(running: ClusterUnderTest, fs, folder: str) -> None:
     for call in (fs.open, fs.info, fs.ls, fs.rm, fs.rm_file, fs.modified, lambda name: fs.cp(name, "/b")):
         with pytest.raises(FileNotFoundError):
             call(f"{folder}/missing")
     with pytest.raises(FileExistsError), fs.open(f"{folder}/a", "xb"):
         fs.pipe(f"{folder}/a", b"first")
-    for call, says in ((fs.rm, "Is a directory"), (fs.rmdir, "not empty")):
+    move = partial(fs.mv, path2="/elsewhere")
+    for call, says in ((fs.rm, "Is a directory"), (fs.rmdir, "not empty"), (move, "needs recursive")):
         with pytest.raises(OSError, match=says):
             call(folder)
     with pytest.raises(ValueError, match="mode 'ab'"):

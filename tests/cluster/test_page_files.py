@@ -210,7 +210,7 @@ def test_a_handled_exception_never_loses_data_silently(client: dws.Client) -> No
 @pytest.mark.parametrize("wrap", [lambda file: file, lambda file: io.TextIOWrapper(file, "utf-8")])
 def test_a_file_that_is_never_closed_is_not_stored(client: dws.Client, wrap) -> None:
     file = wrap(client.open("/forgotten", "wb"))
-    with pytest.warns(ResourceWarning, match="unclosed page /forgotten was not stored"):
+    with pytest.warns(RuntimeWarning, match="unclosed page /forgotten was not stored"):
         del file
         gc.collect()
     assert client.stat(["/forgotten"]) == [None]
@@ -224,7 +224,7 @@ def test_a_file_that_is_never_closed_is_not_stored(client: dws.Client, wrap) -> 
         (("a/", "wb"), {}, dws.BadName, "a/"),
         (("/a", "wb"), {"keep_s": -1}, dws.ConfigError, "keep_s"),
         (("/a", "wb"), {"version": 1}, TypeError, "version"),
-        (("/small",), {"copies": 1}, TypeError, "copies"),
+        (("/small",), {"copies": 1}, TypeError, "copies is not an option for reading"),
         (("/missing",), {}, dws.NotFound, "/missing"),
     ],
 )

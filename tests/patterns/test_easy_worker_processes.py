@@ -134,8 +134,12 @@ def test_a_pool_is_restarted_under_load_and_every_job_runs_once(producer, start:
     for turn in range(3 * len(pool)):
         place = turn % len(pool)
         until(lambda place=place: is_working(pool[place]), "the worker has begun a job")
-        pool[place].terminate()
-        assert pool[place].wait(WITHIN_S) == 0
+        if turn < 2 * len(pool):
+            pool[place].terminate()
+            assert pool[place].wait(WITHIN_S) == 0
+        else:
+            pool[place].send_signal(signal.SIGINT)
+            assert pool[place].wait(WITHIN_S) == (0 if kinds[place][0] == "threads" else -signal.SIGINT)
         pool[place] = start(*kinds[place])
     assert [job.result(WITHIN_S) for job in jobs] == [*range(len(jobs))]
     assert Counter(int(line.split()[0]) for line in lines("begun")) == Counter(range(len(jobs)))

@@ -277,7 +277,8 @@ class AsyncWorker(TaskHost):
     async def run(self) -> None:
         """Run jobs until this task is cancelled, or until `stop` or `close` is called.
 
-        In the main thread, SIGTERM calls `stop`. After that shutdown, this method raises SystemExit.
+        In the main thread, SIGTERM and Ctrl-C call `stop`. After the shutdown, they end the program, with
+        SystemExit and KeyboardInterrupt respectively.
         """
         with stopping_on_signal(self.stop, then_exit=True):
             await super().run()
