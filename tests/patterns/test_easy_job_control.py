@@ -14,6 +14,7 @@ from patterns.easy import AsyncProducer, AsyncWorker, HandlerError, JobAborted, 
 from patterns.easy.aborts import Abortable
 from patterns.easy.jobs import protocol, server
 from patterns.easy.journal import JobsFile
+from tests.waiting import until
 
 ANY_PORT = "tcp://127.0.0.1:*"
 WITHIN_S = 60
@@ -192,8 +193,7 @@ def test_tasks_can_submit_jobs_to_a_full_queue() -> None:
 
         with worker_of(queue, crawl, threads=2):
             producer.submit(crawl, "").result()
-            while producer.queue_length():
-                time.sleep(0.01)
+            until(lambda: producer.queue_length() == 0, "all pages are visited", WITHIN_S)
     assert len(visited) == len(set(visited)) == 1 + 3 + 9 + 27 + 81
 
 

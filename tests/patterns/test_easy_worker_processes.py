@@ -159,9 +159,10 @@ def test_a_job_that_outlasts_the_grace_period_goes_to_another_worker(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_second_signal_stops_the_worker_at_once(producer, start: Start, lines, number: int) -> None:
+@pytest.mark.parametrize("kind", ["threads", "asyncio", "threads in asyncio"])
+def test_a_second_signal_stops_the_worker_at_once(producer, start: Start, lines, kind, number) -> None:
     producer.submit("work", 1, 3600)
-    worker = start()
+    worker = start(kind)
     until(lambda: lines("begun"), "the job has begun")
     until(lambda: worker.send_signal(number) or worker.poll() is not None, "the worker has stopped")
     # After KeyboardInterrupt, `run` returns normally, unless yet another signal hits the exiting process.

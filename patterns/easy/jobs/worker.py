@@ -1,5 +1,6 @@
 """Workers: they request jobs from a queue, run them in threads or asyncio tasks, and report the results."""
 
+import asyncio
 import inspect
 import logging
 import time
@@ -56,6 +57,10 @@ class _Shutdown:
             self.deadline = time.monotonic() + self.grace_s
         if (loop := self.loop) is not None:
             loop.wake()
+
+    def is_awaited(self, exit_arguments: tuple[object, ...]) -> bool:
+        """Return True if the end of a `with` block must wait for a shutdown. A cancelled block does not."""
+        return self.deadline is not None and asyncio.CancelledError not in exit_arguments
 
     def reset(self) -> None:
         """Forget the request, so that the worker can be started again."""
@@ -240,16 +245,16 @@ class Worker(ThreadHost):
         finally:
             self._shutdown.reset()
 
-    def __exit__(self, *_error: object) -> None:
+    def __exit__(self, *error: object) -> None:
         try:
-            if self._shutdown.deadline is not None and (loop := self._loop) is not None:
+            if self._shutdown.is_awaited(error) and (loop := self._loop) is not None:
                 loop.wait()
         finally:
             self.close()
 
     async def __aexit__(self, *error: object) -> None:
         try:
-            if self._shutdown.deadline is not None and (loop := self._loop) is not None:
+            if self._shutdown.is_awaited(error) and (loop := self._loop) is not None:
                 await loop.wait_async()
         finally:
             await super().__aexit__(*error)
@@ -292,9 +297,9 @@ class AsyncWorker(TaskHost):
         await super().close()
         self._shutdown.reset()
 
-    async def __aexit__(self, *_error: object) -> None:
+    async def __aexit__(self, *error: object) -> None:
         try:
-            if self._shutdown.deadline is not None and self._loop is not None:
+            if self._shutdown.is_awaited(error) and self._loop is not None:
                 await self._loop.ended
         finally:
             await self.close()
