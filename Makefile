@@ -112,9 +112,10 @@ $(STAMPS)/test: $(STAMPS)/venv pyproject.toml
 	@$(PIP) -e '.[test]'
 	@touch $@ $(STAMPS)/run
 
+# The tests import only a small part of these packages, so compiling all of them would waste time.
 $(STAMPS)/test-slow: $(STAMPS)/test
-	@echo 'installing S3 clients into $(VENV)'
-	@$(PIP) -e '.[test-slow]'
+	@echo 'installing S3 clients and data libraries into $(VENV)'
+	@$(PIP) --no-compile -e '.[test-slow]'
 	@touch $@
 
 # Compile the tests once here; otherwise every process of the first test run would do it. Status 2 means that a module

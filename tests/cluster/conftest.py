@@ -24,6 +24,7 @@ import zmq
 
 import dws
 from dws import messages
+from dws.apps.cluster import _clients
 from dws.auth.keys import ClientKey, ClusterKeys
 from dws.limits import CHUNK_BYTES, FRAME_MAX_BYTES
 from dws.messages import Read, ReadData, ServerStatus
@@ -55,6 +56,12 @@ def peak_bytes(pid: int) -> int:
         return 0
     # Of the kernel, which misses no peak as sampling would.
     return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), 0)
+
+
+def close_shared_clients() -> None:
+    """Close the clients of the fsspec file system, which otherwise live as long as the process."""
+    while _clients:
+        _clients.popitem()[1].close()
 
 
 class Wire:

@@ -27,6 +27,7 @@ from dws.limits import MIB
 from dws.runtime.processes import node_environment
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
+from tests.cluster.conftest import close_shared_clients
 
 pytestmark = pytest.mark.slow
 
@@ -138,3 +139,4 @@ def test_the_fsspec_file_system_works(served: Supervisor) -> None:
     fs.pipe_file("/fsspec/a", TEXT, mode="create")
     fs.mv("/fsspec", "/fsspec-copy", recursive=True)
     assert fs.cat("/fsspec-copy/*") == {"/fsspec-copy/a": TEXT}
+    close_shared_clients()

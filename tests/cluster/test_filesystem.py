@@ -13,7 +13,7 @@ from fsspec.tests import abstract
 
 import dws
 from dws.limits import CHUNK_BYTES, LIST_MAX_ENTRIES
-from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.cluster.conftest import ClusterUnderTest, close_shared_clients, running_cluster
 
 pytestmark = pytest.mark.slow
 
@@ -26,6 +26,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
     directory = tmp_path_factory.mktemp("filesystem")
     with running_cluster(directory, keys=new_keys(directory)) as cluster:
         yield cluster
+        close_shared_clients()
 
 
 def new_keys(directory: Path) -> Path:
