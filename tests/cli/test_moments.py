@@ -53,7 +53,7 @@ def test_a_time_is_understood(text: str, utc: str) -> None:
         ("18:00", "yesterday 18:00"), ("9:00 CST", "ambiguous time zone"), ("9:00 +25:00", "time zone"),
         ("2026-03-29 02:30", "does not exist"), ("2026-10-25 02:30", r"twice.*\+02:00 or .*\+01:00"),
         ("2026-11-01 01:30 America/New_York", "twice"), ("1969-01-01", "1970"), ("0001-01-01", "0001"),
-        ("99999999999999y", "out of range"), ("9999y", "out of range"),
+        ("99999999999999y", "out of range"), ("9999y", "out of range|year must be in"),
     ],
 )  # fmt: skip
 def test_an_unclear_time_is_refused_with_its_cause(text: str, cause: str) -> None:

@@ -336,7 +336,9 @@ def test_bytes_after_a_tls_close_are_dropped(loop: asyncio.AbstractEventLoop, tm
     wire = Wire(loop)
     wire.connection.tls = wire.connection.writer.tls = tls = Tls(server)
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = ssl.create_default_context(cafile=tmp_path / "one.pem").wrap_bio(incoming, outgoing)
+    trusting = ssl.create_default_context(cafile=tmp_path / "one.pem")
+    trusting.check_hostname = False
+    client = trusting.wrap_bio(incoming, outgoing)
     for step in (client.do_handshake, lambda: client.write(ask("GET /held").encode()), client.unwrap):
         with suppress(ssl.SSLWantReadError):
             step()

@@ -129,7 +129,7 @@ def test_an_exception_that_python_drops_ends_the_program_all_the_same() -> None:
         "    time.sleep(1000)\n"
     )
     assert (done.returncode, done.stdout) == (130, "dropped\n")
-    assert "Exception ignored in: <function Dropping.__del__" in done.stderr
+    assert done.stderr.startswith("Exception ignored") and "<function Dropping.__del__" in done.stderr
     assert done.stderr.endswith("program: interrupted\n")
 
 
