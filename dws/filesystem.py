@@ -105,7 +105,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 return _directory_info(name)
         raise _os_error(errno.ENOENT, name)
 
-    # The base class versions of the next four methods take a missing key or a timeout for a missing file.
+    # The next four methods raise authentication errors and timeouts, which fsspec would report as "no file".
 
     def exists(self, path: LocalPath, **_hints: object) -> bool:
         try:
@@ -196,9 +196,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         mode: str = "overwrite", **options: Any,
     ) -> None:  # fmt: skip
         source, name = Path(lpath), self._strip_protocol(rpath)
-        if self._intrans or options or mode == "create" or source.is_dir():
-            if mode == "create":
-                options["if_version"] = ABSENT
+        if mode == "create":
+            options["if_version"] = ABSENT
+        if self._intrans or options or source.is_dir():
             super().put_file(lpath, rpath, callback, mode, **options)
             return
         # Upload directly, without the copy in a temporary file that `open` would make.
@@ -254,7 +254,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise _os_error(errno.EISDIR if self.exists(names[0]) else errno.ENOENT, names[0])
 
     def rm_file(self, path: LocalPath) -> None:
-        # Unlike `rm`, this must not take characters such as "*" for a pattern.
+        # Unlike `rm`, this must not treat characters such as "*" as wildcards.
         name = self._strip_protocol(path)
         with _os_errors(name):
             if not self._client.remove([name]).removed:

@@ -13,6 +13,7 @@ from urllib.parse import quote, urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.addresses import origin_of
 from loadgen.credentials import split_credentials
 from loadgen.data_files import read_rows
 from loadgen.expectations import Expected, parse_expected
@@ -210,8 +211,8 @@ def _without_origin(line: str, url: str, where: str) -> str:
 
 
 def _normalized(origin: str) -> str:
-    origin = origin.lower().rstrip("/")
-    return origin.removesuffix(":443" if origin.startswith("https:") else ":80")
+    scheme, _, netloc = origin.lower().rstrip("/").partition("://")
+    return origin_of(scheme, netloc)
 
 
 def _is_body(method: str, rest: str) -> bool:

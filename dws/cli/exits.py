@@ -89,7 +89,8 @@ def line_of(error: BaseException) -> str:
         text = error.format_message().rstrip(".")
         if context is None:
             return text
-        return f"{text}{' See' if text.endswith(('?', '?)')) else '; see'} `{context.command_path} --help`"
+        ends_in_suggestion = text.endswith(("?", "?)"))
+        return f"{text}{' See' if ends_in_suggestion else '; see'} `{context.command_path} --help`"
     if isinstance(error, OSError) and error.strerror:
         where = f"{os.fspath(error.filename)!s}: " if error.filename is not None else ""
         return where + error.strerror

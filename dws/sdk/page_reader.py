@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.client.download import Page, replaced
@@ -32,14 +33,12 @@ _BUFFER_BYTES: Final = 64 * KIB
 _CACHED_CHUNKS: Final = 4
 
 
-class _Download:
+class _Download(Struct):
     """A running download of consecutive chunks. `offset` is that of the next chunk."""
 
-    def __init__(self, calls: ClientCalls, reader: ChunkReader, offset: int, end: int) -> None:
-        self.calls = calls
-        self.reader = reader
-        self.offset = offset
-        self.end = end
+    reader: ChunkReader
+    offset: int
+    end: int
 
 
 class _RawPage(io.RawIOBase):
@@ -51,7 +50,9 @@ class _RawPage(io.RawIOBase):
         self._get_calls = get_calls
         self._is_current_version = version == 0
         self._position = 0
-        self._located_by = calls = get_calls()
+        calls = get_calls()
+        self._located_by = calls
+        """The connection that `page` and `_download` belong to. A forked process has a different one."""
         # A small page is read at once, so that it stays readable when it is replaced. A cached location is
         # checked by reading too, because the version that it names may be gone already.
         may_be_stale = calls._directory.locations is not None
@@ -81,7 +82,7 @@ class _RawPage(io.RawIOBase):
 
     def readinto(self, buffer: "WriteableBuffer", /) -> int:
         target = memoryview(buffer).cast("B")
-        # A request of this size only fills the buffer, and does not mean that the caller wants all of it.
+        # A small request may just be BufferedReader filling its buffer, so it must not fetch a second chunk.
         wanted_bytes = len(target) if len(target) > _BUFFER_BYTES else 1
         data = self._peek(wanted_bytes)[: len(target)]
         target[: len(data)] = data
@@ -114,7 +115,7 @@ class _RawPage(io.RawIOBase):
     def _fetch(self, offset: int, wanted_end: int) -> Chunk:
         calls, download = self._get_calls(), self._download
         end = self._read_ahead.advance(offset, wanted_end)
-        if download is None or download.offset != offset or download.calls is not calls:
+        if download is None or download.offset != offset or calls is not self._located_by:
             self._stop_download()
             download = self._download = self._start_download(calls, offset, end)
         try:
@@ -141,7 +142,7 @@ class _RawPage(io.RawIOBase):
             calls._runner, calls.timeout_s, self.page.name, page, version=self.page.version,
             select=lambda _size: (start, end), digests=self._digests,
         )  # fmt: skip
-        return _Download(calls, reader, start, end)
+        return _Download(reader, start, end)
 
     def _stop_download(self) -> None:
         download, self._download = self._download, None

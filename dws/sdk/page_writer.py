@@ -103,7 +103,7 @@ class PageWriter(io.BufferedRandom):
         """Make `close` discard the data. A wrapper from `io` calls this when it is garbage-collected."""
         if not (self.closed or self._is_abandoned):
             self._is_abandoned = True
-            # Data is lost, so do not use ResourceWarning, which is hidden by default.
+            # The user must notice the lost data, and Python hides a ResourceWarning by default.
             if os.getpid() == self._pid:
                 warnings.warn(f"unclosed page {self._page_name} was not stored", RuntimeWarning, stacklevel=2)
 

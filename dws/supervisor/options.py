@@ -83,6 +83,12 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     node_settings: dict[str, object] = {}
 
     @property
+    def first_balancer_ports(self) -> range:
+        """The first port of each balancer, or an empty range if they pick free ports."""
+        count = self.balancers if self.port else 0
+        return range(self.port, self.port + BALANCERS_APART * count, BALANCERS_APART)
+
+    @property
     def webserver_ports(self) -> range:
         """The fixed ports of all web servers, if they have any."""
         count = WEBSERVER_PORTS * self.webservers if self.webserver_port else 0
@@ -173,8 +179,7 @@ def _check_webserver_ports(options: ClusterOptions) -> None:
         raise ConfigError(f"{need}, but ports range from 1 to 65535")
     others = {options.http_port: "--http-port", options.s3_port: "--s3-port"}
     others[options.console_port] = "--console-port"
-    for number in range(options.balancers if options.port else 0):
-        first = options.port + BALANCERS_APART * number
+    for first in options.first_balancer_ports:
         others |= dict.fromkeys(range(first, first + BALANCER_PORTS), "--port")
     for port in ports:
         if port in others:

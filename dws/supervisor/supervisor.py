@@ -160,8 +160,8 @@ class Supervisor:
 
     def _check_ports(self) -> None:
         options = self.options
-        for number in range(options.balancers if options.port else 0):
-            check_ports(options.host, options.port + BALANCERS_APART * number)
+        for port in options.first_balancer_ports:
+            check_ports(options.host, port)
         for port in options.webserver_ports:
             check_free_port(options.host, port, "--webserver-port")
         if options.http_port:

@@ -1,8 +1,8 @@
 """Interrupts a function that is running in another thread, by raising JobAborted in that thread.
 
 CPython delivers the exception when the thread next runs Python code. A thread that is blocked in a system
-call or in a C library therefore continues until that call returns. The exception is the main thread, whose
-system calls a signal can interrupt; see `main_thread.py`.
+call or in a C library therefore continues until that call returns. Only in the main thread can a signal
+interrupt a system call; see `main_thread.py`.
 """
 
 import ctypes

@@ -13,8 +13,8 @@ Guarantees
     resubmitted. They fail after one second (UNKNOWN_S) if the producer is waiting and no worker ever had the
     task, and otherwise after ten minutes (ABSENT_S).
   - At most `jobs_max` jobs are unfinished, and the last `results_max` outcomes are kept. Jobs that are
-    submitted by other jobs may exceed that limit by `overflow_max`, because a worker that waits for free
-    capacity cannot create any.
+    submitted by other jobs may exceed that limit by `overflow_max`, because the queue would never drain
+    if all workers were blocked in `submit`.
 A job may run more than once: a silent worker may be alive, or a worker may die just before reporting. Jobs
 must therefore be idempotent. The first report wins.
 """
@@ -98,8 +98,8 @@ def _heartbeat_id(worker: bytes) -> bytes:
 class Isolation(IntEnum):
     """Which other jobs may run on the same worker as a job. Each death of its worker raises the level.
 
-    Workers die for many reasons, so the first death leaves them fully usable. Only a job that has seen two
-    deaths occupies a whole worker. A death counts against a job only if the worker had no other job.
+    Most deaths are not caused by a job, so after one death a job still shares a worker with new jobs. After
+    two, it gets a worker to itself. A death counts against a job only if the worker had no other job.
     """
 
     NONE = 0
@@ -420,12 +420,13 @@ class Backlog:
     def _next_match(self) -> tuple[bytes, bytes] | None:
         """Return the oldest queued job that an available worker can run, and the least loaded such worker."""
         matches = []
+        reserved = self._reserved_workers()
         for isolation, waiting in self._waiting.items():
             if not waiting:
                 continue
-            reserved = set() if isolation is Isolation.ALONE else self._reserved_workers()
             for name, worker in self._workers.items():
-                if worker.requests and worker.accepts(isolation) and name not in reserved:
+                is_available = isolation is Isolation.ALONE or name not in reserved
+                if worker.requests and is_available and worker.accepts(isolation):
                     for task in worker.supported_of(waiting):
                         job, each = next(iter(waiting[task].items()))
                         matches.append((each.turn, len(worker.jobs) / worker.room, worker.turn, job, name))

@@ -175,10 +175,10 @@ class _Tasks:
         self.loop: Loop | None = None
         self._handlers = handlers
         self._slots = asyncio.Semaphore(room)
-        self._tasks: set[asyncio.Task[bytes]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"") -> Abort:
-        task = asyncio.get_running_loop().create_task(self._execute(frame, optional, job))
+        task = asyncio.get_running_loop().create_task(self._execute(frame, done, optional, job))
         self._tasks.add(task)
         task.add_done_callback(partial(self._on_done, done))
         return task.cancel
@@ -187,14 +187,17 @@ class _Tasks:
         for task in self._tasks:
             task.cancel()
 
-    async def _execute(self, frame: bytes, optional: Keywords, job: bytes) -> bytes:
+    async def _execute(self, frame: bytes, done: Done, optional: Keywords, job: bytes) -> None:
         current_job.set(job)
         async with self._slots:
-            return await self._handlers.awaited(frame, optional)
+            outcome = await self._handlers.awaited(frame, optional)
+        _deliver(self.loop, done, outcome)
 
-    def _on_done(self, done: Done, task: "asyncio.Task[bytes]") -> None:
+    def _on_done(self, done: Done, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
-        _deliver(self.loop, done, _ABORTED if task.cancelled() else task.result())
+        # This cannot be done in `_execute`, because a task may be cancelled before it has started.
+        if task.cancelled():
+            _deliver(self.loop, done, _ABORTED)
 
 
 class ThreadHost(Threaded):

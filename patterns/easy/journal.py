@@ -78,11 +78,10 @@ class JobsFile(_File):
         """Yield (id, encoded call, result or None, attempt limit) for each stored job, oldest first."""
         yield from self._database.execute("SELECT id, call, outcome, tries FROM jobs ORDER BY rowid")
 
-    def timing(self, job: bytes) -> tuple[float, float | None]:
-        """Return a stored job's earliest start as a Unix time (0 if it has no delay), and its time limit."""
-        statement = "SELECT start_at, time_limit_s FROM jobs WHERE id = ?"
-        start_at, time_limit_s = self._database.execute(statement, [job]).fetchone()
-        return start_at or 0.0, time_limit_s
+    def timings(self) -> dict[bytes, tuple[float, float | None]]:
+        """Return each job's earliest start as a Unix time (0 if it has no delay) and its time limit."""
+        rows = self._database.execute("SELECT id, start_at, time_limit_s FROM jobs")
+        return {job: (start_at or 0.0, time_limit_s) for job, start_at, time_limit_s in rows}
 
     def add(
         self, job: bytes, call: bytes, tries: int | None = None, start_at: float = 0.0,

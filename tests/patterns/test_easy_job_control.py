@@ -106,7 +106,7 @@ def test_delays_limits_and_cancellations_survive_a_restart(tmp_path: Path) -> No
         cancelled = producer.submit("gate")
         assert cancelled.cancel()
     with closing(JobsFile(file)) as stored:
-        assert stored.timing(delayed)[0] == pytest.approx(time.time() + 86_400, abs=600)
+        assert stored.timings()[delayed][0] == pytest.approx(time.time() + 86_400, abs=600)
     with JobQueue(ANY_PORT, file) as queue, Producer(queue.endpoint) as producer, worker_of(queue, gate):
         assert kind_of_failure(producer.job(limited)) == "TimeLimitExceeded"
         assert kind_of_failure(producer.job(cancelled.id)) == "Cancelled"

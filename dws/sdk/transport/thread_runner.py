@@ -115,7 +115,7 @@ class Runner(Dispatcher):
         # At interpreter exit, everything is freed anyway and this module's globals may be gone.
         if not self.closed and not is_ending():
             try:
-                # A forked process is expected to drop the runner that it inherited.
+                # Do not warn in a forked process: its client replaces this runner when it reconnects.
                 if os.getpid() == self._pid:
                     text = f"unclosed client of {self.balancers.given}"
                     warnings.warn(text, ResourceWarning, stacklevel=2, source=self)

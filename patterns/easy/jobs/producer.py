@@ -16,6 +16,7 @@ from patterns.easy.jobs import protocol
 from patterns.easy.jobs.producer_io import ProducerIO, unknown_job
 from patterns.easy.jobs.protocol import JOB_BYTES, NO, OK, TRIES_MAX, JobOptions
 from patterns.easy.keys import Key, keys_of
+from patterns.easy.links import Promise
 from patterns.easy.loops import AsyncioLoop, ThreadLoop
 from patterns.easy.results import RESULT_S, AsyncJob, Job, finished, finished_async
 from patterns.easy.values import Value, pack_call
@@ -67,6 +68,8 @@ class _AsyncioConnection:
 class _BaseProducer:
     """The settings that the blocking producer and the asyncio producer have in common."""
 
+    _connection: _ThreadConnection | _AsyncioConnection
+
     def __init__(self, endpoint: str, timeout_s: float) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._endpoint = to_connect(endpoint)
@@ -95,6 +98,15 @@ class _BaseProducer:
         if tries is not None and at_least("tries", tries, 1) > TRIES_MAX:
             raise ValueError(f"tries must be at most {TRIES_MAX}, got {tries}")
         return self._options._replace(tries=tries, parent=current_job.get())
+
+    def _watch(self, job: bytes, reply: bytes, outcome: Promise) -> None:
+        """Resolve `outcome` now or later, given the queue's reply to LOOK_UP. Raises LookupError."""
+        if reply == NO:
+            raise unknown_job(job)
+        if reply == OK:
+            self._connection.do(lambda work: work.watch(job, outcome))
+        else:
+            outcome.set_result(reply)
 
     def _timeout(self, state: str) -> TimeoutError:
         return TimeoutError(f"the queue at {self._endpoint} was {state} for {self._timeout_s:g} s")
@@ -164,13 +176,7 @@ class Producer(_BaseProducer):
         """
         job = _parse_id(job_id)
         outcome: Future[bytes] = Future()
-        state = self._query(protocol.LOOK_UP + job)
-        if state == NO:
-            raise unknown_job(job)
-        if state == OK:
-            self._connection.do(lambda work: work.watch(job, outcome))
-        else:
-            outcome.set_result(state)
+        self._watch(job, self._query(protocol.LOOK_UP + job), outcome)
         return Job(job, outcome, partial(self._cancel, job))
 
     def queue_length(self) -> int:
@@ -217,7 +223,7 @@ class AsyncProducer(_BaseProducer):
 
     def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         super().__init__(endpoint, timeout_s)
-        self._connection = _AsyncioConnection(endpoint, key)
+        self._connection: _AsyncioConnection = _AsyncioConnection(endpoint, key)
 
     @overload
     async def submit(
@@ -269,13 +275,7 @@ class AsyncProducer(_BaseProducer):
         """Return a handle for a job that any producer has submitted. See `Producer.job`."""
         job = _parse_id(job_id)
         outcome: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        state = await self._query(protocol.LOOK_UP + job)
-        if state == NO:
-            raise unknown_job(job)
-        if state == OK:
-            self._connection.do(lambda work: work.watch(job, outcome))
-        else:
-            outcome.set_result(state)
+        self._watch(job, await self._query(protocol.LOOK_UP + job), outcome)
         return AsyncJob(job, outcome, partial(self._cancel, job))
 
     async def queue_length(self) -> int:

@@ -67,8 +67,9 @@ class _QueueIO:
             from patterns.easy.journal import JobsFile  # only processes with a journal load SQLite
 
             self._journal = JobsFile(self._path)
+            timings = self._journal.timings()
             for job, call, outcome, tries in self._journal.jobs():
-                start_at, time_limit_s = self._journal.timing(job)
+                start_at, time_limit_s = timings[job]
                 self._backlog.restore(
                     job, call, outcome, time.monotonic(), tries, delay_s=start_at - time.time(),
                     time_limit_s=time_limit_s,
