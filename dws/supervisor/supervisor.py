@@ -21,6 +21,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from pathlib import Path
 from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, Final, Self
@@ -34,6 +35,7 @@ from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unrea
 from dws.messages import ALIVE, DRAINING, ServerStatus
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, restart_text
 from dws.sdk.file_scan import PlannedFile, scan_tree
+from dws.sdk.write_order import storing_stages
 from dws.stores.atomic_files import write_atomic
 from dws.stores.etcd import NO_PEERS
 from dws.stores.store_directory import CATALOG_NAME
@@ -82,6 +84,8 @@ _CATALOG_BYTES_S: Final = 2_000_000
 _STILL_WAITING_S: Final = 5.0
 _STOP_WITHIN_S: Final = 10.0
 _SITES_FILE: Final = "sites.json"
+#: The pages of one upload are stored on the same servers, so the initial site is uploaded in several parts.
+_PARTS_PER_WEBSERVER: Final = 8
 _REBUILD: Final = "--rebuild"
 
 
@@ -437,11 +441,15 @@ class Supervisor:
         files = scan_tree(site)
         self.review_site(files)
         with self.client() as client:
-            result = client.upload_files(files, on_progress=lambda _: interrupts.check())
+            results = [
+                client.upload_files(part, on_progress=lambda _: interrupts.check())
+                for part in site_parts(files, _PARTS_PER_WEBSERVER * self.options.webservers)
+            ]
         write_atomic(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
         self._say(
-            f"uploaded {site}: {result.pages:,} pages, {result.bytes:,} bytes, copies {result.copies}, "
-            f"{result.skipped:,} unchanged"
+            f"uploaded {site}: {sum(each.pages for each in results):,} pages, "
+            f"{sum(each.bytes for each in results):,} bytes, copies {results[0].copies}, "
+            f"{sum(each.skipped for each in results):,} unchanged"
         )
 
     @property
@@ -585,6 +593,13 @@ def _exit_text(code: int | None) -> str:
 def _failure(node: NodeProcess, what: str) -> str:
     lines = "\n  ".join(node.tail() or ["(nothing)"])
     return f"{node.name} {what}. The last lines of {node.log}:\n  {lines}"
+
+
+def site_parts(files: Sequence[PlannedFile], count: int) -> list[list[PlannedFile]]:
+    """Split a site into parts to upload in order: any password files, then up to `count` other parts."""
+    protecting, others = map(list, storing_stages(lambda: files, itemgetter(0)))
+    parts = [protecting, *(others[first::count] for first in range(count))]
+    return [part for part in parts if part] or [[]]
 
 
 def _sites_in(file: Path) -> list[str] | None:
