@@ -109,6 +109,7 @@ class _Application:
         )
         self._console = Console(services, self._assets)
         self._sampler = loop.create_task(sample_traffic(client, services.traffic))
+        services.monitoring.start()
         self.https.start(client, watch)
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:

@@ -17,9 +17,9 @@ from dws.response_times import BUCKETS, quantile, sum_histograms
 
 HISTORY: Final = 300
 """The number of history points kept: five minutes at one point per second."""
-#: The polls over which rates and charted percentiles are averaged. Servers report once a second, so a single
-#: poll may contain no report or two.
-_WINDOW: Final = 3
+#: Rates and charted percentiles are averaged over enough polls to cover this time. Servers report once a
+#: second, so a single second may contain no report or two.
+_WINDOW_S: Final = 2.5
 #: The polls over which the percentiles shown as numbers are computed.
 _LONG_WINDOW: Final = 10
 _HOT_MAX: Final = 10
@@ -157,8 +157,15 @@ class DashboardModel:
         step.redirect_times = increases(before[2], redirects)
         self._redirects = (total, failed, list(redirects))
 
+    def _recent(self) -> list[_Interval]:
+        """Return the fewest of the latest intervals that cover _WINDOW_S."""
+        steps = list(self._steps)
+        while sum(step.span_s for step in steps[1:]) >= _WINDOW_S:
+            del steps[0]
+        return steps
+
     def _point(self, now: float) -> list[Any]:
-        steps = list(self._steps)[-_WINDOW:]
+        steps = self._recent()
         rates = self._rates(steps)
         response = sum_histograms(step.response for step in steps)
         redirect = sum_histograms(step.redirect_times for step in steps)
@@ -234,7 +241,7 @@ class DashboardModel:
         }
 
     def _now(self) -> dict[str, Any]:
-        served, lookups, redirects, failed = self._rates(list(self._steps)[-_WINDOW:])
+        served, lookups, redirects, failed = self._rates(self._recent())
         response = sum_histograms(step.response for step in self._steps)
         redirect = sum_histograms(step.redirect_times for step in self._steps)
         return {
@@ -248,7 +255,7 @@ class DashboardModel:
     def _servers(self, status: ClusterStatus, servers_max: int) -> list[dict[str, Any]]:
         """Return the dashboard's server table. If too long, keep unhealthy servers, then the busiest."""
         steps = list(self._steps)
-        short = steps[-_WINDOW:]
+        short = self._recent()
         span_s = sum(step.span_s for step in short) or 1.0
         recent = {s.number: sum(step.served.get(s.number, 0) for step in short) for s in status.servers}
         longer = {s.number: sum(step.served.get(s.number, 0) for step in steps) for s in status.servers}
@@ -288,7 +295,9 @@ class DashboardModel:
     def _app(self, app: AppSummary) -> dict[str, Any]:
         nothing = _AppCounts()
         steps = [step.apps.get((app.prefix, app.name), nothing) for step in self._steps]
-        span_s = sum(step.span_s for step in list(self._steps)[-_WINDOW:]) or 1.0
+        recent = self._recent()
+        span_s = sum(step.span_s for step in recent) or 1.0
+        latest = steps[len(steps) - len(recent) :]
         response = sum_histograms(each.response for each in steps)
         return {
             "name": _truncate(app.name),
@@ -297,8 +306,8 @@ class DashboardModel:
             "states": {_truncate(state): count for state, count in app.states.items()},
             "busy": app.busy,
             "room": app.room,
-            "rate": round(sum(each.served for each in steps[-_WINDOW:]) / span_s, 2),
-            "failed": round(sum(each.failed for each in steps[-_WINDOW:]) / span_s, 2),
+            "rate": round(sum(each.served for each in latest) / span_s, 2),
+            "failed": round(sum(each.failed for each in latest) / span_s, 2),
             "p50": _rounded(quantile(response, 0.5)),
             "p99": _rounded(quantile(response, 0.99)),
             "cpu": round(app.cpu_share, 3) if isfinite(app.cpu_share) else 0,

@@ -1,7 +1,7 @@
 """The monitoring routes below /_dws/: status, Prometheus metrics, and the dashboard with its event stream.
 
-The cluster is polled once a second while a dashboard is open, and for another minute so that a reloaded page
-keeps its history. Otherwise it is queried only for status and metrics requests, at most once a second.
+The cluster is polled once a second while a dashboard is open. It is polled less often at all other times, so
+that a dashboard opens with its charts drawn. Status and metrics requests query it at most once a second.
 
 An event stream ends after a time or size limit. The page then reconnects and requests the events it missed.
 """
@@ -11,6 +11,7 @@ import logging
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -52,12 +53,14 @@ STREAM_MAX_S: Final = 120.0
 """The time limit of a dashboard event stream, to cap a slow reader's cost. The browser then reconnects."""
 
 _POLL_S: Final = 1.0
-_KEEP_POLLING_S: Final = 60.0
+#: The poll interval while no dashboard is open. It grows with the cluster, as a status report gets costlier.
+_UNWATCHED_POLL_S: Final = 3.0
 _QUERY_TIMEOUT_S: Final = 0.8
 _CERTIFICATES_TIMEOUT_S: Final = 3.0
 #: The servers queried per dashboard poll, in rotation. A metrics request queries all servers.
 _SERVERS_PER_POLL: Final = 50
-#: The most visited pages are requested only on every fifth poll, because servers must sort to find them.
+#: The most visited pages are requested only on every fifth poll for an open dashboard, because servers must
+#: sort to find them.
 _HOT_EVERY: Final = 5
 _HOT_TOP: Final = 20
 _RECONNECT_MS: Final = 1000
@@ -112,13 +115,19 @@ class MonitoringRoutes:
         self._page, self._page_headers = load_page()
         self._subscribers = 0
         self._poller: asyncio.Task[None] | None = None
-        self._watched_until = 0.0
+        self._opened = asyncio.Event()
         self._event: asyncio.Future[bytes] | None = None
         self._number = 0
         self._poll_count = 0
+        self._watched_polls = 0
         self._query_task: asyncio.Task[StatsSnapshot] | None = None
         self._snapshot: StatsSnapshot | None = None
         self._closed = False
+
+    def start(self) -> None:
+        """Begin to record the dashboard's history, unless that is running already."""
+        if self._poller is None or self._poller.done():
+            self._poller = self._calls.loop.create_task(self._poll_loop())
 
     async def handle(self, path: str, request: Exchange) -> bool:
         """Handle the request if `path` is a monitoring route. Return False otherwise."""
@@ -229,11 +238,11 @@ class MonitoringRoutes:
         self._subscribers += 1
         gone = asyncio.ensure_future(request.client_disconnect())
         try:
-            self._start_polling()
+            self.start()
+            self._opened.set()
             await self._send_events(_since(request.query_string), request.response_stream(200, _EVENTS), gone)
         finally:
             self._subscribers -= 1
-            self._watched_until = time.monotonic() + _KEEP_POLLING_S
             gone.cancel()
 
     async def _send_events(self, since: float, stream: Stream, gone: "asyncio.Future[Any]") -> None:
@@ -273,17 +282,22 @@ class MonitoringRoutes:
         if self._event is not None and not self._event.done():
             self._event.set_result(event)
 
-    def _start_polling(self) -> None:
-        self._watched_until = time.monotonic() + _KEEP_POLLING_S
-        if self._poller is None or self._poller.done():
-            self._poller = asyncio.create_task(self._poll_loop())
-
     async def _poll_loop(self) -> None:
-        due = time.monotonic()
-        while self._subscribers or time.monotonic() < self._watched_until:
+        while True:
+            began = time.monotonic()
             await self._poll()
-            due = max(due + _POLL_S, time.monotonic())
-            await asyncio.sleep(due - time.monotonic())
+            await asyncio.sleep(began + _POLL_S - time.monotonic())
+            if not self._subscribers:
+                await self._wait_unwatched()
+
+    async def _wait_unwatched(self) -> None:
+        """Wait for the rest of the longer poll interval, or until a dashboard is opened."""
+        self._opened.clear()
+        self._watched_polls = 0
+        servers = len(self.model.status.servers) if self.model.status else 0
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_UNWATCHED_POLL_S * max(1, servers / _SERVERS_PER_POLL) - _POLL_S):
+                await self._opened.wait()
 
     async def _poll(self) -> None:
         model, redirects = self.model, self.redirects
@@ -293,8 +307,10 @@ class MonitoringRoutes:
             status.choices = sorted([*status.choices, *own], key=lambda choice: choice.age_s)
             servers = _reachable(status)
             start = self._poll_count * _SERVERS_PER_POLL % max(1, len(servers))
-            top = _HOT_TOP if self._poll_count % _HOT_EVERY == 0 or len(servers) > _SERVERS_PER_POLL else 0
+            is_hot_due = self._watched_polls % _HOT_EVERY == 0 or len(servers) > _SERVERS_PER_POLL
+            top = _HOT_TOP if self._subscribers and is_hot_due else 0
             self._poll_count += 1
+            self._watched_polls += 1
             stats = await self._query_servers(servers[start : start + _SERVERS_PER_POLL], top)
             model.add_poll(status, stats, redirects.counts, redirects.failures, time.monotonic())
         except DwsError as error:

@@ -47,6 +47,8 @@ class Cluster:
         self.names = ["web-1", HOSTILE, HOSTILE]
         self.lost = False
         self.asked = 0
+        self.tops: list[int] = []
+        self.loop = asyncio.get_running_loop()
         self.balancers: list[BalancerStatus] = []
         self.log = ""
         self.apps: list[AppStatus] = []
@@ -85,6 +87,7 @@ class Cluster:
             )
         else:
             assert isinstance(message, NodeStats)
+            self.tops.append(message.top)
             number = endpoint.removeprefix("tcp://")
             name = self.names[int(number)] if number.isdigit() else "balancer"
             response = [1] * BUCKETS if number.isdigit() else []
@@ -426,21 +429,38 @@ def test_a_stream_that_is_just_sending_ends_too() -> None:
     play(story)
 
 
-def test_nobody_watching_asks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routes, "_KEEP_POLLING_S", 0.0)
-    monkeypatch.setattr(routes, "_POLL_S", 0.02)
+def test_first_dashboard_opens_with_the_history_from_before(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(routes, "_POLL_S", 0.01)
+    monkeypatch.setattr(routes, "_UNWATCHED_POLL_S", 0.03)
 
     async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
-        await asyncio.sleep(0.1)
-        assert cluster.asked == 0
+        shown.start()
+        await until(lambda: cluster.asked >= 4)
+        assert set(cluster.tops) == {0}, "servers do not sort their pages for nobody"
         proto = Proto("GET", "")
         stream = asyncio.create_task(shown.handle("/_dws/events", proto))
-        await until(lambda: cluster.asked >= 3)
+        await until(lambda: any(cluster.tops))
         proto.gone.set_result(None)
         await stream
+        [(kind, history), *_] = events(proto.transport.sent)
+        assert kind == "history" and len(history["points"]) >= 2
+
+    play(story)
+
+
+def test_polls_are_rare_until_a_dashboard_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(routes, "_POLL_S", 0.01)
+    monkeypatch.setattr(routes, "_UNWATCHED_POLL_S", 3600.0)
+
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
+        shown.start()
+        await until(lambda: cluster.asked == 1)
         await asyncio.sleep(0.1)
-        asked = cluster.asked
-        await asyncio.sleep(0.1)
-        assert cluster.asked == asked
+        assert cluster.asked == 1
+        proto = Proto("GET", "")
+        stream = asyncio.create_task(shown.handle("/_dws/events", proto))
+        await until(lambda: cluster.asked >= 4)
+        proto.gone.set_result(None)
+        await stream
 
     play(story)

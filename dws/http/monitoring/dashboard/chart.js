@@ -62,8 +62,9 @@ export class Chart {
     this.width = W - this.left - 6;
     const height = H - bottom - top;
     this.end = points.length ? points[points.length - 1].t : 0;
+    const shown = points.filter(each => this.end - each.t <= SPAN_S);
     let most = 0, any = false;
-    for (const each of points) for (const {key} of series) {
+    for (const each of shown) for (const {key} of series) {
       if (known(each[key])) { any = any || each[key] > 0; most = Math.max(most, each[key]); }
     }
     const {step, max} = scale(Math.max(most, this.floor), this.unit);
@@ -78,17 +79,15 @@ export class Chart {
     for (const ago of marks) parts.push(draw("text", {x: x(this.end - ago), y: H - 4,
       "text-anchor": ago === 0 ? "end" : ago === 300 ? "start" : "middle"},
       ago === 0 ? "now" : ago % 60 ? "−2½ min" : `−${ago / 60} min`));
-    const shown = points.filter(each => this.end - each.t <= SPAN_S);
     series.forEach(({key}, index) => {
-      let line = "", area = "", first = null, previous = null, lastX = 0;
+      let line = "", area = "", first = null, lastX = 0;
       const close = () => { if (first !== null) area += `L${lastX} ${y(0)}L${first} ${y(0)}Z`; first = null; };
       for (const each of shown) {
-        if (!known(each[key])) { close(); previous = null; continue; }
-        if (previous !== null && each.t - previous > 5) { close(); previous = null; }
+        if (!known(each[key])) { close(); continue; }
         const px = x(each.t).toFixed(1), py = y(each[key]).toFixed(1);
-        line += `${previous === null ? "M" : "L"}${px} ${py}`;
+        line += `${first === null ? "M" : "L"}${px} ${py}`;
         if (first === null) { area += `M${px} ${py}`; first = px; } else area += `L${px} ${py}`;
-        previous = each.t; lastX = px;
+        lastX = px;
       }
       close();
       if (index === 0 && area) parts.push(draw("path", {class: "area", d: area}));
