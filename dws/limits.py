@@ -88,6 +88,11 @@ CHOICES_MAX: Final = 20
 BALANCERS_MAX: Final = 16
 #: The longest cache lease. A hung lease holder, or a balancer restart, delays writes by this long.
 LEASE_MAX_S: Final = 1.0
+#: Delays below this count as equal when a web server is chosen for a read. Smaller differences are noise, and
+#: would outweigh a hundred queued pages.
+DELAY_NOISE_S: Final = 10e-3
+#: Longer delays are reported as this long. A web server with such a delay gets no reads anyway.
+DELAY_MAX_S: Final = 60.0
 #: The maximum number of lease holders, as each adds two messages per commit. Others look up every page.
 HOLDERS_MAX: Final = 512
 #: The most changed pages in one cache invalidation. If more pages change, the holder drops its whole cache.

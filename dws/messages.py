@@ -39,6 +39,7 @@ from dws.limits import (
     PRIVATE_MAX,
     REFUSED_MAX,
     RESPONSE_BOUNDS_S,
+    SERVERS_MAX,
     TEXT_MAX,
     TIME_MAX,
     VERIFY_MAX_RECORDS,
@@ -283,6 +284,17 @@ class Hold(_Message, tag="hold"):
     only_config: bool = False
 
 
+class ReadLoads(_Message):
+    """The balancer's load estimates, for a client that chooses among a page's replicas by itself.
+
+    `delayed` has `[server number, round-trip time, queueing time]` for each live web server whose two times
+    add up to more than noise. `near_s` is the balancer's setting of that name.
+    """
+
+    delayed: Annotated[list[tuple[ServerNo, Seconds, Seconds]], Meta(max_length=SERVERS_MAX)]
+    near_s: Seconds
+
+
 class Held(_Message, tag="held"):
     """The balancer's grant of a lease: the client may cache page locations for `lease_s` from its request.
 
@@ -293,6 +305,7 @@ class Held(_Message, tag="held"):
     told: Mark
     names: Annotated[list[Name], Meta(max_length=HELD_MAX_NAMES)] | None
     lease_s: Seconds
+    loads: ReadLoads | None = None  # only for a lease with `only_config`, and a policy that uses loads
 
 
 class Locate(_Message, tag="locate"):
@@ -703,6 +716,7 @@ class ServerStatus(_Message):
     disk_full: bool = False
     place: WholePlace = ""
     dws_version: Text = ""  # empty if unknown, or before 0.2.0
+    http_lag_s: Seconds = 0.0  # how long a request waits for the server's HTTP process
 
 
 class RefusedServer(_Message):
@@ -1324,6 +1338,7 @@ class Visits(_Message, tag="visits"):
     response_s: Annotated[float, Meta(ge=0)] = 0.0
     demand: Demand = []  # visits served without involving the web server, which has not counted them
     sites: SiteTraffic = []  # unlike the other fields, it includes pages that were fetched from a web server
+    lag_s: Seconds | None = None  # how long a request waits for the process; None from a gateway
 
 
 class Counted(_Message, tag="counted"):
@@ -1579,6 +1594,7 @@ class Beat(_Message, tag="beat", kw_only=True):
     read_wait_s: Seconds = 0.0  # the same for reads outside the event loop
     refuses: Text = ""  # the failing disk operation and its error, if the disk fails instead of hanging
     disk_full: bool = False  # the server accepts no new pages, regardless of its quota
+    http_lag_s: Seconds = 0.0  # how long a request waits for the server's HTTP process
 
 
 # -- codecs --------------------------------------------------------------------------------

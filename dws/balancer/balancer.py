@@ -39,6 +39,7 @@ from dws.balancer.members.health import PROBE_TIMEOUT_S, Health, Probe, is_from
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions, Reaching
+from dws.balancer.members.policy import LOAD_POLICIES
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
@@ -194,7 +195,7 @@ class Balancer:
         self.locate = self.lookup.locate
         self.listings = Listings(self.catalog)
         self.report = StatusReporter(self, head, config, now)
-        self._next_tick = self._wake_at = now
+        self._next_tick = now
         self._logged_states: dict[int, str] = {}  # server → last logged state
         for server in self.members.by_number.values():
             self._add(server)
@@ -216,7 +217,7 @@ class Balancer:
         return effects
 
     def wake_at(self) -> float:
-        return self._wake_at
+        return min(self._next_tick, self.listings.due, self.health.extra_due)
 
     def hears(self, now: float) -> int:
         """Return the number of web servers whose heartbeats are arriving."""
@@ -244,9 +245,7 @@ class Balancer:
             case Hold():
                 return self.leases.asked(token, message, now) + self._show(now)
             case List() | Versions():
-                listed = self._list(token, message, now)
-                self._wake_at = min(self._next_tick, self.listings.due)
-                return listed
+                return self._list(token, message, now)
             case Stat():
                 return [Answer(token, self.report.stat(message))]
             case Usage():
@@ -363,6 +362,8 @@ class Balancer:
             refused = self.validator.beat(server, event.beat)
             if refused is not None:
                 return refused + self._changed(changed, now)
+            if self.loads.seems_slowed(server.number, now):
+                self.health.slowed(server.number, now)
             self.loads.beat(server.number, event.beat, now)
             if self.health.beat(server, event.beat, now) and server not in changed:
                 changed.append(server)
@@ -483,16 +484,16 @@ class Balancer:
         return self._changed(self.members.link_down(event.server, now), now)
 
     def _tick(self, event: Tick, now: float) -> Effects:
-        is_for_listings = self.listings.due <= now < self._next_tick
-        listed = self.listings.step(now)
-        if not is_for_listings:
-            self._next_tick = now + TICK_S
-        self._wake_at = min(self._next_tick, self.listings.due)
-        if is_for_listings:
-            return listed
+        is_between_ticks = self.wake_at() <= now < self._next_tick
+        effects = self.listings.step(now) + self.health.extra_probes(now)
+        if is_between_ticks:
+            return effects
+        self._next_tick = now + TICK_S
         jump_s = self.clock.tick(event.wall, now) if event.wall else 0.0
         self.loads.settle(now)
-        effects = listed + self._changed(self.members.poll(now), now)
+        effects += self._changed(self.members.poll(now), now)
+        if self._config.policy in LOAD_POLICIES:
+            self.leases.loads = self.loads.for_gateways(now)
         effects += self._show(now) + self.leases.tick(now)
         effects += self.partitions.tick(now)
         effects += self.batches.tick(now)

@@ -207,4 +207,5 @@ class StatusReporter:
             disk_full=server.disk_full,
             place=server.place,
             dws_version=server.dws_version,
+            http_lag_s=beat.http_lag_s if beat else 0.0,
         )

@@ -5,11 +5,13 @@ is `finished`, with `result` or `error` set. Each of these methods returns the r
 """
 
 from collections.abc import Iterable
+from random import Random
 from typing import Any, Final
 
 from msgspec import Struct
 
 from dws.client.locations import Locations
+from dws.client.replica_weights import ReplicaWeights
 from dws.errors import DwsError, TimedOut, Unreachable, from_code
 from dws.limits import DIRECT_MAX_BYTES
 from dws.messages import Because, Error, List, Listing, Located, ServerRef, Stat, Stated, Why
@@ -63,6 +65,8 @@ class Directory:
         self.servers: dict[int, ServerRef] = {}
         self.nearness: dict[int, int] = {}
         """How close each server is to this client (higher is closer). Empty if `place` is not set."""
+        self.weights = ReplicaWeights(Random())
+        """The load estimates for reads that reuse a lookup. Only a client with a lease receives any."""
         self.private: tuple[str, ...] = ()
         """The balancer's `private` setting: the prefixes of pages that HTTP clients need a token to read."""
         self._penalties: dict[int, _Penalty] = {}

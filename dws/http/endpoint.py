@@ -16,6 +16,7 @@ from dws.addresses import PORT_MAX
 from dws.auth.keyring import keyring_of
 from dws.http.application import Application
 from dws.http.auth.csrf import own_hosts
+from dws.http.monitoring.loop_lag import LoopLag
 from dws.http.monitoring.usage_reports import VisitReporter
 from dws.http.static.local_store import LocalStore
 from dws.http.static.pipeline import Pipeline
@@ -25,7 +26,7 @@ from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.server import listeners_for, run_http
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.workers import Worker, run_workers
-from dws.limits import CACHE_BYTES
+from dws.limits import CACHE_BYTES, DELAY_MAX_S
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.runtime.endpoints import advertised, announce, withdraw
 from dws.stores.atomic_files import write_atomic
@@ -71,6 +72,7 @@ class Endpoint(Application):
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._reporter = VisitReporter(self.calls, self._server)
         self.observe = self._reporter.tally.took
+        self._lag = LoopLag(loop, self._report)
         self._local = LocalStore(loop, self._reader, self._reporter.tally.damage)
         self.pipeline = Pipeline(
             self.calls, self.runner, self.balancer, self.cache, self.apps, self.permission, self,
@@ -78,10 +80,15 @@ class Endpoint(Application):
         )  # fmt: skip
 
     def tick(self, now: float) -> None:
-        self._reporter.report()
+        self._report()
         self._local.tick(now)
 
+    def _report(self) -> None:
+        self._reporter.tally.lag_s = min(self._lag.lag_s, DELAY_MAX_S)
+        self._reporter.report()
+
     def stop(self) -> None:
+        self._lag.close()
         self._local.close()
 
     async def readiness_error(self) -> str:

@@ -1,7 +1,7 @@
 """The HTTP gateway of a cluster. It is stateless, so any number of gateways may run. It has two modes.
 
-redirect: A page request gets a 302 to the same path and query on the least loaded live server that stores the
-page, and the browser stays on that server. Redirects are not cacheable, because a cached one could send
+redirect: A page request gets a 302 to the same path and query on a live server that stores the page, chosen
+by load, and the browser stays on that server. Redirects are not cacheable, because a cached one could send
 clients to a server that has since died. The target comes from the balancer's list of servers, never from a
 request header.
 
@@ -32,7 +32,7 @@ from dws.http.application import Application
 from dws.http.auth.csrf import own_hosts
 from dws.http.content.builtin_pages import JSON_HEADERS
 from dws.http.content.urls import INDEX, TLS_ASK, WHY, name_error_status, page_name_error
-from dws.http.monitoring.choices import BY_BALANCER, FROM_CACHE, ROTATED, ChoiceSampler
+from dws.http.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
 from dws.http.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
 from dws.http.monitoring.routes import PATHS as MONITORING_PATHS
 from dws.http.monitoring.routes import MonitoringRoutes
@@ -110,6 +110,7 @@ class Gateway(Application):
             self.calls, self.balancer, self.name, self.pipeline.resolver.is_private, self._redirects,
             self._choices.recent, self._known_config, self._certificates,
         )  # fmt: skip
+        self._monitoring.start()
         if self.https is not None:
             self.https.start(self.client, self.pipeline.watch)
         self._check_balancer()
@@ -269,7 +270,8 @@ class Gateway(Application):
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
         self.observe((now := monotonic()) - began)
         if now >= self._choices.due:
-            reason = ROTATED if target.page.reads > 1 else BY_BALANCER
+            without_loads = ROTATED if target.page.reads > 1 else BY_BALANCER
+            reason = BY_LOAD if self.calls.directory.weights.has_estimates(now) else without_loads
             self._choices.note(target.name, target.page.version, holders, reason, now)
 
     def failed(self) -> None:

@@ -4,9 +4,10 @@ import heapq
 from bisect import bisect_left
 from collections import Counter, OrderedDict
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 
-from dws.limits import RESPONSE_BOUNDS_S
+from dws.limits import DELAY_MAX_S, RESPONSE_BOUNDS_S
 from dws.messages import SITES_MAX, Visits
 
 #: The maximum number of pages tracked per period. Visits to further pages count only in the totals.
@@ -15,6 +16,22 @@ _PAGES_MAX: Final = 200_000
 _AGING: Final = 0.9
 #: The number of HTTP endpoint processes whose last report number is kept, to detect duplicate reports.
 _REPORTERS_MAX: Final = 1024
+#: The HTTP process reports every second. A longer silence than this counts as lag, because it may hang.
+_HTTP_SILENT_S: Final = 1.5
+
+
+class HttpLag:
+    """The time that a request waits for a web server's HTTP process. It is 0 until that process reports."""
+
+    def __init__(self) -> None:
+        self._lag_s = 0.0
+        self._silent_at = inf
+
+    def reported(self, lag_s: float, now: float) -> None:
+        self._lag_s, self._silent_at = lag_s, now + _HTTP_SILENT_S
+
+    def lag_s(self, now: float) -> float:
+        return min(DELAY_MAX_S, max(self._lag_s, now - self._silent_at))
 
 
 class LoadStats:

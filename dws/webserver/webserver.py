@@ -72,7 +72,7 @@ from dws.webserver.events import (
 )
 from dws.webserver.integrity import Integrity, SmallWrite
 from dws.webserver.jobs import CopyCommit, CopyJobs, FailureReport
-from dws.webserver.load_stats import LoadStats
+from dws.webserver.load_stats import HttpLag, LoadStats
 from dws.webserver.registration import (
     ChangesReport,
     Endpoints,
@@ -114,6 +114,7 @@ class WebServer:
     ) -> None:
         self.name = name
         self.store = store
+        self._http_lag = HttpLag()
         self.book = LoadStats(config.period_s, now)
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
@@ -228,6 +229,8 @@ class WebServer:
                 return [self._pong(token)]
             case Visits():
                 self.book.report(message)
+                if message.lag_s is not None:
+                    self._http_lag.reported(message.lag_s, now)
                 checks = self._integrity.doubt(message.damaged, "the HTTP endpoint read corrupt data")
                 return [Answer(token, Counted(self._registration.number, self.epoch)), *checks]
             case NodeStats():
@@ -398,6 +401,7 @@ class WebServer:
         return [self._registration.hello(event.balancer, now)]
 
     def _http_up(self, event: HttpUp, now: float) -> Effects:
+        self._http_lag = HttpLag()
         return self._registration.http_up(event.endpoint, now)
 
     # -- time ------------------------------------------------------------------------------
@@ -429,6 +433,7 @@ class WebServer:
             last_write_age_s=metrics.write_age_s, last_read_age_s=metrics.read_age_s,
             write_wait_s=metrics.write_wait_s, read_wait_s=metrics.read_wait_s,
             damaged=self._integrity.suspects.set_aside, refuses=metrics.refuses, disk_full=metrics.disk_full,
+            http_lag_s=self._http_lag.lag_s(now),
         )  # fmt: skip
 
     def check(self) -> None:

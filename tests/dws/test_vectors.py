@@ -105,6 +105,7 @@ from dws.messages import (
     Read,
     ReadCatalog,
     ReadData,
+    ReadLoads,
     Rebalance,
     RebalanceStatus,
     Rebalancing,
@@ -236,7 +237,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
         None,
     ),
     (REQUEST, Hold(bytes(range(48, 64)), 7, Mark(NONCE, DECISION, 4), 1.0), None),
-    (REPLY, Held(Mark(NONCE, DECISION + 1, 4), [SMALL.name], 1.0), None),
+    (REPLY, Held(Mark(NONCE, DECISION + 1, 4), [SMALL.name], 1.0, ReadLoads([(2, 0.125, 0.25)], 0.5)), None),
     (
         REQUEST,
         Reserve(
@@ -404,7 +405,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
             workers=1, bytes_stored=15, bytes_free=10**9, pages=1, visits=4, visits_last=9,
             period_left_s=17.5, cpu_share=0.01, bytes_sent=195, last_write_age_s=0.5, last_read_age_s=-1.0,
             damaged=1, write_wait_s=0.25, read_wait_s=0.125, refuses="reads: Input/output error",
-            disk_full=False,
+            disk_full=False, http_lag_s=0.0625,
         ),
         None,
     ),

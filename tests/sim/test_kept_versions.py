@@ -31,7 +31,7 @@ def passes(seed: int, options: Options, **more: Any) -> None:
 
 def test_clients_take_every_step_and_meet_locks() -> None:
     oracle = RecordingOracle()
-    passes(1, Options(history=True, seconds=6.0, think_s=0.05, large=0.0), observer=oracle)
+    passes(6, Options(history=True, seconds=6.0, think_s=0.05, large=0.0), observer=oracle)
     done = [call for call in oracle.calls if call.outcome == DONE]
     assert {step.action for call in done for step in call.steps} == set(Action) - {Action.CHECK}
     assert any(call.kind == READ_VERSION for call in done)

@@ -873,6 +873,21 @@ def test_it_tells_the_balancer_where_its_http_endpoint_is(bench: Bench) -> None:
     assert bench.report(Hello).message.http_endpoint == ""
 
 
+def test_heartbeats_carry_the_lag_of_the_http_process_and_count_its_silence(bench: Bench) -> None:
+    def lag_after(seconds: float) -> float:
+        for _ in range(round(seconds / 0.25)):
+            bench.wait(0.25)
+        return bench.beats[-1].http_lag_s
+
+    assert lag_after(3.0) == 0, "there is no HTTP process"
+    bench.get(Visits(b"e" * 16, 1, 0, 0, 0, [], lag_s=0.1))
+    bench.get(Visits(b"g" * 16, 1, 0, 0, 0, []))
+    assert lag_after(1.0) == 0.1, "a gateway's report says nothing about the lag"
+    assert lag_after(2.0) == pytest.approx(1.5, abs=0.3)
+    bench.happen(HttpUp(""))
+    assert lag_after(1.0) == 0
+
+
 def test_what_its_http_endpoint_served_counts_once() -> None:
     bench = Bench()
     report = Visits(b"e" * 16, 1, 3, 1, 300, [("/a", 2, 200), ("/b", 1, 100)], [2, 0, 1])

@@ -2,8 +2,12 @@
 
 Only the balancer's own observations change a server's state. A client's complaint only triggers an early
 probe. Probes that time out while the balancer itself was stalled are ignored.
+
+Probes also measure round-trip times. A server that seems slowed gets about ten extra probes per second, so
+that its load estimate follows a slowdown, and the recovery from it, within a second.
 """
 
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -19,6 +23,13 @@ PROBE_TIMEOUT_S: Final = 1.0
 _FAILED_MAX: Final = 2
 #: A longer gap between two ticks means that the balancer itself was stalled.
 _ASLEEP_S: Final = 0.5
+#: How long a server gets extra probes after it last seemed slowed.
+EXTRA_PROBES_S: Final = 1.0
+#: The pauses between rounds of extra probes, used in turn. They vary, because a CPU quota stops a process at
+#: a fixed rate, and probes at a similar rate could keep missing the stops.
+_ROUND_PAUSES_S: Final = (0.067, 0.131, 0.089, 0.113, 0.053, 0.149, 0.079)
+#: The most extra probes in one round. To an overloaded balancer, all servers seem slowed.
+ROUND_PROBES_MAX: Final = 16
 
 
 class Probe(Purpose, frozen=True):
@@ -42,6 +53,11 @@ class Health:
         self._watched: dict[int, _Evidence] = {}
         self._ticked = now
         self._excused_until = now
+        self._slowed_until: dict[int, float] = {}
+        """When each server's extra probes end. The server that has waited longest for one comes first."""
+        self._rounds = 0
+        self.extra_due = inf
+        """The time at which `extra_probes` must be called next."""
 
     def __contains__(self, number: int) -> bool:
         return number in self._watched
@@ -52,6 +68,14 @@ class Health:
 
     def unwatch(self, number: int) -> None:
         self._watched.pop(number, None)
+        self._slowed_until.pop(number, None)
+
+    def slowed(self, number: int, now: float) -> None:
+        """Begin or prolong the extra probes of a server that seems slowed."""
+        if number in self._watched:
+            self._slowed_until[number] = now + EXTRA_PROBES_S
+            if self.extra_due == inf:
+                self.extra_due = now
 
     def complaint(self, number: int, now: float) -> bool:
         """Probe a server early because a client failed to use it. Return False if it is not monitored."""
@@ -73,8 +97,24 @@ class Health:
             age = now % period
             waits = [part * period - age for part in self._config.probe_fractions if part * period > age]
             self._watched[number].probe_at = now + min([self._config.probe_s, *waits])
+        return self._send(due, now)
+
+    def extra_probes(self, now: float) -> Effects:
+        """Return the next round of probes for the servers that seem slowed, if it is due."""
+        if now < self.extra_due:
+            return []
+        slowed = self._slowed_until = {each: end for each, end in self._slowed_until.items() if now < end}
+        due = [number for number in slowed if not self._watched[number].in_flight][:ROUND_PROBES_MAX]
+        for number in due:
+            slowed[number] = slowed.pop(number)
+        self._rounds += 1
+        self.extra_due = now + _ROUND_PAUSES_S[self._rounds % len(_ROUND_PAUSES_S)] if slowed else inf
+        return self._send(due, now)
+
+    def _send(self, numbers: list[int], now: float) -> Effects:
+        for number in numbers:
             self._watched[number].in_flight = True
-        return [Ask(number, Ping(), Probe(number, now), PROBE_TIMEOUT_S) for number in due]
+        return [Ask(number, Ping(), Probe(number, now), PROBE_TIMEOUT_S) for number in numbers]
 
     def answered(self, server: Server, now: float) -> bool:
         """Record a successful probe. Return True if the server's state may have changed."""

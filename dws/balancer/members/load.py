@@ -10,7 +10,8 @@ assumed to complete at the service rate, so only the time when a server's backlo
 from math import inf
 
 from dws.config import Config
-from dws.messages import Beat
+from dws.limits import DELAY_MAX_S, DELAY_NOISE_S
+from dws.messages import Beat, ReadLoads
 
 #: An upper limit on any plausible byte count or counter in a heartbeat.
 _METRIC_MAX = 1 << 60
@@ -24,9 +25,10 @@ _SERVICE_S = 50e-6
 _RTT_S = 500e-6
 #: A service time that differs from the mean by this factor indicates a really slower or faster host.
 _SERVICE_FAR = 3.0
-#: Round-trip times below this are treated as equal. Smaller differences are noise, and would outweigh a
-#: hundred queued pages or the bytes stored.
-_RTT_NEAR_S = 10e-3
+#: For placing uploads, lower rates of visits and shorter round-trip times count as equal. Neither shows a
+#: busy server, but relative to their own small means they would outweigh any difference in stored bytes.
+_QUIET_VISITS_PER_S = 100
+_QUIET_RTT_S = 50e-3
 
 #: How long a link counts as saturated. This exceeds the time for load to shift from one server to the next.
 _FULL_S = 10.0
@@ -139,6 +141,21 @@ class LoadTracker:
         """Return the seconds until the server finishes its queued reads, excluding network latency."""
         return max(0.0, self.download[number] - now - self.far_s[number])
 
+    def for_gateways(self, now: float) -> ReadLoads:
+        """Return the loads of the delayed web servers, including the wait for their HTTP processes."""
+        delayed = []
+        for number, load in self.servers.items():
+            queue_s = self.backlog_s(number, now) + (load.beat.http_lag_s if load.beat else 0.0)
+            if DELAY_NOISE_S < load.rtt_s + queue_s < inf:
+                delayed.append((number, min(load.rtt_s, DELAY_MAX_S), min(queue_s, DELAY_MAX_S)))
+        return ReadLoads(delayed, self._config.near_s)
+
+    def seems_slowed(self, number: int, now: float) -> bool:
+        """Return True if a server's next heartbeat is late, or its round-trip time is above its usual one."""
+        load = self.servers[number]
+        is_late = load.beat is not None and now - load.beat_at > self._config.beat_s + DELAY_NOISE_S
+        return is_late or load.rtt_s > load.least_rtt_s + DELAY_NOISE_S / 2
+
     def validate_beat(self, number: int, beat: Beat) -> str:
         """Return why a heartbeat's metrics are impossible, or "" if they are plausible."""
         last = self.servers[number].beat
@@ -204,7 +221,7 @@ class LoadTracker:
 
     def _update_rtt(self, load: ServerLoad, number: int, weight: float, rtt_s: float) -> None:
         load.rtt_s += weight * (rtt_s - load.rtt_s)
-        far_s = max(0.0, load.rtt_s - _RTT_NEAR_S)
+        far_s = max(0.0, load.rtt_s - DELAY_NOISE_S)
         self.download[number] += far_s - self.far_s[number]
         self.far_s[number] = far_s
 
@@ -243,10 +260,11 @@ class LoadTracker:
         """Return a score per server for placing uploads (lower is better). It adds up stored bytes, visits
         and round-trip time, each relative to the mean of these servers."""
         config = self._config
+        quiet_visits = _QUIET_VISITS_PER_S * config.period_s
         terms = (
-            (config.weight_stored, {n: self._stored(n) for n in numbers}),
-            (config.weight_visits, {n: self.visits(n) for n in numbers}),
-            (config.weight_rtt, {n: max(_RTT_NEAR_S, self.servers[n].rtt_s) for n in numbers}),
+            (config.weight_stored, {n: self.stored_bytes(n) for n in numbers}),
+            (config.weight_visits, {n: max(quiet_visits, self.visits(n)) for n in numbers}),
+            (config.weight_rtt, {n: max(_QUIET_RTT_S, self.servers[n].rtt_s) for n in numbers}),
         )
         loads = dict.fromkeys(numbers, 0.0)
         for weight, values in terms:
@@ -256,7 +274,8 @@ class LoadTracker:
                     loads[number] += weight * value / mean
         return loads
 
-    def _stored(self, number: int) -> float:
+    def stored_bytes(self, number: int) -> float:
+        """Return the bytes on a server, including the uploads that are on their way to it."""
         load = self.servers[number]
         stored = load.beat.bytes_stored if load.beat else 0
         return float(stored + load.reserved_bytes + load.reserved_before)

@@ -67,6 +67,9 @@ POLICIES: Final[dict[str, Callable[[], Policy]]] = {
     "two-choices": lambda: two_choices,
 }
 
+#: The policies that choose by load. With the others, gateways get no load estimates, and rotate their reads.
+LOAD_POLICIES: Final = ("least-load", "two-choices")
+
 #: Policy name → the explanation shown to users for choosing one of `count` holders.
 REASONS: Final = {
     "least-load": "least download load of {count}",
@@ -76,13 +79,14 @@ REASONS: Final = {
 }
 
 #: Upload targets are chosen at random among servers whose load is within this fraction of the lowest.
-NEAR_LEAST: Final = 0.10
+#: Stored bytes are a third of the load, so equally busy servers may differ by about three times this much.
+NEAR_LEAST: Final = 0.03
 
 
 def draw_targets(loads: dict[int, float], rng: Random) -> Iterator[int]:
     """Yield all servers in order of preference for an upload.
 
-    Each is chosen at random among the remaining servers within 10 % of the lowest load, so that replica sets
+    Each is chosen at random among the remaining servers within 3 % of the lowest load, so that replica sets
     spread over all servers. Each choice scans all servers, so callers should stop when they have enough.
     """
     left = dict(loads)

@@ -6,7 +6,8 @@ that grants them includes the change. Other components treat a waiting change as
 granted before the balancer restarted are handled in request_router.py.
 
 A lease may cover only the cluster's configuration: its buckets, access keys and domains. No other change
-waits for such a lease, so every HTTP and S3 process can hold one without slowing writers down.
+waits for such a lease, so every HTTP and S3 process can hold one without slowing writers down. Its
+renewals carry the load estimates, because they come at a steady rate, however many pages change.
 """
 
 from collections import Counter, deque
@@ -18,7 +19,7 @@ from msgspec import Struct
 from dws.effects import Answer, Effects
 from dws.errors import BadRequest, Refused
 from dws.limits import HELD_MAX_NAMES, HOLDERS_MAX
-from dws.messages import Error, Held, Hold, Mark
+from dws.messages import Error, Held, Hold, Mark, ReadLoads
 from dws.names import CONFIG_PREFIX
 from dws.stores.interface import CatalogHead
 
@@ -67,6 +68,8 @@ class Leases:
         self._states = 0
         self._config_changed = head.decision
         """The number of the last catalog change that may have changed the configuration."""
+        self.loads: ReadLoads | None = None
+        """The latest load estimates, or None if clients are not to choose replicas by load."""
 
     def shown(self) -> Mark | None:
         """Return the catalog position by which clients detect stale cached lookups, or None if none caches.
@@ -151,7 +154,8 @@ class Leases:
         if poll is None:
             return []
         names = self._changed_since(holder, poll.heard)
-        return [Answer(poll.token, Held(self._position(), names, poll.lease_s))]
+        loads = self.loads if holder.only_config else None
+        return [Answer(poll.token, Held(self._position(), names, poll.lease_s, loads))]
 
     def _changed_since(self, holder: _Holder, heard: Mark | None) -> list[str] | None:
         """Return the pages changed since a client's last notification, or None if any may have changed."""

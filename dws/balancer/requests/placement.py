@@ -38,13 +38,17 @@ _ASSEMBLED_S: Final = 3.0
 #: time. Longer runs would gain little and concentrate the load on few servers.
 _RUN_BATCHES: Final = 32
 _RUN_S: Final = 0.05
+#: The most that a run adds to a server, as a fraction of what it stores. Otherwise a few runs would decide
+#: how a small cluster fills.
+_RUN_SHARE: Final = 0.03
 
 
 class _Run(Struct):
-    """A set of servers that is reused for consecutive small uploads, up to a count and a deadline."""
+    """A set of servers that is reused for consecutive small uploads, up to a count, a size and a time."""
 
     targets: list[int]
     left: int
+    left_bytes: float
     until: float
 
 
@@ -68,7 +72,7 @@ class Placement:
         self._dispatcher = dispatcher
         self._partitions = partitions
         self._rng = rng
-        self._run = _Run([], 0, 0.0)
+        self._run = _Run([], 0, 0.0, 0.0)
 
     def holders(self, batch: Batch) -> list[int]:
         """Return the live servers that are known to store the whole batch."""
@@ -279,11 +283,13 @@ class Placement:
             return self.targets(size_bytes, batch.copies, avoid | distant)
         if now < run.until and run.left and self._can_extend(run, size_bytes, batch.copies, avoid):
             run.left -= 1
+            run.left_bytes -= size_bytes
             self._reserve(run.targets, size_bytes)
             return run.targets
         targets = self.targets(size_bytes, batch.copies, avoid)
         if not isinstance(targets, Error):
-            self._run = _Run(targets, _RUN_BATCHES - 1, now + _RUN_S)
+            left_bytes = _RUN_SHARE * min(map(self._loads.stored_bytes, targets)) - size_bytes
+            self._run = _Run(targets, _RUN_BATCHES - 1, left_bytes, now + _RUN_S)
         return targets
 
     def _without_origins(self, batch: Batch, avoid: set[int]) -> set[int]:
@@ -308,6 +314,7 @@ class Placement:
         by_number = self._members.by_number
         return (
             len(run.targets) == copies
+            and size_bytes <= run.left_bytes
             and avoid.isdisjoint(run.targets)
             and not self._partitions.any_blocked(run.targets)
             and all(self._may_take(by_number[number], size_bytes) for number in run.targets)

@@ -13,6 +13,7 @@ from dws.limits import CHOICES_MAX
 from dws.messages import ClusterStatus, RecentChoice
 
 FROM_CACHE: Final = "served from this gateway's cache"
+BY_LOAD: Final = "redirected by the balancer's load estimates"
 ROTATED: Final = "redirected: this gateway rotates among the nearest copies"
 BY_BALANCER: Final = "redirected to the balancer's choice"
 
@@ -34,7 +35,8 @@ class ChoiceSampler:
 
     def recent(self, status: ClusterStatus, now: float) -> list[RecentChoice]:
         """Return the sampled decisions, with the servers' current loads from `status`."""
-        loads = {server.name: server.download_load_s for server in status.servers}
+        live = [server for server in status.servers if server.download_load_s >= 0]
+        loads = {server.name: server.download_load_s + server.http_lag_s for server in live}
         return [
             replace(it, age_s=now - at, candidates=[(web, loads.get(web, -1.0)) for web, _ in it.candidates])
             for at, it in self._samples

@@ -32,6 +32,8 @@ class VisitCounter:
         self.response_s = 0.0
         self.damaged: dict[tuple[str, int], None] = {}
         """The (name, version) of pages found corrupt on disk, to be reported to the web server."""
+        self.lag_s: float | None = None
+        """How long requests wait for this process, if it is the web server's own HTTP process."""
         self._endpoint = endpoint
         self._number = 0
         self._waiting: deque[Visits] = deque()
@@ -99,7 +101,7 @@ class VisitCounter:
             if not self._waiting:
                 report.served, report.failed, report.bytes_sent = self.served, self.failed, self.bytes_sent
                 report.response, report.response_s = self.response, self.response_s
-                report.damaged = list(self.damaged)
+                report.damaged, report.lag_s = list(self.damaged), self.lag_s
             self._waiting.append(report)
         self.served = self.failed = self.bytes_sent = 0
         self.pages = {}

@@ -100,7 +100,7 @@ class Bodies:
     async def open(self, page: LocatedPage, start: int, end: int) -> RangeReader:
         """Return a reader that fetches a byte range of a page from the web servers."""
         page.check_available()
-        return self._fetcher.open(await self._lookups.replicas(page, by_load=True), start, end)
+        return self._fetcher.open(await self._lookups.replicas(page), start, end)
 
     @contextmanager
     def streaming(self) -> Iterator[None]:

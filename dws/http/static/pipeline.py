@@ -260,8 +260,7 @@ class Pipeline:
     ) -> bool:
         """Redirect the client to a web server that stores the page. Return False if none serves HTTP."""
         target.page.check_available()
-        # For a long download, let the balancer choose the server, because it knows their loads.
-        holders = (await self.lookups.replicas(target.page, by_load=target.page.size > PAGE_MAX)).holders
+        holders = (await self.lookups.replicas(target.page)).holders
         if (headers := redirector(url_path(key.path), request.query_string, holders)) is None:
             return False
         request.response_empty(302, headers)

@@ -1,6 +1,7 @@
 """Renews an HTTP process's read lease at the balancer, which tells the process about every page change.
 
 The lease is held only while the process has visitors. Invalidations are confirmed at once, as writers wait.
+The load estimates that arrive with a renewal are passed on to the process's directory of web servers.
 """
 
 import os
@@ -13,6 +14,7 @@ from typing import Final
 from dws.client.lease import HOLD_TIMEOUT_S, Lease
 from dws.client.lookup import Lookup
 from dws.errors import Unreachable
+from dws.messages import Held
 from dws.sdk.transport.leader_rpc import LeaderCalls
 
 #: A clock that keeps running while the host is suspended, as the balancer's time does.
@@ -58,3 +60,5 @@ class LeaseKeeper:
     def _answered(self, answer: object) -> None:
         self._lease.answered(answer, lease_clock())
         self._poll()
+        if isinstance(answer, Held) and answer.loads is not None:
+            self._calls.directory.weights.learn(answer.loads, time.monotonic())

@@ -1,7 +1,7 @@
 """Batches an HTTP or S3 process's page lookups into few balancer requests.
 
-The balancer balances load by choosing a server at each lookup. So a reply is reused only while the balancer
-promises to report changes (a read lease), or if the operator allows stale reads.
+A reply is reused only while the balancer promises to report changes (a read lease), or if the operator allows
+stale reads. The process then chooses a replica for each read itself, by the balancer's load estimates.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from dws.client.download import Page, replaced
-from dws.client.locations import LookupStart, rotate_replicas
+from dws.client.locations import LookupStart
 from dws.client.lookup import LocatedPage, Lookup, pages_of
 from dws.errors import DwsError, Unreachable
 from dws.limits import LOCATE_MAX_NAMES
@@ -83,13 +83,10 @@ class LookupBatcher:
             await self.locate(first, tuple(others))
         return locations.confirms(versions, time.monotonic())
 
-    async def replicas(self, page: LocatedPage, *, by_load: bool = False) -> Page:
-        """Return the page with its servers in the order in which to try them. Raises DwsError.
-
-        Successive calls rotate among the nearest replicas. With `by_load`, the balancer chooses every time.
-        """
+    async def replicas(self, page: LocatedPage) -> Page:
+        """Return the page with its servers in the order in which to try them. Raises DwsError."""
         now = time.monotonic()
-        if now - page.located_at > REPLICAS_AGE_S or (by_load and page.reads):
+        if now - page.located_at > REPLICAS_AGE_S:
             found = (await self.locate(page.name)).pages.get(page.name)
             if found is None or found.version != page.version:
                 raise replaced(page.name)
@@ -98,7 +95,7 @@ class LookupBatcher:
         holders = page.holders
         if failed := self.directory.avoid(now):
             holders = [holder for holder in holders if holder not in failed] or holders
-        holders = rotate_replicas(holders, page.reads, self.directory.nearness)
+        holders = self.directory.weights.order(holders, page.reads, self.directory.nearness, now)
         page.reads += 1
         return Page(page.name, page.version, page.size, page.digest, page.list_digest, holders)
 

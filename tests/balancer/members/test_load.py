@@ -297,24 +297,36 @@ def test_a_server_that_was_suspect_is_not_avoided_when_it_is_back() -> None:
 
 def test_each_term_is_relative_to_the_mean_of_those_in_question() -> None:
     made = loads(1, 2, 3)
-    made.beat(1, beat(bytes_stored=100, visits=10), 0.0)
-    made.beat(2, beat(bytes_stored=300, visits=30), 0.0)
-    made.beat(3, beat(bytes_stored=999, visits=99), 0.0)
+    made.beat(1, beat(bytes_stored=100, visits=10_000), 0.0)
+    made.beat(2, beat(bytes_stored=300, visits=30_000), 0.0)
+    made.beat(3, beat(bytes_stored=999, visits=99_000), 0.0)
     upload = made.upload([1, 2])
     assert upload == {1: pytest.approx(0.5 + 0.5 + 1.0), 2: pytest.approx(1.5 + 1.5 + 1.0)}
 
 
 def test_a_zero_mean_drops_its_term() -> None:
     made = loads(1, 2)
-    assert made.upload([1, 2]) == {1: pytest.approx(1.0), 2: pytest.approx(1.0)}, "nothing stored or visited"
+    assert made.upload([1, 2]) == {1: pytest.approx(2.0), 2: pytest.approx(2.0)}, "nothing is stored"
     assert made.upload([]) == {}
 
 
 def test_weights_and_the_share_of_the_last_period_count() -> None:
     made = loads(1, 2, config=Config(period_s=30.0, weight_stored=0.0, weight_rtt=0.0, weight_visits=2.0))
-    made.beat(1, beat(visits=10, visits_last=100, period_left_s=15.0), 0.0)
-    made.beat(2, beat(visits=20, visits_last=0, period_left_s=15.0), 0.0)
+    made.beat(1, beat(visits=10_000, visits_last=100_000, period_left_s=15.0), 0.0)
+    made.beat(2, beat(visits=20_000, visits_last=0, period_left_s=15.0), 0.0)
     assert made.upload([1, 2]) == {1: pytest.approx(2 * 60 / 40), 2: pytest.approx(2 * 20 / 40)}
+
+
+def test_a_few_visits_or_milliseconds_do_not_outweigh_stored_bytes() -> None:
+    made = loads(1, 2)
+    made.beat(1, beat(bytes_stored=100, visits=80), 0.0)
+    made.beat(2, beat(bytes_stored=110, visits=0), 0.0)
+    made.probed(1, 30 * MS)
+    upload = made.upload([1, 2])
+    assert upload[1] < upload[2]
+    made.probed(1, 300 * MS)
+    upload = made.upload([1, 2])
+    assert upload[1] > upload[2], "a slow server is still avoided"
 
 
 def test_what_was_reserved_counts_until_it_is_stored_or_two_beats_went_by() -> None:

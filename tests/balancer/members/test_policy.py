@@ -122,7 +122,7 @@ def test_an_uploads_targets_are_those_of_a_model_that_draws_all(avoid: set[str])
 
 def test_pairs_spread_over_all_servers_that_are_about_as_loaded() -> None:
     rng = Random(1)
-    figures = {1: 1.0, 2: 1.05, 3: 1.09, 4: 1.08, 5: 2.0}
+    figures = {1: 1.0, 2: 1.015, 3: 1.027, 4: 1.024, 5: 1.1}
     pairs = Counter(tuple(choose_targets(figures, 2, rng)) for _ in range(1200))
     assert len(pairs) == 12, "each of the four first, with each of the others"
     assert all(60 < count < 150 for count in pairs.values())

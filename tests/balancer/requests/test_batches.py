@@ -5,6 +5,7 @@ until the test says `fsync`, so each test chooses what happens before, during an
 """
 
 import itertools
+from collections import Counter
 
 import pytest
 from msgspec.structs import replace
@@ -367,8 +368,25 @@ def targets_of(desk: Desk, size_bytes: int = 10, copies: int = 2, avoid: tuple[i
     return [reserved.primary.number, *(each.number for each in reserved.backups)]
 
 
-def test_small_batches_in_a_row_go_to_the_same_servers_for_a_moment() -> None:
+def desk_with_thirty_filled_servers() -> Desk:
     desk = Desk(*(f"web-{number}" for number in range(1, 31)))
+    for figure in desk.figures.values():
+        desk.store_on(figure, record("/old", 1, bytes(20_000)))
+        desk.beat(figure)
+    return desk
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_burst_of_small_batches_fills_equally_busy_servers_evenly(seed: int) -> None:
+    desk = Desk("web-1", "web-2", "web-3", "web-4", seed=seed)
+    for figure, visits in zip(desk.figures.values(), (27, 80, 0, 0), strict=True):
+        desk.beat(figure, visits=visits)
+    batches = Counter(number for _ in range(200) for number in targets_of(desk, size_bytes=40_960))
+    assert len(batches) == 4 and max(batches.values()) <= 1.15 * min(batches.values())
+
+
+def test_small_batches_in_a_row_go_to_the_same_servers_for_a_moment() -> None:
+    desk = desk_with_thirty_filled_servers()
     runs = [list(run) for _, run in itertools.groupby(targets_of(desk) for _ in range(320))]
     assert {len(run) for run in runs} <= {32, 64}
     assert len({number for run in runs for number in run[0]}) > 10, "the next ones go elsewhere"
@@ -378,7 +396,7 @@ def test_small_batches_in_a_row_go_to_the_same_servers_for_a_moment() -> None:
 
 
 def test_a_small_batch_goes_elsewhere_if_the_last_ones_servers_are_not_for_it() -> None:
-    desk = Desk(*(f"web-{number}" for number in range(1, 31)))
+    desk = desk_with_thirty_filled_servers()
     pair = targets_of(desk)
     assert targets_of(desk) == pair
     assert targets_of(desk, size_bytes=DIRECT_MAX_BYTES + 1)[0] not in pair
