@@ -30,6 +30,7 @@ from dws.errors import DwsError
 from dws.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
 from dws.messages import ClusterStatus, PageStat
 from dws.names import name_error
+from dws.runtime.optional_dependencies import is_installed
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
@@ -40,7 +41,9 @@ from loadgen.plan import Plan, PlanError, in_order_of_popularity
 from loadgen.reports.analysis import even
 from loadgen.reports.html_report import to_html
 from loadgen.reports.report import Check, Report, Summary, summarise
+from loadgen.reports.slowdown import slowdown_charts, slowdown_checks, slowdown_table
 from loadgen.reports.text import table, to_text
+from loadgen.slowdown import Schedule, Slowdown, run_slowdown
 from patterns.zeromq import interrupts
 
 #: What the cluster should reach: requests a minute by each client, and the busiest server over the mean.
@@ -54,6 +57,8 @@ _SITES: Final = (
     Path(__file__).resolve().parent.parent / "examples" / "site",
     Path(sysconfig.get_path("data")) / "share" / "dws" / "site",
 )
+#: The pages that are read while a server is slowed.
+_SLOWDOWN_PAGES: Final = 400
 _SKIPPED_DIRECTORIES: Final = frozenset({"__pycache__", "site-packages", "dist-packages"})
 
 
@@ -70,6 +75,7 @@ class Options(Struct, frozen=True, kw_only=True):
     """Whether the cluster has any."""
     html: Path | None = None
     """Where the report goes as an HTML file."""
+    slowdown: Schedule = Schedule()
 
 
 def main(options: Options | None = None) -> int:
@@ -116,6 +122,7 @@ class Story:
             data=self._directory / "cluster",
             webservers=options.webservers,
             port=0,
+            http_port=0 if is_installed() else None,
             config=Config(copies=2),
             keys=self._directory / KEYS_FILE if options.keys else None,
         )
@@ -127,9 +134,11 @@ class Story:
                 report = self._load(cluster.endpoint, client)
                 large = self._read_large(client, sources)
                 self._analyse(report, client.status())
+            slowdown = self._slow_down(cluster, sources)
         checks += [*self._check_digests(report, large), *self._check_load(summarise(report))]
+        checks += slowdown_checks(slowdown)
         code = self._conclude(checks, time.monotonic() - began_s)
-        self._write_html(report, checks)
+        self._write_html(report, checks, slowdown)
         return code
 
     # -- the steps ---------------------------------------------------------------------------
@@ -266,6 +275,22 @@ class Story:
         self._go_on("to those with the lowest upload load. Visits are for the current and previous periods.")
         self._lines(load_table(status))
 
+    def _slow_down(self, cluster: Supervisor, sources: dict[str, Path]) -> Slowdown:
+        schedule = self._options.slowdown
+        self._begin(
+            "Slow one server down",
+            f"For {schedule.recovered_s - schedule.slowed_s:g} s, one web server runs only a tenth of the "
+            "time. The balancer notices its delay, and",
+            "sends ZeroMQ clients to other copies. The gateway does the same when it redirects browsers.",
+        )
+        if not cluster.url:
+            self._go_on("(the HTTP extra is not installed; continuing without browsers)")
+        small = [name for name, path in sources.items() if path.stat().st_size <= CHUNK_BYTES]
+        names = in_order_of_popularity(small, self._options.seed)[:_SLOWDOWN_PAGES]
+        slowdown = run_slowdown(cluster, names, schedule)
+        self._lines(slowdown_table(slowdown))
+        return slowdown
+
     # -- the verdict -------------------------------------------------------------------------
 
     def _check_digests(self, report: Report, large: Sequence[str]) -> list[Check]:
@@ -308,7 +333,7 @@ class Story:
             self._go_on("Next, start a long-running cluster with `dws cluster run`, and see `dws --help`.")
         return int(failed)
 
-    def _write_html(self, report: Report, checks: Sequence[Check]) -> None:
+    def _write_html(self, report: Report, checks: Sequence[Check], slowdown: Slowdown) -> None:
         """Where it cannot be written, that is told, and no failure."""
         path = self._options.html
         if path is None:
@@ -316,7 +341,7 @@ class Story:
         report.command = ["dws-loadgen", "demo"]
         report.checks = [*checks]
         try:
-            path.write_bytes(to_html(report).encode())
+            path.write_bytes(to_html(report, slowdown_charts(slowdown)).encode())
         except OSError as error:
             self._go_on(f"(cannot write the HTML report to {path}: {error.strerror})")
         else:

@@ -53,8 +53,8 @@ _FAR: Final = 3
 _OVER_TIME: Final = (50.0, 90.0, 99.0, 100.0)
 
 
-def to_html(report: Report) -> str:
-    """The whole file."""
+def to_html(report: Report, figures: str = "") -> str:
+    """Return the whole file. `figures` is HTML to show before the report's own charts."""
     summary = report.summary or summarise(report)
     end_s = summary.together.elapsed_s
     slices, marks = slices_of(report), troubles(summary)
@@ -64,6 +64,7 @@ def to_html(report: Report) -> str:
         ),
         html_page.verdict_list(verdict(report, summary)),
         tiles(_tiles(report, summary)),
+        figures,
         _throughput(slices, end_s, marks),
         _times_over_time(slices, end_s, marks),
         _spectrum(report),

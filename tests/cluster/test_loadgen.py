@@ -26,6 +26,7 @@ from loadgen.plan import Plan
 from loadgen.reports.report import Report, from_json
 from loadgen.resources import EVERY_S
 from loadgen.runner import run_scenario
+from loadgen.slowdown import Schedule
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -325,8 +326,9 @@ def test_the_demo_in_small(capfd: pytest.CaptureFixture[str], monkeypatch: Any, 
     for number in range(50):
         (library / f"{number}.py").write_bytes(b"x" * number * 100)
     options = demo.Options(
-        library=library, large_bytes=3 * MIB, load_s=1.0, webservers=3, html=tmp_path / "r.html"
-    )
+        library=library, large_bytes=3 * MIB, load_s=1.0, webservers=3, html=tmp_path / "r.html",
+        slowdown=Schedule(0.5, 1.0, 1.5),
+    )  # fmt: skip
     code = demo.main(options)
     said = capfd.readouterr().out
     assert code == 0, said
@@ -335,4 +337,7 @@ def test_the_demo_in_small(capfd: pytest.CaptureFixture[str], monkeypatch: Any, 
     assert "at least two copies on live servers" in said
     assert said.rstrip().endswith(f"HTML report with charts: {tmp_path / 'r.html'}")
     assert "at least two copies on live servers" in (tmp_path / "r.html").read_text("utf-8")
+    assert "ok   0 reads failed around the slowdown" in said
+    for kind in ("ZeroMQ clients", "browsers"):
+        assert f"<h2>A server slows down: {kind}</h2>" in (tmp_path / "r.html").read_text("utf-8")
     assert not list(tmp_path.glob("dws-demo-*"))
