@@ -18,6 +18,7 @@ from typing import IO, Final
 import msgspec
 
 from dws.errors import TimedOut, Unreachable
+from loadgen.failure_labels import label_of
 from loadgen.measured import ClientResult
 from loadgen.talk import Fault, Finished, Lines, Progress, Ready, Said
 from patterns.zeromq import interrupts
@@ -70,7 +71,7 @@ class Process:
         while (line := self._lines.buffered()) is not None:
             said = msgspec.json.decode(line, type=Said)
             if isinstance(said, Fault):
-                text = f"client {self.number + 1}: {said.kind}: {said.text}"
+                text = f"client {self.number + 1}: {label_of(said.kind)}: {said.text}"
                 raise RunError(text, unreachable=said.kind in UNREACHABLE)
             yield said
         if self._lines.ended:

@@ -9,6 +9,7 @@ Memory does not grow with the number of requests: latencies are histograms, fail
 from typing import Final
 
 from loadgen.credentials import masked
+from loadgen.failure_labels import message_of
 from loadgen.histogram import Histogram
 from loadgen.measured import Failure
 from loadgen.plan import Kind
@@ -114,5 +115,5 @@ class Counts:
 
 
 def one_line(error: Exception) -> str:
-    """What an exception says, on one line of bounded length; its type's name if that is nothing."""
-    return masked(" ".join(str(error).split()))[:_TEXT_MAX] or type(error).__name__
+    """What an exception says, on one line of bounded length; its label if that is nothing."""
+    return masked(" ".join(message_of(error).split()))[:_TEXT_MAX]

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from loadgen.failure_labels import message_of
 from loadgen.plan import PlanError
 
 
@@ -36,7 +37,7 @@ ANONYMOUS: Final = Access()
 
 def no_answer(where: str, error: Exception) -> str:
     """One line on why no connection was made."""
-    said = " ".join(f"no response from {where}: {str(error) or type(error).__name__}".split())
+    said = " ".join(f"no response from {where}: {message_of(error)}".split())
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{said}; use --cacert FILE to trust its CA, or -k to skip certificate verification"
     return said

@@ -17,6 +17,7 @@ from typing import Any, Final
 from httptools import HttpParserError, HttpResponseParser
 
 from loadgen.expectations import Search
+from loadgen.failure_labels import message_of
 from loadgen.http_messages import Message
 from loadgen.http_requests import HttpRequests
 
@@ -162,7 +163,7 @@ class Connection:
                 self._feed(link.recv(_PART_BYTES))
         except HttpParserError as error:
             if not self._is_whole:  # of HEAD, what follows is no body
-                raise BadAnswer(f"{self.message.name}: {str(error) or type(error).__name__}") from None
+                raise BadAnswer(f"{self.message.name}: {message_of(error)}") from None
         if not self._is_whole:
             return False
         if not self._is_kept:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from loadgen import histogram
+from loadgen.failure_labels import label_of
 
 
 class Failure(Struct):
@@ -18,6 +19,11 @@ class Failure(Struct):
     count: int
     at_s: float
     first: str
+    label: str = ""
+    """The failure in words for people. By default, and in reports that lack it, it follows from `kind`."""
+
+    def __post_init__(self) -> None:
+        self.label = self.label or label_of(self.kind)
 
 
 class Tally(Struct):

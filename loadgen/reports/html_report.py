@@ -256,7 +256,7 @@ def _failures(summary: Summary) -> str:
     parts = []
     most = float(max(one.count for one in summary.failures))
     for one in summary.failures:
-        parts.append(bars(one.kind, [Bar(one.kind, float(one.count), f"{one.count:,}", "fail")], most))
+        parts.append(bars(one.label, [Bar(one.label, float(one.count), f"{one.count:,}", "fail")], most))
         parts.append(f'<p class="quote">first failure, after {one.at_s:.2f} s: {text(one.first)}</p>')
     return figure("Failures by kind", "", "".join(parts))
 

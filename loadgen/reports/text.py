@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from textwrap import wrap
 from typing import Final
 
+from dws.cli.output import printable
 from loadgen.measured import BookEntry, Failure
 from loadgen.reports.analysis import Availability, Hidden, NodeFigures, Rates, Summary, Use, hidden
 from loadgen.reports.doubt import waiters_of
@@ -287,7 +288,8 @@ def failures_text(failures: Sequence[Failure], succeeded: int) -> str:
     failed = sum(one.count for one in failures)
     lines = [f"Failures: {failed:,} of {failed + succeeded:,} requests."]
     lines += [
-        f"  {one.count:,} × {one.kind}; the first after {one.at_s:.2f} s: {one.first}" for one in failures
+        printable(f"  {one.count:,} × {one.label}; the first after {one.at_s:.2f} s: {one.first}")
+        for one in failures
     ]
     return "\n".join(lines)
 

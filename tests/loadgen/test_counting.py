@@ -102,7 +102,7 @@ def test_recording_a_latency_costs_less_than_a_microsecond() -> None:
     assert record_s < 20 * empty_s
 
 
-@pytest.mark.parametrize(("error", "said"), [(TimeoutError(), "TimeoutError"), (ValueError("a\n b"), "a b")])
+@pytest.mark.parametrize(("error", "said"), [(TimeoutError(), "timed out"), (ValueError("a\n b"), "a b")])
 def test_a_failure_says_one_line(error: Exception, said: str) -> None:
     counts, _ = counting()
     counts.has_failed("upload", 1000.0, 1000.0, error)

@@ -155,7 +155,7 @@ SHAPES = {
     "BookEntry": "server period_age_s visits bytes hot",
     "Check": "text passed said must",
     "ClientResult": "client elapsed_s cpu_s tallies served late intervals turnaround_s statuses thought_s",
-    "Failure": "kind count at_s first",
+    "Failure": "kind count at_s first label",
     "Interval": "at_s width_s requests failed pages bytes latency",
     "Latency": "kind count mean_s percentiles max_s",
     "Limit": "by because",
@@ -250,7 +250,7 @@ def test_the_text_says_what_the_load_was() -> None:
 def test_the_text_names_failures_and_their_first_example() -> None:
     failed = tally(failures=[Failure("TimedOut", 2, 1.5, "no answer")])
     failing = report(client(0, tallies={"download": failed}))
-    assert "Failures: 2 of 5 requests.\n  2 × TimedOut; the first after 1.50 s: no answer" in to_text(failing)
+    assert "Failures: 2 of 5 requests.\n  2 × timed out; the first after 1.50 s: no answer" in to_text(failing)
 
 
 def test_uploads_have_no_table_of_servers_and_tell_what_was_skipped() -> None:
