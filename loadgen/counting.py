@@ -11,6 +11,7 @@ from typing import Final
 from loadgen.credentials import masked
 from loadgen.failure_labels import message_of
 from loadgen.histogram import Histogram
+from loadgen.http_drops import Dropped
 from loadgen.measured import Failure
 from loadgen.plan import Kind
 from loadgen.scenarios import Done
@@ -44,11 +45,12 @@ class Measured:
     def has_failed(self, error: Exception, at_s: float) -> None:
         self.failed += 1
         kind = str(getattr(error, "kind", type(error).__name__))
-        if kind not in self.failures and len(self.failures) >= _KINDS_MAX:
-            kind = _OTHERS
-        known = self.failures.get(kind)
+        label = error.label if isinstance(error, Dropped) else ""
+        if (label or kind) not in self.failures and len(self.failures) >= _KINDS_MAX:
+            kind, label = _OTHERS, ""
+        known = self.failures.get(label or kind)
         if known is None:
-            known = self.failures[kind] = Failure(kind, 0, at_s, one_line(error))
+            known = self.failures[label or kind] = Failure(kind, 0, at_s, one_line(error), label)
         known.count += 1
 
     def turn(self) -> Slice:

@@ -3,8 +3,7 @@
 What lives here: opening, TLS, sending, receiving, and what to do when the other side closes. What must not:
 when requests are sent, and what is counted of them (http_loop). The answers are parsed by httptools.
 
-A connection that the other side has closed while it was idle is opened again once, as browsers do; nothing
-else is tried twice.
+The rules for resending a request are in http_drops.
 """
 
 import os
@@ -18,19 +17,22 @@ from httptools import HttpParserError, HttpResponseParser
 
 from loadgen.expectations import Search
 from loadgen.failure_labels import message_of
+from loadgen.http_drops import CLOSED_ERRORS, Dropped, may_retry
 from loadgen.http_messages import Message
 from loadgen.http_requests import HttpRequests
 
 _PART_BYTES: Final = 1 << 18
 _NOT_YET: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-_CLOSED: Final = (ConnectionResetError, BrokenPipeError)
 _HAS_END: Final = re.compile(rb"^(?:content-length|transfer-encoding)\s*:", re.I | re.M)
+_INTERIM_RESPONSES: Final = re.compile(rb"(?:HTTP/\S+ 1\d\d.*?\r\n\r\n)*", re.S)
+_SAYS_CLOSE: Final = re.compile(rb"^connection\s*:.*\bclose\b", re.I | re.M)
+_SAYS_KEEP_ALIVE: Final = re.compile(rb"^connection\s*:.*\bkeep-alive\b", re.I | re.M)
 _READ: Final = select.EPOLLIN
 _BOTH: Final = select.EPOLLIN | select.EPOLLOUT
 
 
 class BadAnswer(Exception):
-    """It is no HTTP, or it ended too early."""
+    """It is no HTTP."""
 
 
 class Server:
@@ -85,7 +87,9 @@ class Connection:
         """Of the answer's body."""
         self.search: Search | None = None
         """In that body, if anything is expected of it."""
-        self.message = Message(b"", "", False)
+        self.message = Message(b"", "", "")
+        self.was_retried = False
+        """Whether the current request was dropped and then sent again."""
         self.owner: Any = None
         """What the caller wants to find here when the answer has come."""
         self.begun_s = 0.0
@@ -105,6 +109,11 @@ class Connection:
         self._is_opening = self._is_fresh = True
         self._table[made.fileno()] = self
         self._poller.register(made.fileno(), _BOTH)
+        self._idle_poller = select.poll()
+        self._idle_poller.register(made, select.POLLIN)
+        self._reset_parser()
+
+    def _reset_parser(self) -> None:
         self._parser = HttpResponseParser(self)
         self._feed = self._parser.feed_data
 
@@ -119,10 +128,12 @@ class Connection:
             self.search = Search(self._server.searched)
         self.size_bytes = 0
         self._head = b""
-        self._has_head = self._is_whole = False
+        self._has_head = self._is_whole = self.was_retried = False
+        # A close that is noticed now costs nothing. After the request is written, it would be a drop.
+        if self._socket is not None and not self._is_opening and self._idle_poller.poll(0):
+            self.rest()
         if self._socket is None:
-            self._left = message.data
-            self.open()
+            self._send_on_new_connection()
             return
         self._is_fresh = self._is_opening
         if self._is_opening:
@@ -132,8 +143,8 @@ class Connection:
             sent = self._socket.send(message.data)
         except _NOT_YET:
             sent = 0
-        except _CLOSED:
-            self._again()
+        except CLOSED_ERRORS:
+            self._send_on_new_connection()  # Nothing was written, so this is safe for every method.
             return
         if sent < len(message.data):
             self._left = memoryview(message.data)[sent:]
@@ -151,7 +162,7 @@ class Connection:
             data = link.recv(_PART_BYTES)
         except _NOT_YET:
             return False
-        except _CLOSED:
+        except CLOSED_ERRORS:
             data = b""
         if not data:
             return self._has_ended()
@@ -166,6 +177,8 @@ class Connection:
                 raise BadAnswer(f"{self.message.name}: {message_of(error)}") from None
         if not self._is_whole:
             return False
+        if self.message.method == "HEAD":
+            self._finish_head_request()
         if not self._is_kept:
             self.drop()
         return True
@@ -198,9 +211,8 @@ class Connection:
     def on_headers_complete(self) -> None:
         self._has_head = True
         self.status = self._parser.get_status_code()
-        if self.message.is_head:
+        if self.message.method == "HEAD":
             self.on_message_complete()
-            self._is_kept = False  # the parser goes on to wait for a body
 
     def on_body(self, data: bytes) -> None:
         self.size_bytes += len(data)
@@ -239,21 +251,36 @@ class Connection:
         except _NOT_YET:
             self._poller.modify(link.fileno(), _BOTH)
             return
+        except CLOSED_ERRORS:
+            if self._is_opening:
+                raise
+            self._left = b""  # The next read finds an early response, such as 413, or else a drop.
         self._poller.modify(link.fileno(), _BOTH if self._left else _READ)
+
+    def _split_response(self) -> tuple[bytes, bytes]:
+        """Return the header section of the final response, and the bytes that arrived together with it."""
+        head, _, rest = _INTERIM_RESPONSES.sub(b"", self._head, count=1).partition(b"\r\n\r\n")
+        return head, rest
+
+    def _finish_head_request(self) -> None:
+        """Decide whether to keep the connection. The parser cannot tell, because it expects a body."""
+        head, stray_body = self._split_response()
+        is_persistent = not head.startswith(b"HTTP/1.0") or _SAYS_KEEP_ALIVE.search(head) is not None
+        self._is_kept = is_persistent and not stray_body and not _SAYS_CLOSE.search(head)
+        self._reset_parser()
 
     def _has_ended(self) -> bool:
         """The other side closed it: amid an answer, at the end of one without a length, or before it."""
-        if self._has_head and not _HAS_END.search(self._head.partition(b"\r\n\r\n")[0]):
+        if self._has_head and not _HAS_END.search(self._split_response()[0]):
             self.drop()
             return True
-        if self._head or self._is_fresh:
-            raise BadAnswer(
-                f"{self.message.name}: the connection was closed before the response was complete"
-            )
-        self._again()
+        if self._head or not may_retry(self.message.method, is_reused=not self._is_fresh):
+            raise Dropped(f"{self.message.name}: the connection was closed before the response was complete")
+        self.was_retried = True
+        self._send_on_new_connection()
         return False
 
-    def _again(self) -> None:
+    def _send_on_new_connection(self) -> None:
         self.drop()
         self._left = self.message.data
         self.open()

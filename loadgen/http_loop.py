@@ -21,9 +21,11 @@ from loadgen.counting import Counts, Measured
 from loadgen.expectations import Unexpected
 from loadgen.http_access import no_answer
 from loadgen.http_connections import Connection, Server
+from loadgen.http_drops import Dropped
 from loadgen.http_messages import Messages
 from loadgen.http_requests import HttpRequests
 from loadgen.http_scenario import HttpError
+from loadgen.measured import Drops
 from loadgen.pacing import User
 from loadgen.pipeline import TimedOut
 from loadgen.plan import Plan
@@ -113,6 +115,7 @@ class HttpLoop:
 
     def __init__(self, work: Work, shared: Shared, counts: Counts, load: HttpLoad) -> None:
         self.statuses: Counter[int] = Counter()
+        self.drops = Drops()
         self._timeout_s = work.timeout_s
         self._client = work.client
         self._shared, self._counts, self._load = shared, counts, load
@@ -242,6 +245,8 @@ class HttpLoop:
         measured = connection.owner
         if measured is None:
             return
+        if connection.was_retried:
+            self._count_drop(is_retried=True)
         status = connection.status
         self.statuses[status] += 1
         if status not in self._load.expected.statuses:
@@ -261,8 +266,17 @@ class HttpLoop:
         connection.drop()
         connection.is_busy = False
         self._idle.append(connection)
-        if connection.owner is not None:
-            self._counts.has_failed(_KIND, connection.begun_s, time.monotonic(), error)
+        if connection.owner is None:
+            return
+        if connection.was_retried:
+            self._count_drop(is_retried=True)
+        if isinstance(error, Dropped):
+            self._count_drop(is_retried=False)
+        self._counts.has_failed(_KIND, connection.begun_s, time.monotonic(), error)
+
+    def _count_drop(self, *, is_retried: bool) -> None:
+        self.drops.dropped += 1
+        self.drops.retried += is_retried
 
     def _expire(self, now_s: float) -> None:
         """Give up requests that have waited for too long."""

@@ -18,7 +18,7 @@ class Message(Struct, frozen=True):
 
     data: bytes
     name: str
-    is_head: bool
+    method: str
 
 
 class Messages:
@@ -43,7 +43,7 @@ class _Draft:
 
     def __init__(self, load: HttpRequests, index: int) -> None:
         method, path = load.requests[index]
-        self._name, self._is_head = masked(f"{method} {path}"), method == "HEAD"
+        self._name, self._method = masked(f"{method} {path}"), method
         self.line = f"{method} {path} HTTP/1.1\r\n"
         self.body = load.body_of(index)
         own = {name.lower(): value for name, value in load.headers}
@@ -63,7 +63,7 @@ class _Draft:
 
     def message(self, head: bytes, body: bytes) -> Message:
         length = b"" if self.body is None else b"Content-Length: %d\r\n" % len(body)
-        return Message(head + length + b"\r\n" + body, self._name, self._is_head)
+        return Message(head + length + b"\r\n" + body, self._name, self._method)
 
 
 class _Fillable:

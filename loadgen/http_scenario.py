@@ -3,16 +3,17 @@
 What lives here: a Scenario of pages for anything that speaks HTTP, and asking a gateway who its servers are.
 What must not: threads, figures. One URL is one page; a request of several asks for them in turn.
 
-Where an answer's ETag is a BLAKE3 digest, as a dws cluster's are, the page is checked against it. A
-connection that the other side has closed while it was idle is opened again once, as browsers do; nothing
-else is tried twice.
+Where an answer's ETag is a BLAKE3 digest, as a dws cluster's are, the page is checked against it. The rules
+for resending a request are in http_drops.
 """
 
 import json
 import os
+import select
+import socket
 from collections import Counter
 from collections.abc import Mapping
-from http.client import HTTPConnection, HTTPResponse, HTTPSConnection, RemoteDisconnected
+from http.client import HTTPConnection, HTTPResponse, HTTPSConnection, IncompleteRead
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote, urljoin, urlsplit
@@ -21,6 +22,8 @@ from blake3 import blake3
 
 from dws.errors import IntegrityError
 from loadgen.http_access import ANONYMOUS, Access
+from loadgen.http_drops import CLOSED_ERRORS, may_retry
+from loadgen.measured import Drops
 from loadgen.plan import Kind, PlanError
 from loadgen.scenarios import Done, PageRequest, PageRequests, Scenario, Turns
 from loadgen.talk import Work
@@ -91,6 +94,7 @@ class Links:
     """Connections that are kept, one for each server. The credentials of `access` go below `base` alone."""
 
     def __init__(self, timeout_s: float, base: str = "", access: Access = ANONYMOUS) -> None:
+        self.drops = Drops()
         self._base, self._access = base, access
         self._timeout_s = timeout_s
         self._links: dict[tuple[str, str], HTTPConnection] = {}
@@ -108,26 +112,35 @@ class Links:
         if accept:
             headers["Accept"] = accept
         link = self._links.get(key)
-        if link is not None and link.sock is not None:
-            try:
-                return self._exchange(key, link, method, path, body, headers)
-            except (RemoteDisconnected, ConnectionResetError, BrokenPipeError):
-                pass  # closed while it was idle, which no one is told of before
-        return self._exchange(key, self._new(key), method, path, body, headers)
+        if link is None:
+            link = self._new(key)
+        elif link.sock is not None and _is_readable(link.sock):
+            link.close()  # The server has closed the idle connection.
+        return self._exchange(key, link, method, path, body, headers)
 
     def _exchange(
         self, key: tuple[str, str], link: HTTPConnection, method: str, path: str, body: bytes | None,
         headers: dict[str, str],
     ) -> tuple[int, HTTPResponse, bytes]:  # fmt: skip
+        is_reused = link.sock is not None
+        is_connected, answer = is_reused, None
         try:
+            if not is_connected:
+                link.connect()
+                is_connected = True
             link.request(method, path, body, headers)
             answer = link.getresponse()
-            data = answer.read()
-        except BaseException:
+            return answer.status, answer, answer.read()
+        except BaseException as error:
             link.close()
             self._links.pop(key, None)
-            raise
-        return answer.status, answer, data
+            if not (is_connected and isinstance(error, (*CLOSED_ERRORS, IncompleteRead))):
+                raise
+            self.drops.dropped += 1
+            if answer is not None or not may_retry(method, is_reused=is_reused):
+                raise
+        self.drops.retried += 1
+        return self._exchange(key, self._new(key), method, path, body, headers)
 
     def _new(self, key: tuple[str, str]) -> HTTPConnection:
         if len(self._links) >= _CONNECTIONS_MAX:
@@ -145,6 +158,12 @@ class Links:
         self._links.clear()
 
 
+def _is_readable(link: socket.socket) -> bool:
+    poller = select.poll()
+    poller.register(link, select.POLLIN)
+    return bool(poller.poll(0))
+
+
 class HttpScenario(Scenario):
     """GETs and PUTs below a URL, with the token that the environment has for it."""
 
@@ -160,11 +179,17 @@ class HttpScenario(Scenario):
     def served(self) -> Mapping[str, int]:
         return self._served
 
+    @property
+    def drops(self) -> Drops:
+        """The drops and retries since the end of the warm-up."""
+        return self._links.drops
+
     def make(self, kind: Kind) -> PageRequest:
         return self._requests.make(kind)
 
     def restart(self) -> None:
         self._requests.restart()
+        self._links.drops = Drops()
 
     def perform(self, request: PageRequest) -> Done:
         size = 0

@@ -7,6 +7,7 @@ them (analysis), the report as a whole and its JSON (report).
 from collections.abc import Iterable
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from loadgen import histogram
 from loadgen.failure_labels import label_of
@@ -36,6 +37,13 @@ class Tally(Struct):
     latency: histogram.Plain
     skipped: int = 0
     """Pages of uploads that were not sent, since the cluster had them."""
+
+
+class Drops(Struct):
+    """Counts of the HTTP requests that lost their connection, and of those among them that were resent."""
+
+    dropped: int = 0
+    retried: int = 0
 
 
 class Interval(Struct):
@@ -69,6 +77,8 @@ class ClientResult(Struct):
     """Plain HTTP: answers by their status."""
     thought_s: float = 0.0
     """How long its scenarios waited on purpose, all threads together."""
+    drops: Drops | None = None
+    """None if the load was not HTTP, or if the report is from a version that did not count drops."""
 
 
 class NodeSample(Struct):
@@ -120,13 +130,21 @@ class Machine(Struct):
     """Over the minute before the run."""
 
 
+def merge_drops(parts: Iterable[Drops | None]) -> Drops | None:
+    """Return the sum of the parts that were measured, or None if no part was."""
+    measured = [part for part in parts if part is not None]
+    if not measured:
+        return None
+    return Drops(sum(part.dropped for part in measured), sum(part.retried for part in measured))
+
+
 def merge_failures(failures: Iterable[Failure]) -> list[Failure]:
-    """One for each kind, most frequent first, with the example that came first."""
-    by_kind: dict[str, Failure] = {}
+    """One for each kind and label, most frequent first, with the example that came first."""
+    by_kind: dict[tuple[str, str], Failure] = {}
     for one in failures:
-        known = by_kind.get(one.kind)
+        known = by_kind.get((one.kind, one.label))
         if known is None:
-            by_kind[one.kind] = Failure(one.kind, one.count, one.at_s, one.first)
+            by_kind[one.kind, one.label] = replace(one)
             continue
         known.count += one.count
         if one.at_s < known.at_s:

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from typing import Any
 
 from loadgen.counting import Counts
+from loadgen.http_scenario import HttpScenario
+from loadgen.measured import Drops
 from loadgen.pipeline import Pipeline
 from loadgen.plan import WARM, Kind, kinds
 from loadgen.router_scenario import RouterScenario
@@ -35,6 +37,7 @@ class LoadThread(threading.Thread):
         self.served: Counter[str] = Counter()
         self.statuses: Counter[int] = Counter()
         """Plain HTTP: answers by their status."""
+        self.drops: Drops | None = None
         self.ended_s = 0.0
         self.thought_s = 0.0
         self._thread = thread
@@ -81,7 +84,7 @@ class LoadThread(threading.Thread):
             assert isinstance(scenario, HttpLoad)
             loop = HttpLoop(self._work, self._shared, self.counts, scenario)
             (loop.open if is_open else loop.paced if is_paced else loop.closed)()
-            self.statuses = loop.statuses
+            self.statuses, self.drops = loop.statuses, loop.drops
             return
         if isinstance(scenario, RouterScenario):
             pipeline = Pipeline(self._work, self._thread, self._shared, self.counts, scenario)
@@ -94,6 +97,8 @@ class LoadThread(threading.Thread):
         self.thought_s = THINKING.total_s
         if self._served_before is not None:
             self.served = Counter(scenario.served) - self._served_before
+            if isinstance(scenario, HttpScenario):
+                self.drops = scenario.drops
 
     # -- one request at a time ------------------------------------------------------------------
 

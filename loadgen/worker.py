@@ -28,7 +28,7 @@ import zmq
 from loadgen.counting import one_line
 from loadgen.histogram import Histogram, merged
 from loadgen.http_scenario import open_http
-from loadgen.measured import ClientResult, Tally, merge_failures
+from loadgen.measured import ClientResult, Tally, merge_drops, merge_failures
 from loadgen.plan import Kind
 from loadgen.scenarios import OneClient, Scenario, Turns, open_pages
 from loadgen.shared import NAP_S, Shared
@@ -127,6 +127,7 @@ class Team:
             thought_s=sum(thread.thought_s for thread in self._threads),
             intervals=shared.series().intervals(),
             turnaround_s=self._prepared_in_s + elapsed_s if found else 0.0,
+            drops=merge_drops(thread.drops for thread in self._threads),
         )
 
     def _late(self) -> Histogram:

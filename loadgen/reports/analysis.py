@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from loadgen import histogram
 from loadgen.histogram import Histogram
-from loadgen.measured import ClientResult, Failure, NodeSample, NodeUse, merge_failures
+from loadgen.measured import ClientResult, Drops, Failure, NodeSample, NodeUse, merge_drops, merge_failures
 from loadgen.reports.doubt import limit_of
 from loadgen.reports.record import Limit, RunRecord
 from loadgen.timeline import Outage, outages, timeline
@@ -106,6 +106,7 @@ class Summary(Struct):
     speed_up: float | None = None
     """Against the report's baseline: pages a second over its, or requests where there are no pages."""
     limit: Limit | None = None
+    drops: Drops | None = None
 
 
 def summarise(report: RunRecord) -> Summary:
@@ -131,6 +132,7 @@ def summarise(report: RunRecord) -> Summary:
         nodes=nodes,
         speed_up=_speed_up(report, together),
         limit=limit_of(report, sum(use.cpu_share for use in here if use)),
+        drops=merge_drops(client.drops for client in report.clients),
     )
 
 

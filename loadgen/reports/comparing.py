@@ -87,6 +87,9 @@ def _rows(first: Report, second: Report) -> list[Row]:
         *_times(first, second),
         _row("failed", _share(a.failed, a.requests), _share(b.failed, b.requests), "{:.3%}"),
     ]
+    if one.drops and two.drops:
+        rows.append(_row("dropped", one.drops.dropped, two.drops.dropped, "{:,}", judged=False))
+        rows.append(_row("retried", one.drops.retried, two.drops.retried, "{:,}", judged=False))
     if one.availability and two.availability:
         down = one.availability.without_service_s, two.availability.without_service_s
         rows.append(_row("downtime, s", *down, "{:.1f}"))

@@ -124,6 +124,9 @@ def _tiles(report: Report, summary: Summary) -> list[tuple[str, str, str, bool]]
     )
     if available and available.outages:
         rows.append(("downtime", f"{available.without_service_s:.1f}", "s", True))
+    if summary.drops and summary.drops.dropped:
+        rows.append(("dropped", f"{summary.drops.dropped:,}", "requests", True))
+        rows.append(("retried", f"{summary.drops.retried:,}", "requests", False))
     if summary.fairness is not None:
         rows.append(("balance, Jain's index", f"{summary.fairness:.3f}", "", False))
     if summary.speed_up is not None:

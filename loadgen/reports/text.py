@@ -8,7 +8,7 @@ from textwrap import wrap
 from typing import Final
 
 from dws.cli.output import printable
-from loadgen.measured import BookEntry, Failure
+from loadgen.measured import BookEntry, Drops, Failure
 from loadgen.reports.analysis import Availability, Hidden, NodeFigures, Rates, Summary, Use, hidden
 from loadgen.reports.doubt import waiters_of
 from loadgen.reports.record import Limit, Target
@@ -103,6 +103,8 @@ def verdict(report: Report, summary: Summary) -> list[Mark]:
         marks.append(("note", "Interrupted: the results cover only part of the run."))
     if summary.availability:
         marks += _availability(summary.availability, summary)
+    if summary.drops and summary.drops.dropped:
+        marks.append(("warn", _drops_text(summary.drops)))
     marks += [("bad", died_text(node)) for node in summary.nodes if node.died_at_s is not None]
     if report.baseline and summary.speed_up is not None:
         marks += _baseline(report.baseline, summary.speed_up)
@@ -111,6 +113,13 @@ def verdict(report: Report, summary: Summary) -> list[Mark]:
         marks += limit_marks(summary.limit, report.target, waiters_of(report))
     found = hidden(report)
     return [*marks, _hidden(found, summary)] if found else marks
+
+
+def _drops_text(drops: Drops) -> str:
+    return (
+        f"The server dropped {counted(drops.dropped, 'request')} by closing the connection; the generator "
+        f"retried {drops.retried:,}. It retries only idempotent requests, such as GET, and only once."
+    )
 
 
 def _redirects(report: Report) -> list[Mark]:
@@ -188,7 +197,7 @@ def _availability(found: Availability, summary: Summary) -> list[Mark]:
     if found.share is None:
         return [("bad", "No request was made.")]
     failed, total = summary.together.failed, summary.together.requests + summary.together.failed
-    if not failed and not found.outages:
+    if not failed and not found.outages and not (summary.drops and summary.drops.retried):
         return [("ok", f"All {total:,} requests succeeded.")]
     marks: list[Mark] = [
         ("bad", f"{failed:,} of {total:,} requests failed (availability {found.share:.3%}).")

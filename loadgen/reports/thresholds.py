@@ -34,6 +34,7 @@ _UNITS: Final = {
     "requests/s": "number", "pages/s": "number", "bytes/s": "size",
     "requests": "number", "failed": "count", "availability": "share",
     "spread": "number", "jain": "number", "cpu": "number", "speedup": "number", "died": "number",
+    "dropped": "number", "retried": "number",
 }  # fmt: skip
 #: Of which response times there are percentiles of their own.
 _KINDS: Final = ("download", "upload", "late")
@@ -126,6 +127,8 @@ def _figure(threshold: Threshold, report: Report, summary: Summary) -> float | N
     match threshold.figure:
         case "failed":
             return together.failed / total if threshold.unit == "share" else float(together.failed)
+        case "dropped" | "retried":
+            return float(getattr(summary.drops, threshold.figure)) if summary.drops else None
         case "requests":
             return float(together.requests)
         case "requests/s" | "pages/s" | "bytes/s":

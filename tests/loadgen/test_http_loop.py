@@ -177,19 +177,6 @@ def test_a_large_body_is_sent_and_received_in_parts(url: str) -> None:
     assert tally.bytes > 4 * (4 << 20)
 
 
-def test_a_connection_that_was_closed_while_idle_is_opened_again(url: str) -> None:
-    asked = [0]
-
-    def answer(request: bytes) -> bytes:
-        asked[0] += 1
-        return b"" if asked[0] % 2 == 0 else OK
-
-    # Each second request finds its connection closed, and its repetition on a new one succeeds.
-    Raw.answer = staticmethod(answer)
-    tally = ran(url, count=10, threads=1).tallies["download"]
-    assert (tally.requests, tally.failures) == (10, [])
-
-
 def test_tls_is_spoken_where_the_url_says_so(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -140,7 +140,7 @@ def test_the_fields_that_scripts_read() -> None:
     }  # fmt: skip
     assert set(plain["summary"]) == {
         "clients", "together", "latencies", "failures", "servers", "spread", "late", "skipped",
-        "fairness", "availability", "turnaround_s", "nodes", "speed_up", "limit",
+        "fairness", "availability", "turnaround_s", "nodes", "speed_up", "limit", "drops",
     }  # fmt: skip
     assert set(plain["summary"]["together"]) == {
         "client", "requests", "pages", "bytes", "failed", "elapsed_s", "cpu_share", "requests_per_s",
@@ -154,7 +154,9 @@ SHAPES = {
     "Baseline": "name requests_per_s pages_per_s bytes_per_s caveats",
     "BookEntry": "server period_age_s visits bytes hot",
     "Check": "text passed said must",
-    "ClientResult": "client elapsed_s cpu_s tallies served late intervals turnaround_s statuses thought_s",
+    "ClientResult": "client elapsed_s cpu_s tallies served late intervals turnaround_s statuses thought_s "
+    "drops",
+    "Drops": "dropped retried",
     "Failure": "kind count at_s first label",
     "Interval": "at_s width_s requests failed pages bytes latency",
     "Latency": "kind count mean_s percentiles max_s",
