@@ -136,7 +136,7 @@ def cli() -> None:
     "listed",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="File of requests to send in rotation, one per line: `GET /path?query`, just a path, a full URL, "
-    'or a request with a body such as `POST /items {"id": 2}`.',
+    'or a request with a body such as `POST /items {"id": 2}`. The report has figures for each URL.',
 )
 @click.option(
     "--scenario",

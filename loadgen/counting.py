@@ -6,13 +6,14 @@ shapes that a report is made of (measured).
 Memory does not grow with the number of requests: latencies are histograms, failures one for each kind.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from loadgen.credentials import masked
 from loadgen.failure_labels import message_of
-from loadgen.histogram import Histogram
+from loadgen.histogram import Histogram, merged
 from loadgen.http_drops import Dropped
-from loadgen.measured import Failure
+from loadgen.measured import Failure, Tally, merge_failures
 from loadgen.plan import Kind
 from loadgen.scenarios import Done
 from loadgen.series import Slice
@@ -65,6 +66,18 @@ class Measured:
             part.latency, self._open = self._open, part.latency
             self.latency.merge(part.latency)
         return part
+
+
+def tally_of(measured: Sequence[Measured]) -> Tally:
+    """Return the sum of these counts, each of which must have had its last `turn`."""
+    return Tally(
+        requests=sum(one.requests for one in measured),
+        pages=sum(one.pages for one in measured),
+        bytes=sum(one.bytes for one in measured),
+        failures=merge_failures(failure for one in measured for failure in one.failures.values()),
+        latency=merged(one.latency for one in measured).to_plain(),
+        skipped=sum(one.skipped for one in measured),
+    )
 
 
 class ByKind(dict[Kind, Measured]):

@@ -32,6 +32,7 @@ from loadgen.plan import Plan
 from loadgen.scenarios import Done, NotSent, Scenario
 from loadgen.shared import NAP_S, Shared
 from loadgen.talk import Work
+from loadgen.url_counts import UrlCounts
 
 _KIND: Final = "download"
 
@@ -41,6 +42,7 @@ class HttpLoad(Scenario):
 
     def __init__(self, work: Work, load: HttpRequests) -> None:
         self.messages = Messages(load)
+        self.urls = UrlCounts(self.messages.names()) if load.is_listed else None
         self.first = work.client
         self.step = work.plan.clients
         self.expected = load.expected
@@ -116,6 +118,7 @@ class HttpLoop:
     def __init__(self, work: Work, shared: Shared, counts: Counts, load: HttpLoad) -> None:
         self.statuses: Counter[int] = Counter()
         self.drops = Drops()
+        self.urls = load.urls
         self._timeout_s = work.timeout_s
         self._client = work.client
         self._shared, self._counts, self._load = shared, counts, load
@@ -171,7 +174,7 @@ class HttpLoop:
                 text = (
                     f"no connection became free within {self._timeout_s:g} s of the request's scheduled start"
                 )
-                self._counts.has_failed(_KIND, moment_s, clock(), NotSent(text))
+                self._count_failure(self._next().name, moment_s, clock(), NotSent(text))
         self._await_all()
 
     def _keep_busy(self, turns: Iterable[None], until_s: float) -> None:
@@ -245,22 +248,26 @@ class HttpLoop:
         measured = connection.owner
         if measured is None:
             return
+        url = connection.message.name
         if connection.was_retried:
-            self._count_drop(is_retried=True)
+            self._count_drop(url, is_retried=True)
         status = connection.status
         self.statuses[status] += 1
         if status not in self._load.expected.statuses:
-            fault = HttpError(status, connection.message.name)
-            self._counts.has_failed(_KIND, connection.begun_s, now_s, fault)
+            fault = HttpError(status, url)
+            self._count_failure(url, connection.begun_s, now_s, fault)
             return
         if connection.search and (said := self._load.expected.body_fault(connection.search.found)):
-            unexpected = Unexpected(f"{connection.message.name}: {said}")
-            self._counts.has_failed(_KIND, connection.begun_s, now_s, unexpected)
+            unexpected = Unexpected(f"{url}: {said}")
+            self._count_failure(url, connection.begun_s, now_s, unexpected)
             return
         # As Counts.succeeded, without the call: this is what every request costs.
         if now_s >= self._counts.turn_s:
             self._counts.turn(now_s)
-        measured.succeeded(now_s - connection.begun_s, Done(0, connection.size_bytes))
+        took_s, done = now_s - connection.begun_s, Done(0, connection.size_bytes)
+        measured.succeeded(took_s, done)
+        if self.urls:
+            self.urls[url].succeeded(took_s, done)
 
     def _has_failed(self, connection: Connection, error: Exception) -> None:
         connection.drop()
@@ -268,15 +275,22 @@ class HttpLoop:
         self._idle.append(connection)
         if connection.owner is None:
             return
+        url = connection.message.name
         if connection.was_retried:
-            self._count_drop(is_retried=True)
+            self._count_drop(url, is_retried=True)
         if isinstance(error, Dropped):
-            self._count_drop(is_retried=False)
-        self._counts.has_failed(_KIND, connection.begun_s, time.monotonic(), error)
+            self._count_drop(url, is_retried=False)
+        self._count_failure(url, connection.begun_s, time.monotonic(), error)
 
-    def _count_drop(self, *, is_retried: bool) -> None:
-        self.drops.dropped += 1
-        self.drops.retried += is_retried
+    def _count_failure(self, url: str, begun_s: float, ended_s: float, error: Exception) -> None:
+        self._counts.has_failed(_KIND, begun_s, ended_s, error)
+        if self.urls:
+            self.urls[url].has_failed(error, begun_s - self._shared.start_s)
+
+    def _count_drop(self, url: str, *, is_retried: bool) -> None:
+        for drops in (self.drops, self.urls[url].drops) if self.urls else (self.drops,):
+            drops.dropped += 1
+            drops.retried += is_retried
 
     def _expire(self, now_s: float) -> None:
         """Give up requests that have waited for too long."""

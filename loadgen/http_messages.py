@@ -30,6 +30,10 @@ class Messages:
         self._fillable = [_Fillable(draft) for draft in drafts] if load.rows else []
         self._fixed = [] if load.rows else [draft.as_it_stands() for draft in drafts]
 
+    def names(self) -> list[str]:
+        """Return the name of each request, in order."""
+        return [request.name for request in self._fixed or self._fillable]
+
     def at(self, turns: Iterable[int]) -> Iterator[Message]:
         fixed, fillable, rows = self._fixed, self._fillable, self._rows
         if fixed:
@@ -43,7 +47,7 @@ class _Draft:
 
     def __init__(self, load: HttpRequests, index: int) -> None:
         method, path = load.requests[index]
-        self._name, self._method = masked(f"{method} {path}"), method
+        self.name, self._method = masked(f"{method} {path}"), method
         self.line = f"{method} {path} HTTP/1.1\r\n"
         self.body = load.body_of(index)
         own = {name.lower(): value for name, value in load.headers}
@@ -63,11 +67,12 @@ class _Draft:
 
     def message(self, head: bytes, body: bytes) -> Message:
         length = b"" if self.body is None else b"Content-Length: %d\r\n" % len(body)
-        return Message(head + length + b"\r\n" + body, self._name, self._method)
+        return Message(head + length + b"\r\n" + body, self.name, self._method)
 
 
 class _Fillable:
     def __init__(self, draft: _Draft) -> None:
+        self.name = draft.name
         self._draft = draft
         self._line, self._fields = Template(draft.line, URL), Template(draft.fields)
         text = body_text(draft.body)

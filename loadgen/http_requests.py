@@ -51,6 +51,8 @@ class HttpRequests(Struct, frozen=True):
     """What `{name}` is filled from. Without any, braces mean nothing."""
     expected: Expected = Expected()
     access: Access = ANONYMOUS
+    is_listed: bool = False
+    """Whether the requests come from a file. The report then has figures for each URL."""
 
     def body_of(self, index: int) -> bytes | None:
         """None: this request has none, not even an empty one."""
@@ -114,6 +116,7 @@ def requests_of(
         bodies,
         expected=expected,
         access=replace(access, authorization=authorization or access.authorization),
+        is_listed=listed is not None,
     )
     return replace(load, rows=_rows(load, data)) if data else load
 

@@ -46,6 +46,14 @@ class Drops(Struct):
     retried: int = 0
 
 
+class UrlResult(Struct):
+    """One client's requests for one URL of a `--requests` file."""
+
+    url: str
+    tally: Tally
+    drops: Drops | None
+
+
 class Interval(Struct):
     """One slice of a run: the requests that ended in it. A failure has no latency."""
 
@@ -79,6 +87,8 @@ class ClientResult(Struct):
     """How long its scenarios waited on purpose, all threads together."""
     drops: Drops | None = None
     """None if the load was not HTTP, or if the report is from a version that did not count drops."""
+    urls: list[UrlResult] = []
+    """Empty unless the requests came from a `--requests` file."""
 
 
 class NodeSample(Struct):

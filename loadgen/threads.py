@@ -13,7 +13,7 @@ from typing import Any
 
 from loadgen.counting import Counts
 from loadgen.http_scenario import HttpScenario
-from loadgen.measured import Drops
+from loadgen.measured import Drops, UrlResult
 from loadgen.pipeline import Pipeline
 from loadgen.plan import WARM, Kind, kinds
 from loadgen.router_scenario import RouterScenario
@@ -38,6 +38,7 @@ class LoadThread(threading.Thread):
         self.statuses: Counter[int] = Counter()
         """Plain HTTP: answers by their status."""
         self.drops: Drops | None = None
+        self.urls: list[UrlResult] = []
         self.ended_s = 0.0
         self.thought_s = 0.0
         self._thread = thread
@@ -85,6 +86,7 @@ class LoadThread(threading.Thread):
             loop = HttpLoop(self._work, self._shared, self.counts, scenario)
             (loop.open if is_open else loop.paced if is_paced else loop.closed)()
             self.statuses, self.drops = loop.statuses, loop.drops
+            self.urls = loop.urls.results() if loop.urls else []
             return
         if isinstance(scenario, RouterScenario):
             pipeline = Pipeline(self._work, self._thread, self._shared, self.counts, scenario)

@@ -25,10 +25,10 @@ from typing import Final
 import msgspec
 import zmq
 
-from loadgen.counting import one_line
+from loadgen.counting import one_line, tally_of
 from loadgen.histogram import Histogram, merged
 from loadgen.http_scenario import open_http
-from loadgen.measured import ClientResult, Tally, merge_drops, merge_failures
+from loadgen.measured import ClientResult, Tally, merge_drops
 from loadgen.plan import Kind
 from loadgen.scenarios import OneClient, Scenario, Turns, open_pages
 from loadgen.shared import NAP_S, Shared
@@ -128,6 +128,7 @@ class Team:
             intervals=shared.series().intervals(),
             turnaround_s=self._prepared_in_s + elapsed_s if found else 0.0,
             drops=merge_drops(thread.drops for thread in self._threads),
+            urls=[result for thread in self._threads for result in thread.urls],
         )
 
     def _late(self) -> Histogram:
@@ -137,14 +138,7 @@ class Team:
         measured = [
             thread.counts.measured[kind] for thread in self._threads if kind in thread.counts.measured
         ]
-        return Tally(
-            requests=sum(one.requests for one in measured),
-            pages=sum(one.pages for one in measured),
-            bytes=sum(one.bytes for one in measured),
-            failures=merge_failures(failure for one in measured for failure in one.failures.values()),
-            latency=merged(one.latency for one in measured).to_plain(),
-            skipped=sum(one.skipped for one in measured),
-        )
+        return tally_of(measured)
 
 
 class _Pipe:

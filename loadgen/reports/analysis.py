@@ -18,6 +18,7 @@ from loadgen.histogram import Histogram
 from loadgen.measured import ClientResult, Drops, Failure, NodeSample, NodeUse, merge_drops, merge_failures
 from loadgen.reports.doubt import limit_of
 from loadgen.reports.record import Limit, RunRecord
+from loadgen.reports.url_figures import UrlFigures, url_figures
 from loadgen.timeline import Outage, outages, timeline
 
 PERCENTILES: Final = (50.0, 90.0, 95.0, 99.0, 99.9, 99.99)
@@ -107,6 +108,7 @@ class Summary(Struct):
     """Against the report's baseline: pages a second over its, or requests where there are no pages."""
     limit: Limit | None = None
     drops: Drops | None = None
+    urls: list[UrlFigures] = []
 
 
 def summarise(report: RunRecord) -> Summary:
@@ -133,6 +135,7 @@ def summarise(report: RunRecord) -> Summary:
         speed_up=_speed_up(report, together),
         limit=limit_of(report, sum(use.cpu_share for use in here if use)),
         drops=merge_drops(client.drops for client in report.clients),
+        urls=url_figures(report.clients, together.elapsed_s),
     )
 
 

@@ -40,6 +40,7 @@ from loadgen.reports.text import (
     rate_text,
     rates_rows,
     shortened,
+    url_rows,
     use_cells,
     verdict,
 )
@@ -69,6 +70,7 @@ def to_html(report: Report, figures: str = "") -> str:
         _times_over_time(slices, end_s, marks),
         _spectrum(report),
         _shares(summary),
+        _urls_table(summary),
         _failures(summary),
         _nodes(report, summary),
         _latency_table(report, summary),
@@ -354,6 +356,13 @@ def _latency_table(report: Report, summary: Summary) -> str:
     )
     caption = f"In milliseconds. Each request is timed from {since}."
     return section("Response times", html_table(latency_rows(report, summary)), caption)
+
+
+def _urls_table(summary: Summary) -> str:
+    if not summary.urls:
+        return ""
+    caption = "Response times are in milliseconds, and cover successful requests."
+    return section("Requests per URL", html_table(url_rows(summary.urls), wrap=(0,)), caption)
 
 
 def _clients_table(report: Report, summary: Summary) -> str:

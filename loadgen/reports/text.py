@@ -13,10 +13,13 @@ from loadgen.reports.analysis import Availability, Hidden, NodeFigures, Rates, S
 from loadgen.reports.doubt import waiters_of
 from loadgen.reports.record import Limit, Target
 from loadgen.reports.report import Baseline, Check, Report, summarise
+from loadgen.reports.url_figures import UrlFigures
 
 _BAR_WIDTH: Final = 30
 _HOT_WIDTH: Final = 60
 _OUTAGES_MAX: Final = 5
+_WIDTH: Final = 100
+_URL_WIDTH_MIN: Final = 16
 
 Mark = tuple[str, str]
 """(ok, bad, warn or note; a sentence): one line of the verdict."""
@@ -41,6 +44,7 @@ def to_text(report: Report) -> str:
         _wrapped(headline(report), "", 99),
         rates_table(report, summary),
         latency_table(report, summary),
+        *([urls_table(summary.urls)] if summary.urls else []),
         failures_text(summary.failures, summary.together.requests),
     ]
     if summary.spread is not None:
@@ -288,6 +292,31 @@ def latency_rows(report: Report, summary: Summary) -> list[tuple[str, ...]]:
             name = "send delay"
         times = (one.mean_s, *one.percentiles.values(), one.max_s)
         rows.append((name, f"{one.count:,}", *map(ms, times)))
+    return rows
+
+
+def urls_table(urls: Sequence[UrlFigures]) -> str:
+    """Return the table of URLs. A long URL continues on further lines, because any part of it may matter."""
+    rows = url_rows(urls)
+    figures_width = sum(2 + max(map(len, column)) for column in list(zip(*rows, strict=True))[1:])
+    url_width = max(_URL_WIDTH_MIN, _WIDTH - 2 - figures_width)
+    lines = []
+    for url, *figures in rows:
+        first, *rest = wrap(printable(url), url_width, subsequent_indent="  ") or [""]
+        lines += [[first, *figures], *([part] + [""] * len(figures) for part in rest)]
+    return f"Requests per URL, with response times in ms:\n{table(lines)}"
+
+
+def url_rows(urls: Sequence[UrlFigures]) -> list[tuple[str, ...]]:
+    """Return a heading and a row for each URL. Drops and retries get columns only if there were any."""
+    has_drops = any(one.drops.dropped for one in urls)
+    counts_heading = ("succeeded", "failed", *(("dropped", "retried") if has_drops else ()))
+    rows = [("", *counts_heading, "requests/s", "p50", "p95", "p99", "max")]
+    for one in urls:
+        counts = (one.requests, one.failed, *((one.drops.dropped, one.drops.retried) if has_drops else ()))
+        times_s = (one.p50_s, one.p95_s, one.p99_s, one.max_s)
+        times = [ms(time_s) if one.requests else "–" for time_s in times_s]
+        rows.append((one.url, *(f"{count:,}" for count in counts), rate_text(one.requests_per_s), *times))
     return rows
 
 

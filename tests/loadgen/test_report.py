@@ -140,7 +140,7 @@ def test_the_fields_that_scripts_read() -> None:
     }  # fmt: skip
     assert set(plain["summary"]) == {
         "clients", "together", "latencies", "failures", "servers", "spread", "late", "skipped",
-        "fairness", "availability", "turnaround_s", "nodes", "speed_up", "limit", "drops",
+        "fairness", "availability", "turnaround_s", "nodes", "speed_up", "limit", "drops", "urls",
     }  # fmt: skip
     assert set(plain["summary"]["together"]) == {
         "client", "requests", "pages", "bytes", "failed", "elapsed_s", "cpu_share", "requests_per_s",
@@ -155,7 +155,7 @@ SHAPES = {
     "BookEntry": "server period_age_s visits bytes hot",
     "Check": "text passed said must",
     "ClientResult": "client elapsed_s cpu_s tallies served late intervals turnaround_s statuses thought_s "
-    "drops",
+    "drops urls",
     "Drops": "dropped retried",
     "Failure": "kind count at_s first label",
     "Interval": "at_s width_s requests failed pages bytes latency",
@@ -171,6 +171,8 @@ SHAPES = {
     "ServerShare": "server pages share over_mean",
     "Stage": "duration_s users",
     "Tally": "requests pages bytes failures latency skipped",
+    "UrlFigures": "url requests failed bytes requests_per_s p50_s p95_s p99_s max_s failures drops",
+    "UrlResult": "url tally drops",
     "Use": "seconds cpu_share rss_bytes read_per_s written_per_s sent_per_s received_per_s",
 }
 
@@ -252,7 +254,8 @@ def test_the_text_says_what_the_load_was() -> None:
 def test_the_text_names_failures_and_their_first_example() -> None:
     failed = tally(failures=[Failure("TimedOut", 2, 1.5, "no answer")])
     failing = report(client(0, tallies={"download": failed}))
-    assert "Failures: 2 of 5 requests.\n  2 × timed out; the first after 1.50 s: no answer" in to_text(failing)
+    expected = "Failures: 2 of 5 requests.\n  2 × timed out; the first after 1.50 s: no answer"
+    assert expected in to_text(failing)
 
 
 def test_uploads_have_no_table_of_servers_and_tell_what_was_skipped() -> None:
