@@ -27,8 +27,11 @@ _HAS_END: Final = re.compile(rb"^(?:content-length|transfer-encoding)\s*:", re.I
 _INTERIM_RESPONSES: Final = re.compile(rb"(?:HTTP/\S+ 1\d\d.*?\r\n\r\n)*", re.S)
 _SAYS_CLOSE: Final = re.compile(rb"^connection\s*:.*\bclose\b", re.I | re.M)
 _SAYS_KEEP_ALIVE: Final = re.compile(rb"^connection\s*:.*\bkeep-alive\b", re.I | re.M)
-_READ: Final = select.EPOLLIN
-_BOTH: Final = select.EPOLLIN | select.EPOLLOUT
+_READ: Final = select.EPOLLIN | select.EPOLLRDHUP
+_BOTH: Final = _READ | select.EPOLLOUT
+#: Before each of its first requests, a connection checks whether the server has closed it. The check costs a
+#: tenth of the highest request rate, so a long-lived connection relies on the loop's last poll instead.
+_CHECKED_REQUESTS: Final = 1000
 
 
 class BadAnswer(Exception):
@@ -99,6 +102,7 @@ class Connection:
         self._socket: socket.socket | None = None
         self._is_opening = False
         self._is_fresh = False
+        self._checks_left = 0
         self._left: bytes | memoryview = b""
         self._head = b""
         self._has_head = self._is_whole = self._is_kept = False
@@ -109,6 +113,7 @@ class Connection:
         self._is_opening = self._is_fresh = True
         self._table[made.fileno()] = self
         self._poller.register(made.fileno(), _BOTH)
+        self._checks_left = _CHECKED_REQUESTS
         self._idle_poller = select.poll()
         self._idle_poller.register(made, select.POLLIN)
         self._reset_parser()
@@ -130,8 +135,10 @@ class Connection:
         self._head = b""
         self._has_head = self._is_whole = self.was_retried = False
         # A close that is noticed now costs nothing. After the request is written, it would be a drop.
-        if self._socket is not None and not self._is_opening and self._idle_poller.poll(0):
-            self.rest()
+        if self._checks_left and self._socket is not None and not self._is_opening:
+            self._checks_left -= 1
+            if self._idle_poller.poll(0):
+                self.rest()
         if self._socket is None:
             self._send_on_new_connection()
             return

@@ -224,7 +224,7 @@ class HttpLoop:
             ready = poller.poll(NAP_S)
         # One moment for all: what is read below had come by then.
         now_s = time.monotonic()
-        for descriptor, _ in ready:
+        for descriptor, events in ready:
             connection = table.get(descriptor)
             if connection is None:
                 continue
@@ -237,6 +237,8 @@ class HttpLoop:
                 self._has_failed(connection, error)
                 continue
             if is_whole:
+                if events & select.EPOLLRDHUP:
+                    connection.drop()  # The server closed the connection right after its response.
                 self._has_answer(connection, now_s)
         if now_s - self._looked_s > NAP_S:
             self._looked_s = now_s

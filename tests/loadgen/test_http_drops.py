@@ -100,6 +100,23 @@ def test_connection_that_was_closed_while_idle_is_replaced_without_a_drop(
     assert (len(Raw.seen), failures(result), result.drops) == (1, {}, Drops(0, 0))
 
 
+def test_long_lived_connection_notices_a_close_that_arrives_with_the_response(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def respond_twice_and_close(handler: Raw) -> None:
+        if handler.request.recv(4096):
+            handler.request.sendall(OK)
+        if handler.request.recv(4096):
+            # Corking puts the response and the close into one TCP segment.
+            handler.request.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+            handler.request.sendall(OK)
+
+    monkeypatch.setattr("loadgen.http_connections._CHECKED_REQUESTS", 0)
+    monkeypatch.setattr(Raw, "handle", respond_twice_and_close)
+    result = ran(url, count=5, threads=1, method="POST")
+    assert (failures(result), result.drops) == ({}, Drops(0, 0))
+
+
 @pytest.mark.parametrize(
     ("response", "is_kept"),
     [
