@@ -33,6 +33,7 @@ _LABELS: Final = {
     "ConnectionResetError": "connection reset",
     "Exception": "error",
     "IncompleteRead": "incomplete response",
+    "ModuleNotFoundError": "module not found",
     "OSError": "system error",
     "RemoteDisconnected": "connection dropped",
     "SSLCertVerificationError": "certificate not trusted",

@@ -267,7 +267,7 @@ def test_a_scenario_of_ones_own_loads_any_router() -> None:
 
 
 def test_a_scenario_that_is_not_there_is_one_line() -> None:
-    with pytest.raises(RunError, match="ModuleNotFoundError: No module named 'nowhere'"):
+    with pytest.raises(RunError, match="module not found: No module named 'nowhere'"):
         run_scenario(Plan(clients=1), "nowhere:Nothing", "tcp://127.0.0.1:9")
 
 
