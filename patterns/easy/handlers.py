@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from threading import Thread
+from threading import Thread, current_thread, main_thread
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol, Self
 
@@ -64,10 +64,12 @@ class Handlers:
         return self._by_name[call.method]
 
     def outcome(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
-        """Run an encoded RPC or job; return its encoded result or error. KeyboardInterrupt propagates."""
+        """Run an encoded RPC or job; return its encoded result or error. Ctrl-C and JobAborted propagate."""
         try:
             return self._encode(self._invoke(frame, optional))
-        except (Exception, SystemExit) as error:
+        except BaseException as error:
+            if isinstance(error, JobAborted) or self._is_interrupt(error):
+                raise
             return self._failed(error)
 
     async def awaited(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
@@ -80,8 +82,14 @@ class Handlers:
             if task is not None and task.cancelling():
                 raise
             return self._failed(error)  # an awaitable was cancelled, not this task
-        except (Exception, SystemExit) as error:
+        except BaseException as error:
+            if self._is_interrupt(error):
+                raise
             return self._failed(error)
+
+    def _is_interrupt(self, error: BaseException) -> bool:
+        """Return True if the exception may come from Ctrl-C, which only the main thread receives."""
+        return isinstance(error, KeyboardInterrupt) and current_thread() is main_thread()
 
     def _invoke(self, frame: bytes, optional: Keywords) -> object:
         call = unpack_call(frame)

@@ -124,7 +124,11 @@ def pack_value(value: object) -> bytes:
 
 def pack_error(error: BaseException) -> bytes:
     kind = GiveUp if isinstance(error, GiveUp) else type(error)
-    return pack_failure(kind.__name__, str(error))
+    try:
+        text = str(error)
+    except Exception as failure:
+        text = f"the exception has no message, because its __str__ raised {type(failure).__name__}"
+    return pack_failure(kind.__name__, text)
 
 
 def pack_failure(kind: str, text: str) -> bytes:

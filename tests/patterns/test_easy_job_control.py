@@ -80,6 +80,35 @@ def test_a_result_that_cannot_be_encoded_fails_once(queue: JobQueue, producer: P
     assert calls == [1]
 
 
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise ValueError("no message")
+
+
+UNUSUAL_ERRORS = [asyncio.CancelledError, BaseException, GeneratorExit, KeyboardInterrupt, Unprintable]
+
+
+@pytest.mark.parametrize("kind", ["background thread", "main thread", "asyncio"])
+def test_worker_survives_any_exception_of_a_task(queue: JobQueue, producer: Producer, kind: str) -> None:
+    worker = AsyncWorker(queue.endpoint, tasks=1) if kind == "asyncio" else Worker(queue.endpoint)
+
+    @worker.task
+    def fail(number: int) -> None:
+        raise UNUSUAL_ERRORS[number]
+
+    worker.task(worker.stop)
+    jobs = [producer.submit(fail, number, tries=1) for number in range(len(UNUSUAL_ERRORS))]
+    last = producer.submit("stop")
+    if kind == "background thread":
+        with worker:
+            last.result(WITHIN_S)
+    elif kind == "main thread":
+        worker.run()
+    else:
+        asyncio.run(asyncio.wait_for(worker.run(), WITHIN_S))
+    assert [kind_of_failure(job) for job in jobs] == [error.__name__ for error in UNUSUAL_ERRORS]
+
+
 def test_a_worker_refuses_an_async_task() -> None:
     with pytest.raises(TypeError, match="use AsyncWorker"):
         Worker("tcp://127.0.0.1:9").task(asyncio.sleep)

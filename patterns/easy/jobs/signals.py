@@ -72,6 +72,11 @@ def _is_default(handler: _SignalHandler) -> bool:
     return handler in (signal.SIG_DFL, signal.default_int_handler)
 
 
+def signals_can_raise() -> bool:
+    """Return True if SIGTERM or SIGINT has a handler that may raise an exception in the main thread."""
+    return any(callable(each) and not isinstance(each, _Handler) for each in map(signal.getsignal, _SIGNALS))
+
+
 @contextmanager
 def stopping_on_signal(stop: Callable[[], None], *, then_exit: bool = False) -> Iterator[None]:
     """Call `stop` when the first signal arrives inside this context. It has no effect in other threads.

@@ -13,7 +13,7 @@ from patterns.easy.arguments import seconds, to_connect
 from patterns.easy.handlers import Abort, Crew, Handlers, TaskHost, ThreadHost
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.protocol import CONCURRENCY, JOB_BYTES, TRIES
-from patterns.easy.jobs.signals import stopping_on_signal
+from patterns.easy.jobs.signals import signals_can_raise, stopping_on_signal
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Reply, earliest
@@ -41,6 +41,9 @@ class _TaskHandlers(Handlers):
             text = f"the task succeeded, but its result cannot be encoded: {error}"
             _log.error("%s", text)
             raise GiveUp(text) from None
+
+    def _is_interrupt(self, error: BaseException) -> bool:
+        return super()._is_interrupt(error) and signals_can_raise()
 
 
 class _Shutdown:
