@@ -38,7 +38,8 @@ SHELLS = (
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.https.issuance",
     "dws.console.services.traffic",
-    "patterns.easy.backlog", "patterns.easy.history", "patterns.easy.kinds", "patterns.easy.values",
+    "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
+    "patterns.easy.values",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (

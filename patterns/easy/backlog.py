@@ -9,12 +9,11 @@ Guarantees
     kills workers does not make other jobs fail. This does not apply if the worker announced its shutdown.
   - A job that raised an exception is retried after `retry_after_s`, and the delay doubles each time.
   - Workers request jobs, and get only tasks that they support. The least loaded worker is served first.
-  - If there are workers but none supports a task, its jobs fail and are forgotten, so they can be
-    resubmitted. They fail after one second (UNKNOWN_S) if the producer is waiting and no worker ever had the
-    task, and otherwise after ten minutes (ABSENT_S).
-  - At most `jobs_max` jobs are unfinished, and the last `results_max` outcomes are kept. Jobs that are
-    submitted by other jobs may exceed that limit by `overflow_max`, because the queue would never drain
-    if all workers were blocked in `submit`.
+  - A job waits for a worker that offers its task. If there are workers but none offers the task, that is
+    reported after one second (UNKNOWN_S), and the job fails after ten minutes (ABSENT_S).
+  - The number of unfinished jobs is limited (see `Capacity`), and the last `results_max` outcomes are kept.
+    Jobs that are submitted by other jobs may exceed `jobs_max` by `overflow_max`, because the queue would
+    never drain if all workers were blocked in `submit`.
 A job may run more than once: a silent worker may be alive, or a worker may die just before reporting. Jobs
 must therefore be idempotent. The first report wins.
 """
@@ -28,6 +27,7 @@ from itertools import count
 from typing import Final, NamedTuple
 
 from patterns import heartbeat
+from patterns.easy.capacity import Capacity
 from patterns.easy.values import is_error, is_given_up, method_of, pack_error, pack_failure
 from patterns.errors import LocalError
 
@@ -37,11 +37,11 @@ UNKNOWN_S: Final = 1.0
 ABSENT_S: Final = 600.0
 #: The interval between checks that some worker supports each queued task.
 LOOK_S: Final = 0.25
-#: How many task names are remembered as having been supported by a worker.
-_TASKS_MAX: Final = 10_000
 _RETRY_MAX_S: Final = 300.0
 #: The outcome of a cancelled job.
 CANCELLED: Final = pack_failure("Cancelled", "the job was cancelled")
+#: The error kind of the notice that a job is waiting because no worker offers its task.
+NO_WORKER: Final = "NoWorker"
 
 
 class Give(NamedTuple):
@@ -80,14 +80,20 @@ class Forget(NamedTuple):
 
 
 class Refuse(NamedTuple):
-    """An instruction to the job queue server: fail and delete a job whose function no worker provides."""
+    """An instruction to the job queue server: fail a job that has waited too long for its task's worker."""
 
     job: bytes
     task: str
     outcome: bytes
 
 
-Effect = Give | Dismiss | Retry | End | Forget | Refuse
+class Warn(NamedTuple):
+    """An instruction to the job queue server: log a problem that an operator can solve."""
+
+    text: str
+
+
+Effect = Give | Dismiss | Retry | End | Forget | Refuse | Warn
 
 
 def _heartbeat_id(worker: bytes) -> bytes:
@@ -111,8 +117,8 @@ class Isolation(IntEnum):
 
 class _Job:
     __slots__ = (
-        "call", "isolation", "pause_s", "task", "time_limit_s", "tries", "tries_left", "turn", "worker",
-        "workers_lost",
+        "call", "is_delayed", "is_wait_reported", "isolation", "pause_s", "task", "time_limit_s", "tries",
+        "tries_left", "turn", "worker", "workers_lost",
     )  # fmt: skip
 
     def __init__(
@@ -121,6 +127,9 @@ class _Job:
         self.call = call
         self.tries = tries
         self.time_limit_s = time_limit_s
+        self.is_delayed = False
+        # True once the job's producers have been told that no worker offers its task.
+        self.is_wait_reported = False
         self.isolation = Isolation.NONE
         self.task = method_of(call)
         self.tries_left = tries or tries_max
@@ -167,8 +176,7 @@ class Backlog:
         self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float,
         overflow_max: int = 0,
     ) -> None:  # fmt: skip
-        self._jobs_max = jobs_max
-        self._overflow_max = overflow_max
+        self._capacity = Capacity(jobs_max, overflow_max, self._unoffered)
         self._results_max = results_max
         self._tries_max = tries_max
         self._retry_after_s = retry_after_s
@@ -186,8 +194,9 @@ class Backlog:
         self._watcher = heartbeat.Watcher(lost_after_s / 2, lost_after_s, lost_after_s, lost_after_s / 5)
         # Heartbeat id → worker name.
         self._watched: dict[bytes, bytes] = {}
-        self._ever_supported: set[str] = set()
-        self._unknown_since: dict[str, float] = {}
+        # Since when each job has been waiting for a task that no worker offers, and the tasks already logged.
+        self._unoffered_since: dict[bytes, float] = {}
+        self._logged_tasks: set[str] = set()
         self._check_at: float | None = None
 
     def __len__(self) -> int:
@@ -198,9 +207,9 @@ class Backlog:
         """Return True if the job is unfinished, or if its result or error is still stored."""
         return job in self._jobs or job in self._outcomes
 
-    def has_room(self, parent: bytes = b"") -> bool:
+    def has_room(self, parent: bytes = b"", task: str | None = None, *, is_delayed: bool = False) -> bool:
         """Return True if a job can be added. `parent` is the job that submits it, if any."""
-        return len(self._jobs) < self._jobs_max + (self._overflow_max if parent in self._jobs else 0)
+        return self._capacity.has_room(task, is_delayed=is_delayed, may_overflow=parent in self._jobs)
 
     def outcome(self, job: bytes) -> bytes | None:
         return self._outcomes.get(job)
@@ -227,7 +236,7 @@ class Backlog:
         """
         if job in self:
             return []
-        if not self.has_room(parent):
+        if not self.has_room(parent, method_of(call), is_delayed=delay_s > 0):
             raise self._full()
         self._insert(job, call, now, tries, delay_s, time_limit_s)
         return self._serve(now)
@@ -240,12 +249,9 @@ class Backlog:
         if outcome is not None:
             self._outcomes[job] = outcome
             return
-        if len(self._jobs) >= self._jobs_max + self._overflow_max:
+        if len(self._jobs) >= self._capacity.total_max:
             raise self._full()
         self._insert(job, call, now, tries, delay_s, time_limit_s)
-        # Allow time for a worker with this task to restart: it may have died together with the queue.
-        self._ever_supported.add(self._jobs[job].task)
-        self._check_at = now + LOOK_S
 
     def cancel(self, job: bytes, now: float) -> list[Effect]:
         """End an unfinished job with the outcome CANCELLED. If it is running, its worker must abort it."""
@@ -263,8 +269,6 @@ class Backlog:
         """Record a worker's heartbeat, and register the worker if it is unknown."""
         # After a queue restart, a busy worker sends heartbeats before its first job request.
         self._workers.setdefault(worker, _Worker()).tasks = tasks
-        if tasks and len(self._ever_supported) < _TASKS_MAX:
-            self._ever_supported |= tasks
         watched = _heartbeat_id(worker)
         self._watched[watched] = worker
         self._watcher.join(watched, 0, now)
@@ -323,7 +327,7 @@ class Backlog:
         return effects + self._serve(now)
 
     def tick(self, now: float, awaited: Container[bytes] = ()) -> list[Effect]:
-        """Detect dead workers, run the jobs' timers, and fail jobs that no worker can run.
+        """Detect dead workers, run the jobs' timers, and check for jobs that no worker can run.
 
         Call this after handling all pending messages. `awaited` holds the jobs that a producer waits for.
         """
@@ -337,7 +341,7 @@ class Backlog:
                 del self._timers[job]
                 effects += self._on_timer(job) + self._serve(now)
         if self._check_at is not None and now >= self._check_at:
-            effects += self._refuse_unknown(now, awaited)
+            effects += self._check_offers(now, awaited)
         return effects
 
     def wake_at(self) -> float | None:
@@ -345,19 +349,27 @@ class Backlog:
         return min((at for at in times if at is not None), default=None)
 
     def _full(self) -> LocalError:
-        return LocalError(f"the job queue is full (limit: {self._jobs_max} unfinished jobs)")
+        return LocalError(f"the job queue is full (limit: {self._capacity.jobs_max} unfinished jobs)")
 
     def _insert(
         self, job: bytes, call: bytes, now: float, tries: int | None, delay_s: float,
         time_limit_s: float | None,
     ) -> None:  # fmt: skip
-        self._jobs[job] = _Job(call, tries, self._tries_max, self._retry_after_s, time_limit_s)
-        if delay_s > 0:
+        each = self._jobs[job] = _Job(call, tries, self._tries_max, self._retry_after_s, time_limit_s)
+        each.is_delayed = delay_s > 0
+        if each.is_delayed:
             self._set_timer(job, now + delay_s)
         else:
             # Beyond the limit, run the newest jobs first. A tree of jobs is then traversed depth first, which
             # keeps the number of unfinished jobs small.
-            self._enqueue(job, in_front=len(self._jobs) > self._jobs_max)
+            self._enqueue(job, in_front=not self.has_room(task=each.task))
+        self._capacity.count(each.task, 1, is_delayed=each.is_delayed)
+
+    def _end_delay(self, each: _Job) -> None:
+        if each.is_delayed:
+            each.is_delayed = False
+            self._capacity.count(each.task, -1, is_delayed=True)
+            self._capacity.count(each.task, 1, is_delayed=False)
 
     def _set_timer(self, job: bytes, due_at: float) -> None:
         if len(self._timer_heap) > 2 * len(self._timers):
@@ -369,6 +381,7 @@ class Backlog:
     def _on_timer(self, job: bytes) -> list[Effect]:
         each = self._jobs[job]
         if each.worker is None:
+            self._end_delay(each)
             self._enqueue(job)
             return []
         text = f"the job exceeded its time limit of {each.time_limit_s:g} s"
@@ -450,36 +463,45 @@ class Backlog:
             self._check_at = now + LOOK_S
         return given
 
-    def _waiting_jobs(self, task: str) -> list[bytes]:
-        return [job for waiting in self._waiting.values() for job in waiting.get(task, ())]
+    def _unoffered(self, tasks: Iterable[str]) -> set[str]:
+        """Return those of the tasks that no worker offers. Without any worker, all tasks count as offered."""
+        missing = set(tasks) if self._workers else set()
+        for worker in self._workers.values():
+            missing -= set(worker.supported_of(missing))
+        return missing
 
-    def _refuse_unknown(self, now: float, awaited: Container[bytes]) -> list[Effect]:
-        workers = self._workers.values()
-        tasks = [task for waiting in self._waiting.values() for task in waiting]
-        known = {task for worker in workers for task in worker.supported_of(tasks)}
-        self._unknown_since = {
-            task: self._unknown_since.get(task, now) for task in tasks if workers and task not in known
-        }
-        self._check_at = now + LOOK_S if self._unknown_since else None
-        refused: list[Effect] = []
-        for task, since in self._unknown_since.items():
+    def _check_offers(self, now: float, awaited: Container[bytes]) -> list[Effect]:
+        """Report the jobs whose task no worker offers, and fail those that have waited for ABSENT_S."""
+        tasks = self._unoffered(task for waiting in self._waiting.values() for task in waiting)
+        jobs = [job for waiting in self._waiting.values() for task in tasks for job in waiting.get(task, ())]
+        self._unoffered_since = {job: self._unoffered_since.get(job, now) for job in jobs}
+        self._logged_tasks &= tasks
+        self._check_at = now + LOOK_S if jobs else None
+        offered = ", ".join(sorted({name for each in self._workers.values() for name in each.tasks or ()}))
+        effects: list[Effect] = []
+        for job, since in self._unoffered_since.items():
+            if now < since + UNKNOWN_S:
+                continue
+            each = self._jobs[job]
+            problem = f"unknown task {each.task!r}; available: {offered or 'none'}"
             if now >= since + ABSENT_S:
-                refused += self._refuse(task, self._waiting_jobs(task))
-            elif now >= since + UNKNOWN_S and task not in self._ever_supported:
-                refused += self._refuse(task, [job for job in self._waiting_jobs(task) if job in awaited])
-        return refused
-
-    def _refuse(self, task: str, jobs: list[bytes]) -> list[Effect]:
-        known = sorted({name for worker in self._workers.values() for name in worker.tasks or ()})
-        outcome = pack_error(LookupError(f"unknown task {task!r}; available: {', '.join(known) or 'none'}"))
-        for job in jobs:
-            self._withdraw(job)
-            del self._jobs[job]
-        return [Refuse(job, task, outcome) for job in jobs]
+                outcome = pack_error(LookupError(problem))
+                _, *forgotten = self._end(job, outcome)
+                effects += [Refuse(job, each.task, outcome), *forgotten]
+                continue
+            notice = f"{problem}; its jobs wait up to {ABSENT_S:g} s for a worker that offers it"
+            if each.task not in self._logged_tasks:
+                self._logged_tasks.add(each.task)
+                effects.append(Warn(notice))
+            if job in awaited and not each.is_wait_reported:
+                each.is_wait_reported = True
+                effects.append(Retry(job, pack_failure(NO_WORKER, notice)))
+        return effects
 
     def _end(self, job: bytes, outcome: bytes) -> list[Effect]:
         self._withdraw(job)
-        del self._jobs[job]
+        each = self._jobs.pop(job)
+        self._capacity.count(each.task, -1, is_delayed=each.is_delayed)
         self._outcomes[job] = outcome
         ended: list[Effect] = [End(job, outcome)]
         while len(self._outcomes) > self._results_max:
@@ -493,7 +515,7 @@ class Backlog:
         levels hold, and that no job is queued while a worker could take it."""
         self._watcher.check()
         assert not self._jobs.keys() & self._outcomes.keys()
-        assert len(self._jobs) <= self._jobs_max + self._overflow_max
+        assert len(self._jobs) <= self._capacity.total_max
         assert len(self._outcomes) <= self._results_max
         at_workers = [job for worker in self._workers.values() for job in worker.jobs]
         waiting = [job for level in self._waiting.values() for jobs in level.values() for job in jobs]

@@ -13,6 +13,7 @@ from patterns.easy.backlog import (
     ABSENT_S,
     CANCELLED,
     LOOK_S,
+    NO_WORKER,
     UNKNOWN_S,
     Backlog,
     Dismiss,
@@ -22,6 +23,7 @@ from patterns.easy.backlog import (
     Give,
     Refuse,
     Retry,
+    Warn,
 )
 from patterns.easy.values import GiveUp, is_error, pack_call, pack_error, pack_failure, pack_value
 from patterns.errors import LocalError
@@ -287,35 +289,63 @@ def test_a_job_waits_for_a_worker_which_knows_its_task_and_holds_up_no_other() -
 
 
 @pytest.mark.parametrize(
-    ("story", "workers", "refused_after_s"),
+    ("workers", "is_awaited", "is_unoffered"),
     [
-        ("typed wrongly", {b"A": KNOWS_ONE}, UNKNOWN_S),
-        ("its producer left", {b"A": KNOWS_ONE}, ABSENT_S),
-        ("its worker was killed", {b"A": KNOWS_ONE}, ABSENT_S),
-        ("the queue was killed", {b"A": KNOWS_ONE}, ABSENT_S),
-        ("its worker is busy", {b"A": KNOWS_ONE, b"B": KNOWS_TWO}, None),
-        ("a worker does not say what it knows", {b"A": KNOWS_ONE, b"B": None}, None),
-        ("nobody works", {}, None),
+        ({b"A": KNOWS_ONE}, True, True),
+        ({b"A": KNOWS_ONE}, False, True),
+        ({b"A": KNOWS_ONE, b"busy": KNOWS_TWO}, True, False),
+        ({b"A": KNOWS_ONE, b"does not list its tasks": None}, True, False),
+        ({}, True, False),
     ],
 )
-def test_when_a_task_is_refused(
-    story: str, workers: dict[bytes, frozenset[str] | None], refused_after_s: float | None
+def test_unoffered_task_is_reported_once_and_its_job_fails_only_after_the_long_wait(
+    workers: dict[bytes, frozenset[str] | None], is_awaited: bool, is_unoffered: bool
 ) -> None:
     jobs = backlog()
-    if story == "the queue was killed":
-        jobs.restore(b"2", TWO, None, 0)
     jobs.add(b"2", TWO, 0)
-    if story == "its worker was killed":
-        jobs.asks(b"B", 1, 0, KNOWS_TWO)
-        jobs.gone(b"B", 0)
-    refusal = Refuse(b"2", "two", pack_error(LookupError("unknown task 'two'; available: one")))
+    problem = "unknown task 'two'; available: one"
+    notice = f"{problem}; its jobs wait up to 600 s for a worker that offers it"
+    failure = pack_error(LookupError(problem))
+    expected = {
+        UNKNOWN_S: [Warn(notice), *[Retry(b"2", pack_failure(NO_WORKER, notice))] * is_awaited],
+        ABSENT_S: [Refuse(b"2", "two", failure)],
+    }
     for after_s in (0, UNKNOWN_S - LOOK_S, UNKNOWN_S, ABSENT_S - LOOK_S, ABSENT_S):
         for worker, tasks in workers.items():
             jobs.heard(worker, LOOK_S + after_s, tasks)
-        effects = jobs.tick(LOOK_S + after_s, awaited=[] if story == "its producer left" else [b"2"])
-        assert effects == ([refusal] if after_s == refused_after_s else [])
+        effects = jobs.tick(LOOK_S + after_s, awaited=[b"2"] * is_awaited)
+        assert effects == (expected.get(after_s, []) if is_unoffered else [])
         jobs.check()
-    assert (b"2" in jobs) == (refused_after_s is None)
+    assert b"2" in jobs and jobs.outcome(b"2") == (failure if is_unoffered else None)
+
+
+def test_each_job_of_an_unoffered_task_gets_the_whole_wait() -> None:
+    jobs = backlog()
+    for now, job in ((0, b"early"), (ABSENT_S - 1, b"late"), (ABSENT_S + 1, b"latest")):
+        jobs.add(job, TWO, now)
+        jobs.heard(b"A", now, KNOWS_ONE)
+        jobs.tick(now + LOOK_S)
+    assert [job for job in (b"early", b"late", b"latest") if jobs.outcome(job)] == [b"early"]
+
+
+def test_jobs_that_cannot_run_yet_leave_room_for_jobs_that_can() -> None:
+    jobs = backlog(jobs_max=2)
+    jobs.heard(b"A", 0, KNOWS_ONE)
+    for call, delay_s in ((TWO, 5), (TWO, 0), (ONE, 5), (ONE, 0)):
+        for number in range(2):
+            jobs.add(b"%d %d %b" % (number, delay_s, call), call, 0, delay_s=delay_s)
+        with pytest.raises(LocalError, match="queue is full"):
+            jobs.add(b"one too many", call, 0, delay_s=delay_s)
+    assert len(jobs) == 8
+
+
+def test_delayed_jobs_that_become_due_cannot_grow_the_queue_without_limit() -> None:
+    jobs = backlog(jobs_max=2)
+    for now in range(10):
+        if jobs.has_room(is_delayed=True):
+            jobs.add(b"%d" % now, ONE, now, delay_s=0.5)
+        pass_time(jobs, now + 1)
+    assert len(jobs) == 4 and not jobs.has_room()
 
 
 WORKERS, JOBS = st.sampled_from([b"A", b"B", b"C"]), st.sampled_from([b"1", b"2", b"3", b"4", b"5"])
@@ -363,7 +393,7 @@ def test_whatever_happens_a_job_ends_once_and_no_worker_has_more_than_it_asked_f
         elif event == "asks" and not asked[what] and not has[what]:
             asked[what] += 1
             note(jobs.asks(what, 1, now))
-        elif event == "add timed" and jobs.has_room():
+        elif event == "add timed" and jobs.has_room(is_delayed=True):
             note(jobs.add(what, ONE, now, delay_s=AGAIN_S, time_limit_s=AGAIN_S))
         elif event == "cancel":
             note(jobs.cancel(what, now))

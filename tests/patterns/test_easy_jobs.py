@@ -25,6 +25,7 @@ from patterns.easy.journal import JobsFile
 from patterns.easy.values import pack, pack_call
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket
+from tests.waiting import until
 
 ANY_PORT = "tcp://127.0.0.1:*"
 
@@ -95,6 +96,17 @@ def test_a_job_with_a_name_is_done_once(queue: JobQueue, producer: Producer) -> 
         assert [job.result() for job in jobs] == [1, 1, 1, 1]
         assert other.submit_as("invoice 17", "note", 1).result() == 1
     assert calls == [1]
+
+
+def test_job_waits_for_a_late_worker_and_its_unknown_task_is_logged(
+    queue: JobQueue, producer: Producer, caplog: pytest.LogCaptureFixture
+) -> None:
+    with worker_of(queue, abs):
+        job = producer.submit(square, 3)
+        notice = "unknown task 'square'; available: abs; its jobs wait"
+        until(lambda: caplog.text.count(notice) == 2, "the queue and the producer log the unknown task")
+        with worker_of(queue, square):
+            assert job.result() == 9
 
 
 def test_a_full_queue_lets_producers_wait() -> None:
@@ -170,8 +182,6 @@ def test_asyncio_has_the_same(queue: JobQueue) -> None:
             jobs = await asyncio.gather(*(producer.submit("later", number) for number in range(50)))
             assert await asyncio.gather(*(job.result() for job in jobs)) == [*range(50)]
             assert [job async for job in producer.finished(jobs)] == jobs
-            with pytest.raises(HandlerError, match="available: later"):
-                await (await producer.submit("sooner")).result()
             named = [await producer.submit_as("one", "later", 1) for _ in range(2)]
             assert [await job.result() for job in named] == [1, 1]
 

@@ -21,12 +21,11 @@ Guarantees
   - A job is not retried if it is cancelled, exceeds its time limit, or has a result that cannot be encoded.
   - A job that kills its workers fails in the end, and the jobs that ran beside it do not.
   - On SIGTERM, a worker takes no new jobs, and finishes its running jobs within its grace period.
-  - A job goes to a worker that has its task. If there are workers but none ever had the task, `result` raises
-    HandlerError within two seconds. If the task's workers have left but others remain, the job waits ten
-    minutes for one to return.
+  - A job waits for a worker that offers its task. If there are workers but none offers the task, the queue
+    and the producer log a warning within two seconds, and the job fails after ten minutes.
   - Jobs submitted under the same name (`submit_as`) are one job, whatever the producer and the arguments.
   - When the queue is full, `submit` waits for space and eventually raises TimeoutError. Tasks that submit
-    further jobs have extra capacity.
+    further jobs have extra capacity. Jobs that cannot run yet do not take the room of those that can.
 A job may run more than once, because a worker may die just before reporting it, so jobs must be idempotent.
 Only the last `results_max` results are kept. A task that is stuck in a blocking call may occupy its thread
 forever; see `patterns/easy/aborts.py`.

@@ -7,6 +7,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from patterns.easy.backlog import NO_WORKER
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.protocol import NO, OK, YES, JobOptions
 from patterns.easy.kinds import Kind
@@ -187,7 +188,8 @@ class ProducerIO:
             unpack_outcome(outcome)
         except HandlerError as error:
             task = repr(method_of(each.call)) if each.call else f"job {each.job.hex()}"
-            self._warn(f"{task} raised {error}; the job will be retried")
+            retried = f"{task} raised {error}; the job will be retried"
+            self._warn(error.text if error.kind == NO_WORKER else retried)
 
     def _warn(self, text: str) -> None:
         if text != self._logged:

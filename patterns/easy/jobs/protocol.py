@@ -20,7 +20,8 @@ SUBMIT_OPTIONS: Final = b"o"
 """A request to add a job with any options. Payload: job id, `JobOptions`, call. Reply: OK or NO."""
 RESULT: Final = b"r"
 """A producer's request for a job's result. Payload: job id. Reply: the result or error once the job has
-finished, TRIED plus the error if an attempt failed and will be retried, or NO if the job is unknown."""
+finished, TRIED plus the error if an attempt failed and will be retried or if no worker offers the task, or NO
+if the job is unknown."""
 LOOK_UP: Final = b"l"
 """A request for a job's current state. Payload: job id. Reply: the result or error, OK if the job is
 unfinished, or NO if it is unknown."""

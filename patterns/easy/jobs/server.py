@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from patterns.easy.arguments import at_least, seconds
-from patterns.easy.backlog import CANCELLED, Backlog, Dismiss, Effect, End, Forget, Give, Refuse, Retry
+from patterns.easy.backlog import CANCELLED, Backlog, Dismiss, Effect, End, Forget, Give, Refuse, Retry, Warn
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.protocol import CONCURRENCY, JOB_BYTES, NO, OK, TRIES, YES, JobOptions
 from patterns.easy.keys import Key
@@ -20,7 +20,7 @@ from patterns.easy.kinds import Kind
 from patterns.easy.links import Absences, bound, earliest
 from patterns.easy.loops import Loop
 from patterns.easy.servers import Server
-from patterns.easy.values import unpack
+from patterns.easy.values import method_of, unpack
 from patterns.errors import RemoteError
 from patterns.zeromq.service import Service as Router
 
@@ -157,7 +157,8 @@ class _QueueIO:
     def _store(self, job: bytes, call: bytes, options: JobOptions, now: float) -> bool:
         """Add a job, if new, to the queue and its optional SQLite file. Return False if the queue is full."""
         tries, delay_s, time_limit_s, parent = options
-        if job not in self._backlog and self._backlog.has_room(parent):
+        has_room = self._backlog.has_room(parent, method_of(call), is_delayed=delay_s > 0)
+        if job not in self._backlog and has_room:
             effects = self._backlog.add(
                 job, call, now, tries, delay_s=delay_s, time_limit_s=time_limit_s, parent=parent
             )
@@ -199,9 +200,10 @@ class _QueueIO:
                     if self._journal is not None:
                         self._journal.forget(job)
                 case Refuse(job, task, outcome):
-                    if job not in self._waiting:
-                        _log.warning("dropped a job: no worker supports its task %r", task)
-                    self._apply([End(job, outcome), Forget(job)])
+                    _log.warning("job %s failed, because no worker offered its task %r", job.hex(), task)
+                    self._apply([End(job, outcome)])
+                case Warn(text):
+                    _log.warning("%s", text)
 
     def _resolve(self, token: int, body: bytes) -> None:
         peer, frame = self._router.replier.resolve(token, body)
@@ -223,7 +225,8 @@ class JobQueue(Server):
 
     Args:
         path: An optional SQLite file that persists the jobs across restarts.
-        jobs_max: The maximum number of unfinished jobs.
+        jobs_max: The maximum number of unfinished jobs that are due. Delayed jobs, and jobs whose task no
+            worker offers, are counted separately.
         results_max: How many results are kept.
         tries_max: The maximum number of attempts per job.
         retry_after_s: The first retry delay, which doubles after each failure.
