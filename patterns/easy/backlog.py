@@ -7,6 +7,10 @@ Guarantees
   - A job is assigned to one worker at a time. A worker that is silent for `lost_after_s` is considered dead,
     and its jobs move to the front of the queue. They are then isolated (see `Isolation`), so that a job that
     kills workers does not make other jobs fail. This does not apply if the worker announced its shutdown.
+  - A job with a time limit stays with a silent worker until the limit ends it or the worker disconnects. Its
+    task may be holding the GIL, and would freeze the next worker too.
+  - Workers report the jobs that they run. After a restart, the jobs that may be running are held back until
+    their workers have had time to report them.
   - A job that raised an exception is retried after `retry_after_s`, and the delay doubles each time.
   - Workers request jobs, and get only tasks that they support. The least loaded worker is served first.
   - A job waits for a worker that offers its task. If there are workers but none offers the task, that is
@@ -20,10 +24,12 @@ must therefore be idempotent. The first report wins.
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from enum import IntEnum
 from hashlib import blake2b
 from itertools import count
+from math import inf
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from patterns import heartbeat
@@ -37,7 +43,10 @@ UNKNOWN_S: Final = 1.0
 ABSENT_S: Final = 600.0
 #: The interval between checks that some worker supports each queued task.
 LOOK_S: Final = 0.25
+#: Workers reconnect to a restarted queue and report their jobs within this time.
+RECONNECT_S: Final = 2.0
 _RETRY_MAX_S: Final = 300.0
+_NO_JOBS: Final[Mapping[bytes, float]] = MappingProxyType({})
 #: The outcome of a cancelled job.
 CANCELLED: Final = pack_failure("Cancelled", "the job was cancelled")
 #: The error kind of the notice that a job is waiting because no worker offers its task.
@@ -141,7 +150,9 @@ class _Job:
 
 
 class _Worker:
-    __slots__ = ("is_leaving", "isolation", "jobs", "requests", "room", "tasks", "to_abort", "turn")
+    __slots__ = (
+        "is_leaving", "is_silent", "isolation", "jobs", "requests", "room", "tasks", "to_abort", "turn",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         # The task names that the worker supports. None means any task.
@@ -152,6 +163,8 @@ class _Worker:
         # The level of the worker's isolated job. A worker has at most one.
         self.isolation = Isolation.NONE
         self.is_leaving = False
+        # True if the worker was declared lost, and is remembered only for its jobs that have a time limit.
+        self.is_silent = False
         # Jobs that were cancelled or timed out on this worker, until it is notified.
         self.to_abort: list[bytes] = []
         # Tie-breaker between equally loaded workers. The lowest value gets the next job.
@@ -180,6 +193,7 @@ class Backlog:
         self._results_max = results_max
         self._tries_max = tries_max
         self._retry_after_s = retry_after_s
+        self._lost_after_s = lost_after_s
         self._jobs: dict[bytes, _Job] = {}
         self._outcomes: dict[bytes, bytes] = {}
         # Each job has at most one timer: its time limit while it runs, or else the end of its delay or retry
@@ -189,6 +203,9 @@ class Backlog:
         # Jobs waiting for a worker, by isolation level and task name, in queue order.
         self._waiting: dict[Isolation, dict[str, OrderedDict[bytes, _Job]]] = {each: {} for each in Isolation}
         self._turns = count(1)
+        # Jobs that may be running on a worker that has not reconnected yet, in queue order.
+        self._held: dict[bytes, None] = {}
+        self._held_until = self._new_held_until = -inf
         # Workers by connection id. A worker that returns after it was declared lost counts as new.
         self._workers: dict[bytes, _Worker] = {}
         self._watcher = heartbeat.Watcher(lost_after_s / 2, lost_after_s, lost_after_s, lost_after_s / 5)
@@ -218,6 +235,10 @@ class Backlog:
         """Return the job's own limit on attempts, or None if it uses the default or has finished."""
         return self._jobs[job].tries if job in self._jobs else None
 
+    def running(self) -> set[bytes]:
+        """Return the jobs that are running, or may be. Pass `was_running` when restoring them."""
+        return set(self._held).union(*(worker.jobs for worker in self._workers.values()))
+
     def add(
         self, job: bytes, call: bytes, now: float, tries: int | None = None, *, delay_s: float = 0.0,
         time_limit_s: float | None = None, parent: bytes = b"",
@@ -238,12 +259,19 @@ class Backlog:
             return []
         if not self.has_room(parent, method_of(call), is_delayed=delay_s > 0):
             raise self._full()
-        self._insert(job, call, now, tries, delay_s, time_limit_s)
+        self._insert(job, call, now, tries, delay_s, time_limit_s, is_held=now < self._new_held_until)
         return self._serve(now)
+
+    def expect_resubmissions(self, started_at: float) -> None:
+        """Hold back the jobs that are added within RECONNECT_S of the queue's start.
+
+        A queue without a file needs this after a restart, because it cannot know which jobs were running.
+        """
+        self._held_until = self._new_held_until = started_at + RECONNECT_S
 
     def restore(
         self, job: bytes, call: bytes, outcome: bytes | None, now: float, tries: int | None = None, *,
-        delay_s: float = 0.0, time_limit_s: float | None = None,
+        delay_s: float = 0.0, time_limit_s: float | None = None, was_running: bool = False,
     ) -> None:  # fmt: skip
         """Reload a job after a restart, before workers connect. Raises LocalError if the queue is full."""
         if outcome is not None:
@@ -251,7 +279,8 @@ class Backlog:
             return
         if len(self._jobs) >= self._capacity.total_max:
             raise self._full()
-        self._insert(job, call, now, tries, delay_s, time_limit_s)
+        self._held_until = now + self._lost_after_s
+        self._insert(job, call, now, tries, delay_s, time_limit_s, is_held=was_running)
 
     def cancel(self, job: bytes, now: float) -> list[Effect]:
         """End an unfinished job with the outcome CANCELLED. If it is running, its worker must abort it."""
@@ -265,10 +294,19 @@ class Backlog:
         each.requests += 1
         return self.heard(worker, now, tasks)
 
-    def heard(self, worker: bytes, now: float, tasks: frozenset[str] | None = None) -> list[Effect]:
-        """Record a worker's heartbeat, and register the worker if it is unknown."""
+    def heard(
+        self, worker: bytes, now: float, tasks: frozenset[str] | None = None,
+        running: Mapping[bytes, float] = _NO_JOBS,
+    ) -> list[Effect]:  # fmt: skip
+        """Record a worker's heartbeat, and register the worker if it is unknown.
+
+        `running` maps each job that the worker runs to the seconds since it started.
+        """
         # After a queue restart, a busy worker sends heartbeats before its first job request.
-        self._workers.setdefault(worker, _Worker()).tasks = tasks
+        each = self._workers.setdefault(worker, _Worker())
+        each.tasks, each.is_silent = tasks, False
+        for job, elapsed_s in running.items():
+            self._reconcile(worker, job, now - elapsed_s)
         watched = _heartbeat_id(worker)
         self._watched[watched] = worker
         self._watcher.join(watched, 0, now)
@@ -290,10 +328,11 @@ class Backlog:
         """Record the result or error that a worker reports for a job."""
         each = self._jobs.get(job)
         if each is None:
-            return []
+            # A restarted queue without a file may get a result before the producer resubmits the job.
+            return [] if job in self or is_error(outcome) else self._keep(job, outcome)
         if not is_error(outcome) or is_given_up(outcome):
             return self._end(job, outcome) + self._serve(now)
-        if each.worker != worker:
+        if each.worker != worker and job not in self._held:
             return []  # the job has been reassigned
         each.tries_left -= 1
         if not each.tries_left:
@@ -306,25 +345,7 @@ class Backlog:
 
     def gone(self, worker: bytes, now: float) -> list[Effect]:
         """Remove a worker that has died or shut down, and requeue its jobs."""
-        watched = _heartbeat_id(worker)
-        self._watched.pop(watched, None)
-        self._watcher.forget(watched)
-        effects: list[Effect] = [Dismiss(worker)]
-        lost = self._workers.pop(worker, _Worker())
-        # Reverse the order, because each job is inserted at the front.
-        for job in reversed(lost.jobs):
-            each = self._jobs[job]
-            each.worker = None
-            self._timers.pop(job, None)
-            if not lost.is_leaving:
-                each.isolation = Isolation(min(each.isolation + 1, Isolation.ALONE))
-                each.workers_lost += len(lost.jobs) == 1
-            if each.workers_lost < self._tries_max:
-                self._enqueue(job, in_front=True)
-            else:
-                error = ConnectionError(f"{self._tries_max} workers in a row died while running this job")
-                effects += self._end(job, pack_error(error))
-        return effects + self._serve(now)
+        return self._lose(worker, now, is_connected=False)
 
     def tick(self, now: float, awaited: Container[bytes] = ()) -> list[Effect]:
         """Detect dead workers, run the jobs' timers, and check for jobs that no worker can run.
@@ -334,7 +355,12 @@ class Backlog:
         effects: list[Effect] = []
         for watched, state in self._watcher.poll(now):
             if state == heartbeat.DEAD:
-                effects += self.gone(self._watched[watched], now)
+                effects += self._lose(self._watched[watched], now, is_connected=True)
+        if self._held and now >= self._held_until:
+            for job in reversed(self._held):
+                self._enqueue(job, in_front=True)
+            self._held.clear()
+            effects += self._serve(now)
         while self._timer_heap and self._timer_heap[0][0] <= now:
             due_at, job = heapq.heappop(self._timer_heap)
             if self._timers.get(job) == due_at:
@@ -346,6 +372,7 @@ class Backlog:
 
     def wake_at(self) -> float | None:
         times = [self._watcher.wake_at(), self._check_at, *(at for at, _ in self._timer_heap[:1])]
+        times.append(self._held_until if self._held else None)
         return min((at for at in times if at is not None), default=None)
 
     def _full(self) -> LocalError:
@@ -353,12 +380,14 @@ class Backlog:
 
     def _insert(
         self, job: bytes, call: bytes, now: float, tries: int | None, delay_s: float,
-        time_limit_s: float | None,
+        time_limit_s: float | None, *, is_held: bool,
     ) -> None:  # fmt: skip
         each = self._jobs[job] = _Job(call, tries, self._tries_max, self._retry_after_s, time_limit_s)
         each.is_delayed = delay_s > 0
         if each.is_delayed:
             self._set_timer(job, now + delay_s)
+        elif is_held:
+            self._held[job] = None
         else:
             # Beyond the limit, run the newest jobs first. A tree of jobs is then traversed depth first, which
             # keeps the number of unfinished jobs small.
@@ -370,6 +399,54 @@ class Backlog:
             each.is_delayed = False
             self._capacity.count(each.task, -1, is_delayed=True)
             self._capacity.count(each.task, 1, is_delayed=False)
+
+    def _reconcile(self, worker: bytes, job: bytes, started_at: float) -> None:
+        """Accept that a worker runs a job that no worker has, or make it abort a job that has failed."""
+        each = self._jobs.get(job)
+        if each is None:
+            if is_error(self._outcomes.get(job, b"")):
+                self._workers[worker].to_abort.append(job)
+        elif each.worker is None and self._workers[worker].accepts(Isolation.NONE):
+            self._withdraw(job)
+            self._end_delay(each)
+            # The job's worker has not died after all.
+            each.workers_lost, each.isolation = 0, Isolation.NONE
+            self._assign(job, worker, started_at)
+
+    def _assign(self, job: bytes, name: bytes, started_at: float) -> None:
+        each, worker = self._jobs[job], self._workers[name]
+        each.worker = name
+        worker.jobs.append(job)
+        worker.isolation = max(worker.isolation, each.isolation)
+        if each.time_limit_s is not None:
+            self._set_timer(job, started_at + each.time_limit_s)
+
+    def _lose(self, worker: bytes, now: float, *, is_connected: bool) -> list[Effect]:
+        """Requeue the jobs of a silent or disconnected worker. A connected one keeps those with a limit."""
+        watched = _heartbeat_id(worker)
+        self._watched.pop(watched, None)
+        self._watcher.forget(watched)
+        effects: list[Effect] = [Dismiss(worker)]
+        lost = self._workers.setdefault(worker, _Worker())
+        had_one_job = len(lost.jobs) == 1
+        # Reverse the order, because each job is inserted at the front.
+        for job in lost.jobs[::-1]:
+            each = self._jobs[job]
+            if is_connected and each.time_limit_s is not None:
+                continue
+            self._withdraw(job)
+            if not lost.is_leaving:
+                each.isolation = Isolation(min(each.isolation + 1, Isolation.ALONE))
+                each.workers_lost += had_one_job
+            if each.workers_lost < self._tries_max:
+                self._enqueue(job, in_front=True)
+            else:
+                error = ConnectionError(f"{self._tries_max} workers in a row died while running this job")
+                effects += self._end(job, pack_error(error))
+        lost.is_silent, lost.requests = True, 0
+        if not lost.jobs:
+            del self._workers[worker]
+        return effects + self._serve(now)
 
     def _set_timer(self, job: bytes, due_at: float) -> None:
         if len(self._timer_heap) > 2 * len(self._timers):
@@ -403,6 +480,7 @@ class Backlog:
         """Remove a job from its worker or from the queue, and remove its timer."""
         each = self._jobs[job]
         self._timers.pop(job, None)
+        self._held.pop(job, None)
         waiting = self._waiting[each.isolation]
         if each.worker is not None:
             worker, each.worker = self._workers[each.worker], None
@@ -424,7 +502,7 @@ class Backlog:
             candidates = [
                 (len(worker.jobs), name)
                 for name, worker in self._workers.items()
-                if worker.supported_of([task]) and not worker.is_leaving
+                if worker.supported_of([task]) and not (worker.is_leaving or worker.is_silent)
             ]
             if candidates:
                 reserved.add(min(candidates)[1])
@@ -449,16 +527,11 @@ class Backlog:
         given: list[Effect] = []
         while found := self._next_match():
             job, name = found
-            each, worker = self._jobs[job], self._workers[name]
             self._withdraw(job)
-            each.worker = name
-            worker.jobs.append(job)
-            worker.isolation = max(worker.isolation, each.isolation)
-            worker.requests -= 1
-            worker.turn = next(self._turns)
-            if each.time_limit_s is not None:
-                self._set_timer(job, now + each.time_limit_s)
-            given.append(Give(name, job, each.call))
+            self._assign(job, name, now)
+            self._workers[name].requests -= 1
+            self._workers[name].turn = next(self._turns)
+            given.append(Give(name, job, self._jobs[job].call))
         if self._check_at is None and any(self._waiting.values()):
             self._check_at = now + LOOK_S
         return given
@@ -502,8 +575,11 @@ class Backlog:
         self._withdraw(job)
         each = self._jobs.pop(job)
         self._capacity.count(each.task, -1, is_delayed=each.is_delayed)
+        return [End(job, outcome), *self._keep(job, outcome)]
+
+    def _keep(self, job: bytes, outcome: bytes) -> list[Effect]:
         self._outcomes[job] = outcome
-        ended: list[Effect] = [End(job, outcome)]
+        ended: list[Effect] = []
         while len(self._outcomes) > self._results_max:
             oldest = next(iter(self._outcomes))
             del self._outcomes[oldest]
@@ -511,8 +587,8 @@ class Backlog:
         return ended
 
     def check(self) -> None:
-        """Assert that each job is either running, queued or delayed, that the size limits and isolation
-        levels hold, and that no job is queued while a worker could take it."""
+        """Assert that each job is either running, queued, held or delayed, that the size limits and
+        isolation levels hold, and that no job is queued while a worker could take it."""
         self._watcher.check()
         assert not self._jobs.keys() & self._outcomes.keys()
         assert len(self._jobs) <= self._capacity.total_max
@@ -520,7 +596,7 @@ class Backlog:
         at_workers = [job for worker in self._workers.values() for job in worker.jobs]
         waiting = [job for level in self._waiting.values() for jobs in level.values() for job in jobs]
         delayed = [job for job in self._timers if self._jobs[job].worker is None]
-        assert sorted([*at_workers, *waiting, *delayed]) == sorted(self._jobs)
+        assert sorted([*at_workers, *waiting, *self._held, *delayed]) == sorted(self._jobs)
         assert self._timers.items() <= {(job, at) for at, job in self._timer_heap}
         for worker in self._workers.values():
             levels = [self._jobs[job].isolation for job in worker.jobs if self._jobs[job].isolation]

@@ -63,7 +63,11 @@ class _File:
 
 class JobsFile(_File):
     whose = "a job queue"
-    schema = "CREATE TABLE IF NOT EXISTS jobs (id BLOB PRIMARY KEY, call BLOB NOT NULL, outcome BLOB);"
+    # Running jobs have their own table, because changing a column would rewrite the job's call.
+    schema = """
+        CREATE TABLE IF NOT EXISTS jobs (id BLOB PRIMARY KEY, call BLOB NOT NULL, outcome BLOB);
+        CREATE TABLE IF NOT EXISTS running (id BLOB PRIMARY KEY) WITHOUT ROWID;
+        """
     application_id = 0x4A6F6273
 
     def _open(self, path: str | Path) -> None:
@@ -73,6 +77,8 @@ class JobsFile(_File):
         for column, kind in (("tries", "INTEGER"), ("start_at", "REAL"), ("time_limit_s", "REAL")):
             if (column,) not in existing:
                 self._database.execute(f"ALTER TABLE jobs ADD COLUMN {column} {kind}")
+        self.running: set[bytes] = {job for (job,) in self._database.execute("SELECT id FROM running")}
+        """The jobs that are stored as running."""
 
     def jobs(self) -> Iterator[tuple[bytes, bytes, bytes | None, int | None]]:
         """Yield (id, encoded call, result or None, attempt limit) for each stored job, oldest first."""
@@ -93,6 +99,13 @@ class JobsFile(_File):
     def end(self, job: bytes, outcome: bytes) -> None:
         # A finished job no longer needs its call.
         self._execute("UPDATE jobs SET call = x'', outcome = ?2 WHERE id = ?1", job, outcome)
+
+    def set_running(self, jobs: set[bytes]) -> None:
+        for job in self.running - jobs:
+            self._execute("DELETE FROM running WHERE id = ?", job)
+        for job in jobs - self.running:
+            self._execute("INSERT INTO running VALUES (?)", job)
+        self.running = jobs
 
     def forget(self, job: bytes) -> None:
         self._execute("DELETE FROM jobs WHERE id = ?", job)

@@ -14,6 +14,7 @@ from patterns.easy.backlog import (
     CANCELLED,
     LOOK_S,
     NO_WORKER,
+    RECONNECT_S,
     UNKNOWN_S,
     Backlog,
     Dismiss,
@@ -32,6 +33,7 @@ DONE, RAISED = pack_value("done"), pack_error(ValueError("no"))
 ONE, TWO = pack_call("one", (), {}), pack_call("two", (), {})
 KNOWS_ONE, KNOWS_TWO = frozenset({"one"}), frozenset({"two"})
 LOST_S, AGAIN_S = 10.0, 1.0
+TOO_LONG = pack_failure("TimeLimitExceeded", "the job exceeded its time limit of 30 s")
 
 
 def backlog(jobs_max: int = 10, results_max: int = 10, tries_max: int = 3) -> Backlog:
@@ -257,6 +259,74 @@ def test_an_earlier_life_is_gone_on_with() -> None:
     jobs.restore(b"2", TWO, None, 0)
     assert jobs.outcome(b"1") == DONE
     assert jobs.asks(b"A", 1, 0) == [Give(b"A", b"2", TWO)]
+
+
+def test_job_with_a_time_limit_fails_once_if_its_worker_freezes() -> None:
+    jobs = backlog()
+    jobs.add(b"limited", ONE, 0, time_limit_s=30)
+    jobs.add(b"unlimited", ONE, 0)
+    assert given_to(jobs, b"frozen", 3) == [b"limited", b"unlimited"]
+    given_to(jobs, b"B", 2)
+    assert pass_time(jobs, 29, b"B") == [Dismiss(b"frozen"), Give(b"B", b"unlimited", ONE)]
+    assert pass_time(jobs, 30, b"B") == [End(b"limited", TOO_LONG)]
+    assert jobs.take_aborted(b"frozen") == [b"limited"]
+
+
+def test_job_with_a_time_limit_runs_again_if_its_silent_worker_disconnects() -> None:
+    jobs = backlog()
+    jobs.add(b"1", ONE, 0, time_limit_s=30)
+    given_to(jobs, b"frozen", 1)
+    given_to(jobs, b"B", 1)
+    assert pass_time(jobs, 20, b"B") == [Dismiss(b"frozen")]
+    assert jobs.gone(b"frozen", 20) == [Dismiss(b"frozen"), Give(b"B", b"1", ONE)]
+
+
+def restarted_while_running(has_file: bool) -> Backlog:
+    """Return a restarted queue with an idle worker, and a job that another worker may be running."""
+    jobs = backlog()
+    if has_file:
+        jobs.restore(b"1", ONE, None, 0, time_limit_s=30, was_running=True)
+    else:
+        jobs.expect_resubmissions(0)
+        jobs.add(b"1", ONE, 0, time_limit_s=30)
+    assert given_to(jobs, b"idle", 1) == [] and jobs.running() == {b"1"}
+    return jobs
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+def test_reported_job_keeps_its_worker_and_its_time_limit_after_a_restart(has_file: bool) -> None:
+    jobs = restarted_while_running(has_file)
+    assert jobs.heard(b"A", 1, running={b"1": 11}) == []
+    assert pass_time(jobs, 19.9, b"A", b"idle") == []
+    assert pass_time(jobs, 20, b"A", b"idle") == [End(b"1", TOO_LONG)]
+    assert jobs.take_aborted(b"A") == [b"1"]
+
+
+@pytest.mark.parametrize(("has_file", "held_s"), [(True, LOST_S), (False, RECONNECT_S)])
+def test_unreported_job_runs_again_after_a_restart(has_file: bool, held_s: float) -> None:
+    jobs = restarted_while_running(has_file)
+    assert pass_time(jobs, held_s - 0.1, b"idle") == []
+    assert pass_time(jobs, held_s, b"idle") == [Give(b"idle", b"1", ONE)]
+
+
+def test_job_that_is_cancelled_before_its_worker_reconnects_is_aborted() -> None:
+    jobs = restarted_while_running(has_file=True)
+    jobs.cancel(b"1", 0)
+    jobs.heard(b"A", 1, running={b"1": 1, b"unknown": 1})
+    assert jobs.take_aborted(b"A") == [b"1"]
+
+
+def test_attempt_that_failed_during_a_restart_is_retried_without_waiting_for_its_worker() -> None:
+    jobs = restarted_while_running(has_file=True)
+    assert jobs.reported(b"A", b"1", RAISED, 0) == [Retry(b"1", RAISED)]
+    assert pass_time(jobs, AGAIN_S, b"idle") == [Give(b"idle", b"1", ONE)]
+
+
+def test_result_that_arrives_before_its_resubmitted_job_is_kept() -> None:
+    jobs = backlog()
+    jobs.asks(b"A", 1, 0)
+    assert jobs.reported(b"A", b"1", DONE, 0) == jobs.add(b"1", ONE, 0) == []
+    assert jobs.outcome(b"1") == DONE
 
 
 class NoPicture(GiveUp):

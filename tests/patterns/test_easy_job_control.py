@@ -4,7 +4,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -142,6 +142,23 @@ def test_delays_limits_and_cancellations_survive_a_restart(tmp_path: Path) -> No
         assert producer.queue_length() == 1 and not producer.job(delayed).done()
         gate.opened.set()
     assert gate.calls <= 1
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+def test_running_job_is_not_repeated_and_can_be_cancelled_after_a_restart(tmp_path: Path, has_file) -> None:
+    file, gate = tmp_path / "jobs.sqlite" if has_file else None, Gate()
+    with ExitStack() as clients:
+        clients.callback(gate.opened.set)
+        with JobQueue(ANY_PORT, file) as queue:
+            producer = clients.enter_context(Producer(queue.endpoint))
+            clients.enter_context(worker_of(queue, gate))
+            job = producer.submit("gate")
+            assert gate.entered.wait(WITHIN_S)
+        with JobQueue(queue.endpoint, file, lost_after_s=WITHIN_S), worker_of(queue, gate, abs):
+            # The idle worker would take the older job first.
+            assert producer.submit(abs, -1).result(WITHIN_S) == 1
+            assert job.cancel() and gate.aborted.wait(WITHIN_S)
+    assert gate.calls == 1
 
 
 def test_a_running_job_is_aborted_and_frees_its_thread(queue: JobQueue, producer: Producer) -> None:

@@ -205,8 +205,9 @@ def test_only_the_job_that_kills_its_workers_fails(producer, start: Start, tmp_p
 
 
 @pytest.mark.parametrize("queue", [{"lost_after_s": 1.0}], indirect=True)
-def test_the_queue_names_the_setting_for_a_task_that_holds_the_gil(producer, start: Start, caplog) -> None:
-    start()
-    producer.submit("hold_the_gil", 3600)
+def test_task_that_holds_the_gil_past_its_limit_fails_once(producer, start: Start, lines, caplog) -> None:
+    start(), start()
+    with pytest.raises(HandlerError, match="TimeLimitExceeded"):
+        producer.with_options(time_limit_s=3).submit("hold_the_gil", 3600).result(WITHIN_S)
     until(lambda: "raise that setting if a task can hold the GIL" in caplog.text, "the queue warns")
-    assert "lost_after_s" in caplog.text
+    assert "lost_after_s" in caplog.text and lines("begun") == ["held"]

@@ -16,6 +16,7 @@
 Guarantees
   - Once `submit` returns, the job will run even if a worker or the producer crashes. It also survives a
     restart of the queue, if the queue has a file or the producer is still running.
+  - Jobs keep running while the queue restarts. They can still be cancelled, and their time limits apply.
   - A job that raises is retried with exponential backoff, and producers log the exception. After the last
     attempt, or if the task raises GiveUp, `result` raises HandlerError.
   - A job is not retried if it is cancelled, exceeds its time limit, or has a result that cannot be encoded.

@@ -104,6 +104,8 @@ class ProducerIO:
     def _on_link(self, _endpoint: str, stands: bool) -> None:
         self._resubmits.clear()
         if stands:
+            if any(not each.accepted for each in self._jobs.values()):
+                self._links.ask(self._endpoint, protocol.RESUBMITTING, lambda _reply: None, inf)
             # Jobs go first, so that a restarted queue knows them when it gets a query about them.
             for each in self._jobs.values():
                 self._offer(each)

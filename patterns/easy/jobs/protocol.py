@@ -5,6 +5,7 @@ older queues lack therefore never use YES as their reply, unless the client work
 """
 
 import struct
+from collections.abc import Mapping
 from math import inf
 from typing import Final, NamedTuple
 
@@ -29,6 +30,8 @@ CANCEL: Final = b"c"
 """A request to cancel a job. Payload: job id. Reply: OK if the job is now cancelled, otherwise NO."""
 LENGTH: Final = b"n"
 """A request for the number of unfinished jobs. Reply: u64."""
+RESUBMITTING: Final = b"u"
+"""A reconnected producer's notice that it will submit jobs that a queue has accepted before. Reply: YES."""
 ASK: Final = b"a"
 """A worker's request for a job. Payload: u16 worker concurrency, task names, WANTS_TRIES. Reply: job id and
 call once available, or NO to request again. If the job has its own limit on attempts, WITH_TRIES and the u16
@@ -36,8 +39,8 @@ limit precede the call. Older workers omit WANTS_TRIES and do not receive the li
 DONE: Final = b"d"
 """A worker's report that it has run a job. Payload: job id, encoded result or error. Reply: YES."""
 BEAT: Final = b"b"
-"""A worker's heartbeat. Payload: the worker's task names, which older workers omit. Reply: YES, followed by
-the ids of the jobs that the worker must abort."""
+"""A worker's heartbeat. Payload: the worker's task names and its running jobs (`pack_running`). Older
+workers omit the jobs, or both. Reply: YES, followed by the ids of the jobs that the worker must abort."""
 LEAVE: Final = b"x"
 """A worker's notice that it is shutting down. Reply: YES, after NO to each of its pending job requests."""
 
@@ -57,6 +60,8 @@ JOB_BYTES: Final = 16
 
 #: The fields of `JobOptions`. Zeros stand for an option that is not set.
 _OPTIONS: Final = struct.Struct(f">Hdd{JOB_BYTES}s")
+#: A running job's id, and the seconds since it started.
+_RUNNING: Final = struct.Struct(f">{JOB_BYTES}sd")
 
 
 class JobOptions(NamedTuple):
@@ -89,3 +94,16 @@ def unpack_submit(kind: bytes, payload: memoryview) -> tuple[bytes, JobOptions]:
     if not (0 <= delay_s < inf and 0 <= time_limit_s < inf):
         raise RemoteError(f"invalid delay or time limit: {delay_s} s, {time_limit_s} s")
     return bytes(payload[_OPTIONS.size :]), JobOptions(tries or None, delay_s, time_limit_s or None, parent)
+
+
+def pack_running(elapsed_s: Mapping[bytes, float]) -> bytes:
+    """Encode a worker's running jobs, given the seconds since each one started."""
+    return b"".join(_RUNNING.pack(*each) for each in elapsed_s.items())
+
+
+def unpack_running(payload: bytes) -> dict[bytes, float]:
+    """Decode a worker's running jobs. Raises RemoteError or struct.error if the list is malformed."""
+    running = dict(_RUNNING.iter_unpack(payload))
+    if not all(0 <= elapsed_s < inf for elapsed_s in running.values()):
+        raise RemoteError("invalid running time of a job")
+    return running

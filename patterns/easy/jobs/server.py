@@ -42,6 +42,13 @@ def _tasks_in(frame: memoryview) -> frozenset[str] | None:
     raise RemoteError("malformed list of task names")
 
 
+def _running_in(frame: memoryview) -> dict[bytes, float]:
+    match unpack(frame):
+        case [_, bytes(running), *_]:
+            return protocol.unpack_running(running)
+    return {}
+
+
 class _QueueIO:
     """The I/O layer of a JobQueue: its socket, and the optional SQLite file that persists its jobs."""
 
@@ -50,11 +57,13 @@ class _QueueIO:
         self._path = path
         self._backlog = backlog
         self._journal: JobsFile | None = None
+        self._started_at = time.monotonic()
         self._router: Router
         self._absences: Absences
         # Tokens of deferred replies: each worker's job requests, and the producers waiting for each job.
         self._job_requests: dict[bytes, deque[int]] = {}
         self._waiting: dict[bytes, dict[bytes, int]] = {}
+        self._workers: set[bytes] = set()
         self._workers_wanting_tries: set[bytes] = set()
         # Replies are held back until the changes that they report are on disk.
         self._outbox: list[Callable[[], object]] = []
@@ -72,19 +81,20 @@ class _QueueIO:
                 start_at, time_limit_s = timings[job]
                 self._backlog.restore(
                     job, call, outcome, time.monotonic(), tries, delay_s=start_at - time.time(),
-                    time_limit_s=time_limit_s,
+                    time_limit_s=time_limit_s, was_running=job in self._journal.running,
                 )  # fmt: skip
 
     def tick(self, now: float) -> None:
         effects = self._backlog.tick(now, awaited=self._waiting)
         if any(isinstance(effect, Dismiss) for effect in effects):
             _log.warning(
-                "a worker was silent for lost_after_s, so its jobs will run again; "
+                "a worker was silent for lost_after_s, so its jobs without a time limit will run again; "
                 "raise that setting if a task can hold the GIL for so long"
             )
         self._apply(effects)
         self._absences.tick(now)
         if self._journal is not None:
+            self._journal.set_running(self._backlog.running())
             self._journal.commit()
         outbox, self._outbox = self._outbox, []
         for send in outbox:
@@ -100,7 +110,7 @@ class _QueueIO:
             self._journal.close()
 
     def _peers(self) -> Iterable[bytes]:
-        return chain(self._job_requests, *self._waiting.values())
+        return chain(self._workers, *self._waiting.values())
 
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         now = time.monotonic()
@@ -115,6 +125,7 @@ class _QueueIO:
                 self._router.reply(peer, frame, NO)
                 return
             if kind == protocol.ASK:
+                self._workers.add(peer)
                 self._job_requests.setdefault(peer, deque()).append(token)
                 if protocol.WANTS_TRIES in unpack(rest[CONCURRENCY.size :]):
                     self._workers_wanting_tries.add(peer)
@@ -140,19 +151,18 @@ class _QueueIO:
                 return OK if backlog.outcome(job) == CANCELLED else NO
             case protocol.LENGTH:
                 return len(backlog).to_bytes(8)
+            case protocol.RESUBMITTING if self._journal is None:
+                backlog.expect_resubmissions(self._started_at)
             case protocol.DONE:
                 self._apply(backlog.reported(peer, job, bytes(payload[JOB_BYTES:]), now))
             case protocol.BEAT:
-                self._apply(backlog.heard(peer, now, _tasks_in(payload)))
-                self._watch_for_disconnect(peer)
+                self._apply(backlog.heard(peer, now, _tasks_in(payload), _running_in(payload)))
+                self._workers.add(peer)
                 return YES + b"".join(backlog.take_aborted(peer))
             case protocol.LEAVE:
                 self._apply(backlog.leaves(peer, now))
-                self._watch_for_disconnect(peer)
+                self._workers.add(peer)
         return YES
-
-    def _watch_for_disconnect(self, worker: bytes) -> None:
-        self._job_requests.setdefault(worker, deque())
 
     def _store(self, job: bytes, call: bytes, options: JobOptions, now: float) -> bool:
         """Add a job, if new, to the queue and its optional SQLite file. Return False if the queue is full."""
@@ -216,7 +226,8 @@ class _QueueIO:
                 self._router.replier.resolve(waiting.pop(peer), NO)
             if not waiting:
                 del self._waiting[job]
-        if peer in self._job_requests:
+        if peer in self._workers:
+            self._workers.remove(peer)
             self._apply(self._backlog.gone(peer, time.monotonic()))
 
 
@@ -231,7 +242,8 @@ class JobQueue(Server):
         tries_max: The maximum number of attempts per job.
         retry_after_s: The first retry delay, which doubles after each failure.
         lost_after_s: A worker is considered dead after this much silence. A killed one is noticed at once.
-            A worker is also silent while one of its tasks holds the GIL.
+            A worker is also silent while one of its tasks holds the GIL. A queue that restarts from its file
+            waits this long for the workers of the jobs that were running.
         overflow_max: How far jobs that are submitted by running tasks may exceed `jobs_max`.
     """
 

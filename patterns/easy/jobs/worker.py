@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from patterns.easy.arguments import seconds, to_connect
 from patterns.easy.handlers import Abort, Crew, Handlers, TaskHost, ThreadHost
@@ -70,6 +70,11 @@ class _Shutdown:
         self.deadline = self.loop = None
 
 
+class _Running(NamedTuple):
+    abort: Abort
+    started_at: float
+
+
 class _WorkerIO:
     """The socket code of a job queue's worker: requests jobs, sends heartbeats and reports results."""
 
@@ -81,7 +86,7 @@ class _WorkerIO:
         self._loop: Loop
         self._links: Links
         self._pending = 0
-        self._running: dict[bytes, Abort] = {}
+        self._running: dict[bytes, _Running] = {}
         # The running jobs that were aborted. The queue does not expect their outcomes.
         self._aborted: set[bytes] = set()
         self._unreported: dict[bytes, bytes] = {}
@@ -98,8 +103,7 @@ class _WorkerIO:
     def tick(self, now: float) -> None:
         self._links.tick(now)
         if now >= self._beat_at:
-            self._beat_at = now + _BEAT_S
-            self._ask(protocol.BEAT + pack([self._tasks.names()]), self._on_beat_reply)
+            self._beat()
             self._ask_for_jobs()
         if (deadline := self._shutdown.deadline) is not None:
             self._leave(is_overdue=now >= deadline)
@@ -109,6 +113,13 @@ class _WorkerIO:
 
     def end(self) -> None:
         """Do nothing at shutdown: the job queue reassigns this worker's jobs to other workers."""
+
+    def _beat(self) -> None:
+        now = time.monotonic()
+        self._beat_at = now + _BEAT_S
+        running = {job: now - self._running[job].started_at for job in self._running.keys() - self._aborted}
+        payload = pack([self._tasks.names(), protocol.pack_running(running)])
+        self._ask(protocol.BEAT + payload, self._on_beat_reply)
 
     def _leave(self, *, is_overdue: bool) -> None:
         """Advance a graceful shutdown. Disconnecting hands the unfinished jobs back to the queue."""
@@ -135,8 +146,10 @@ class _WorkerIO:
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
         self._pending = 0
-        self._beat_at = time.monotonic() if stands else inf
+        self._beat_at = inf
         if stands:
+            # The heartbeat goes first, so that the queue knows the running jobs before it assigns any.
+            self._beat()
             for job in self._unreported:
                 self._report(job)
             if self._is_leaving:
@@ -166,7 +179,9 @@ class _WorkerIO:
             if bytes(call[:1]) == protocol.WITH_TRIES:
                 optional["tries"] = TRIES.unpack_from(call, 1)[0]
                 call = call[1 + TRIES.size :]
-            self._running[job] = self._executor.execute(bytes(call), partial(self._done, job), optional, job)
+            started_at = time.monotonic()
+            abort = self._executor.execute(bytes(call), partial(self._done, job), optional, job)
+            self._running[job] = _Running(abort, started_at)
         # If a job of this id was aborted here and has been submitted again, the queue now needs an outcome.
         self._aborted.discard(job)
         if job:
@@ -180,7 +195,7 @@ class _WorkerIO:
     def _abort(self, job: bytes) -> None:
         if job in self._running:
             self._aborted.add(job)
-            self._running[job]()
+            self._running[job].abort()
 
     def _done(self, job: bytes, outcome: bytes) -> None:
         del self._running[job]
