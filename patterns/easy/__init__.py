@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from patterns.easy.publisher import Publisher as Publisher
     from patterns.easy.publisher import Subscriber as Subscriber
     from patterns.easy.results import AsyncJob as AsyncJob
+    from patterns.easy.results import FailedJob as FailedJob
     from patterns.easy.results import Job as Job
     from patterns.easy.service import AsyncClient as AsyncClient
     from patterns.easy.service import AsyncService as AsyncService
@@ -54,7 +55,7 @@ _EXPORTS: Final = {
     "lock": ("AsyncLock", "Lock", "LockLost", "LockServer"),
     "presence": ("AsyncPresence", "Change", "Presence", "PresenceServer"),
     "publisher": ("AsyncPublisher", "AsyncSubscriber", "Publisher", "Subscriber"),
-    "results": ("AsyncJob", "Job"),
+    "results": ("AsyncJob", "FailedJob", "Job"),
     "service": ("AsyncClient", "AsyncService", "Client", "Service"),
     "values": ("GiveUp", "HandlerError"),
 }

@@ -15,16 +15,19 @@ Guarantees
   - Workers request jobs, and get only tasks that they support. The least loaded worker is served first.
   - A job waits for a worker that offers its task. If there are workers but none offers the task, that is
     reported after one second (UNKNOWN_S), and the job fails after ten minutes (ABSENT_S).
-  - The number of unfinished jobs is limited (see `Capacity`), and the last `results_max` outcomes are kept.
+  - The number of unfinished jobs is limited (see `Capacity`), and so are the finished ones (see `Outcomes`).
     Jobs that are submitted by other jobs may exceed `jobs_max` by `overflow_max`, because the queue would
     never drain if all workers were blocked in `submit`.
+  - A failed or cancelled job can be replaced by a new job with the same id. Workers know a job by its run id,
+    which equals its id unless it replaced another job. The earlier job may still be running, and the run id
+    keeps its result and its abort apart from those of the new job.
 A job may run more than once: a silent worker may be alive, or a worker may die just before reporting. Jobs
 must therefore be idempotent. The first report wins.
 """
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from enum import IntEnum
 from hashlib import blake2b
 from itertools import count
@@ -34,6 +37,7 @@ from typing import Final, NamedTuple
 
 from patterns import heartbeat
 from patterns.easy.capacity import Capacity
+from patterns.easy.outcomes import CANCELLED, RESULTS_MAX_BYTES, Finished, Outcomes, is_failure
 from patterns.easy.values import is_error, is_given_up, method_of, pack_error, pack_failure
 from patterns.errors import LocalError
 
@@ -47,14 +51,15 @@ LOOK_S: Final = 0.25
 RECONNECT_S: Final = 2.0
 _RETRY_MAX_S: Final = 300.0
 _NO_JOBS: Final[Mapping[bytes, float]] = MappingProxyType({})
-#: The outcome of a cancelled job.
-CANCELLED: Final = pack_failure("Cancelled", "the job was cancelled")
 #: The error kind of the notice that a job is waiting because no worker offers its task.
 NO_WORKER: Final = "NoWorker"
 
 
 class Give(NamedTuple):
-    """An instruction to the job queue server: send this job to this worker, which has requested one."""
+    """An instruction to the job queue server: send a job to a worker that has requested one.
+
+    `job` is the job's run id.
+    """
 
     worker: bytes
     job: bytes
@@ -78,6 +83,8 @@ class Retry(NamedTuple):
 
 
 class End(NamedTuple):
+    """An instruction to the job queue server: store a job's outcome, and send it to the job's producers."""
+
     job: bytes
     outcome: bytes
 
@@ -105,9 +112,9 @@ class Warn(NamedTuple):
 Effect = Give | Dismiss | Retry | End | Forget | Refuse | Warn
 
 
-def _heartbeat_id(worker: bytes) -> bytes:
-    """Hash a worker's name of any length to the 16-byte id under which its heartbeats are tracked."""
-    return blake2b(worker, digest_size=16).digest()
+def _hashed_id(name: bytes) -> bytes:
+    """Hash a name of any length to a 16-byte id."""
+    return blake2b(name, digest_size=16).digest()
 
 
 class Isolation(IntEnum):
@@ -126,13 +133,15 @@ class Isolation(IntEnum):
 
 class _Job:
     __slots__ = (
-        "call", "is_delayed", "is_wait_reported", "isolation", "pause_s", "task", "time_limit_s", "tries",
-        "tries_left", "turn", "worker", "workers_lost",
+        "call", "is_delayed", "is_wait_reported", "isolation", "pause_s", "run", "task", "time_limit_s",
+        "tries", "tries_left", "turn", "worker", "workers_lost",
     )  # fmt: skip
 
     def __init__(
-        self, call: bytes, tries: int | None, tries_max: int, pause_s: float, time_limit_s: float | None
-    ) -> None:
+        self, run: bytes, call: bytes, tries: int | None, tries_max: int, pause_s: float,
+        time_limit_s: float | None,
+    ) -> None:  # fmt: skip
+        self.run = run
         self.call = call
         self.tries = tries
         self.time_limit_s = time_limit_s
@@ -165,7 +174,7 @@ class _Worker:
         self.is_leaving = False
         # True if the worker was declared lost, and is remembered only for its jobs that have a time limit.
         self.is_silent = False
-        # Jobs that were cancelled or timed out on this worker, until it is notified.
+        # The run ids of the jobs that were cancelled or timed out on this worker, until it is notified.
         self.to_abort: list[bytes] = []
         # Tie-breaker between equally loaded workers. The lowest value gets the next job.
         self.turn = 0
@@ -187,15 +196,16 @@ class Backlog:
 
     def __init__(
         self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float,
-        overflow_max: int = 0,
+        overflow_max: int = 0, results_max_bytes: int = RESULTS_MAX_BYTES,
     ) -> None:  # fmt: skip
         self._capacity = Capacity(jobs_max, overflow_max, self._unoffered)
-        self._results_max = results_max
         self._tries_max = tries_max
         self._retry_after_s = retry_after_s
         self._lost_after_s = lost_after_s
         self._jobs: dict[bytes, _Job] = {}
-        self._outcomes: dict[bytes, bytes] = {}
+        # Run id → job id, for the unfinished jobs.
+        self._runs: dict[bytes, bytes] = {}
+        self._outcomes = Outcomes(results_max, results_max_bytes)
         # Each job has at most one timer: its time limit while it runs, or else the end of its delay or retry
         # backoff. The heap may also contain timers that were removed.
         self._timers: dict[bytes, float] = {}
@@ -222,18 +232,35 @@ class Backlog:
 
     def __contains__(self, job: bytes) -> bool:
         """Return True if the job is unfinished, or if its result or error is still stored."""
-        return job in self._jobs or job in self._outcomes
+        return job in self._jobs or self._outcomes.get(job) is not None
 
     def has_room(self, parent: bytes = b"", task: str | None = None, *, is_delayed: bool = False) -> bool:
-        """Return True if a job can be added. `parent` is the job that submits it, if any."""
-        return self._capacity.has_room(task, is_delayed=is_delayed, may_overflow=parent in self._jobs)
+        """Return True if a job can be added. `parent` is the run id of the job that submits it, if any."""
+        return self._capacity.has_room(task, is_delayed=is_delayed, may_overflow=parent in self._runs)
 
     def outcome(self, job: bytes) -> bytes | None:
+        return finished.outcome if (finished := self._outcomes.get(job)) else None
+
+    def finished(self, job: bytes) -> Finished | None:
         return self._outcomes.get(job)
 
+    def failures(self, before: int) -> Iterator[tuple[bytes, Finished]]:
+        """Yield the failed jobs whose number is lower than `before`, newest first."""
+        return self._outcomes.failures(before)
+
+    def accepts(self, job: bytes, *, may_replace: bool) -> bool:
+        """Return True if `add` would treat a job with this id as a new one."""
+        if finished := self._outcomes.get(job):
+            return may_replace and self._outcomes.is_unsuccessful(finished.run)
+        return job not in self._jobs
+
+    def run_id(self, job: bytes) -> bytes:
+        """Return the id under which workers know an unfinished job."""
+        return self._jobs[job].run
+
     def tries(self, job: bytes) -> int | None:
-        """Return the job's own limit on attempts, or None if it uses the default or has finished."""
-        return self._jobs[job].tries if job in self._jobs else None
+        """Return a job's own limit on attempts, given its run id. None means the default, or no such job."""
+        return self._jobs[self._runs[job]].tries if job in self._runs else None
 
     def running(self) -> set[bytes]:
         """Return the jobs that are running, or may be. Pass `was_running` when restoring them."""
@@ -241,7 +268,7 @@ class Backlog:
 
     def add(
         self, job: bytes, call: bytes, now: float, tries: int | None = None, *, delay_s: float = 0.0,
-        time_limit_s: float | None = None, parent: bytes = b"",
+        time_limit_s: float | None = None, parent: bytes = b"", may_replace: bool = False,
     ) -> list[Effect]:  # fmt: skip
         """Queue a job, unless its id is already known.
 
@@ -249,18 +276,21 @@ class Backlog:
             tries: Overrides the default limit on attempts.
             delay_s: How long to wait before the job may start.
             time_limit_s: How long one attempt may take.
-            parent: The id of the job that submits this one, if any.
+            parent: The run id of the job that submits this one, if any.
+            may_replace: Replace a failed or cancelled job with the same id.
 
         Raises:
             LocalError: The queue is full.
             RemoteError: The encoded function call is malformed.
         """
-        if job in self:
+        if not self.accepts(job, may_replace=may_replace):
             return []
         if not self.has_room(parent, method_of(call), is_delayed=delay_s > 0):
             raise self._full()
-        self._insert(job, call, now, tries, delay_s, time_limit_s, is_held=now < self._new_held_until)
-        return self._serve(now)
+        is_replacing = job in self
+        run = _hashed_id(self._outcomes.remove(job).run) if is_replacing else job
+        self._insert(job, run, call, now, tries, delay_s, time_limit_s, is_held=now < self._new_held_until)
+        return [Forget(job), *self._serve(now)] if is_replacing else self._serve(now)
 
     def expect_resubmissions(self, started_at: float) -> None:
         """Hold back the jobs that are added within RECONNECT_S of the queue's start.
@@ -271,16 +301,20 @@ class Backlog:
 
     def restore(
         self, job: bytes, call: bytes, outcome: bytes | None, now: float, tries: int | None = None, *,
-        delay_s: float = 0.0, time_limit_s: float | None = None, was_running: bool = False,
+        delay_s: float = 0.0, time_limit_s: float | None = None, was_running: bool = False, run: bytes = b"",
     ) -> None:  # fmt: skip
         """Reload a job after a restart, before workers connect. Raises LocalError if the queue is full."""
         if outcome is not None:
-            self._outcomes[job] = outcome
+            self.restore_finished(job, Finished(outcome, self._outcomes.next_number, run or job))
             return
         if len(self._jobs) >= self._capacity.total_max:
             raise self._full()
         self._held_until = now + self._lost_after_s
-        self._insert(job, call, now, tries, delay_s, time_limit_s, is_held=was_running)
+        self._insert(job, run or job, call, now, tries, delay_s, time_limit_s, is_held=was_running)
+
+    def restore_finished(self, job: bytes, finished: Finished) -> None:
+        """Reload a finished job, lowest number first. The limits apply once the next job finishes."""
+        self._outcomes.add(job, finished)
 
     def cancel(self, job: bytes, now: float) -> list[Effect]:
         """End an unfinished job with the outcome CANCELLED. If it is running, its worker must abort it."""
@@ -300,20 +334,20 @@ class Backlog:
     ) -> list[Effect]:  # fmt: skip
         """Record a worker's heartbeat, and register the worker if it is unknown.
 
-        `running` maps each job that the worker runs to the seconds since it started.
+        `running` maps the run id of each job that the worker runs to the seconds since it started.
         """
         # After a queue restart, a busy worker sends heartbeats before its first job request.
         each = self._workers.setdefault(worker, _Worker())
         each.tasks, each.is_silent = tasks, False
-        for job, elapsed_s in running.items():
-            self._reconcile(worker, job, now - elapsed_s)
-        watched = _heartbeat_id(worker)
+        for run, elapsed_s in running.items():
+            self._reconcile(worker, run, now - elapsed_s)
+        watched = _hashed_id(worker)
         self._watched[watched] = worker
         self._watcher.join(watched, 0, now)
         return self._serve(now)
 
     def take_aborted(self, worker: bytes) -> list[bytes]:
-        """Return and forget the jobs that a worker must abort, because they were cancelled or timed out."""
+        """Return and forget the run ids of the cancelled or timed-out jobs that a worker must abort."""
         each = self._workers.get(worker, _Worker())
         jobs, each.to_abort = each.to_abort, []
         return jobs
@@ -324,19 +358,24 @@ class Backlog:
         each.is_leaving, each.requests = True, 0
         return [Dismiss(worker), *self.heard(worker, now, each.tasks)]
 
-    def reported(self, worker: bytes, job: bytes, outcome: bytes, now: float) -> list[Effect]:
-        """Record the result or error that a worker reports for a job."""
-        each = self._jobs.get(job)
-        if each is None:
+    def reported(
+        self, worker: bytes, job: bytes, outcome: bytes, now: float, traceback: str = ""
+    ) -> list[Effect]:
+        """Record the result or error that a worker reports for a job, given the job's run id."""
+        if job not in self._runs:
+            if is_error(outcome) or job in self or self._is_abandoned(job):
+                return []
             # A restarted queue without a file may get a result before the producer resubmits the job.
-            return [] if job in self or is_error(outcome) else self._keep(job, outcome)
+            return self._keep(job, Finished(outcome, self._outcomes.next_number, job))
+        job = self._runs[job]
+        each = self._jobs[job]
         if not is_error(outcome) or is_given_up(outcome):
-            return self._end(job, outcome) + self._serve(now)
+            return self._end(job, outcome, traceback) + self._serve(now)
         if each.worker != worker and job not in self._held:
             return []  # the job has been reassigned
         each.tries_left -= 1
         if not each.tries_left:
-            return self._end(job, outcome) + self._serve(now)
+            return self._end(job, outcome, traceback) + self._serve(now)
         self._withdraw(job)
         self._set_timer(job, now + each.pause_s)
         each.pause_s = min(2 * each.pause_s, _RETRY_MAX_S)
@@ -379,10 +418,11 @@ class Backlog:
         return LocalError(f"the job queue is full (limit: {self._capacity.jobs_max} unfinished jobs)")
 
     def _insert(
-        self, job: bytes, call: bytes, now: float, tries: int | None, delay_s: float,
+        self, job: bytes, run: bytes, call: bytes, now: float, tries: int | None, delay_s: float,
         time_limit_s: float | None, *, is_held: bool,
     ) -> None:  # fmt: skip
-        each = self._jobs[job] = _Job(call, tries, self._tries_max, self._retry_after_s, time_limit_s)
+        each = self._jobs[job] = _Job(run, call, tries, self._tries_max, self._retry_after_s, time_limit_s)
+        self._runs[run] = job
         each.is_delayed = delay_s > 0
         if each.is_delayed:
             self._set_timer(job, now + delay_s)
@@ -400,13 +440,20 @@ class Backlog:
             self._capacity.count(each.task, -1, is_delayed=True)
             self._capacity.count(each.task, 1, is_delayed=False)
 
-    def _reconcile(self, worker: bytes, job: bytes, started_at: float) -> None:
-        """Accept that a worker runs a job that no worker has, or make it abort a job that has failed."""
-        each = self._jobs.get(job)
-        if each is None:
-            if is_error(self._outcomes.get(job, b"")):
-                self._workers[worker].to_abort.append(job)
-        elif each.worker is None and self._workers[worker].accepts(Isolation.NONE):
+    def _is_abandoned(self, run: bytes) -> bool:
+        """Return True if the job with this run id has failed, was cancelled, or has been replaced."""
+        known = self._jobs.get(run) or self._outcomes.get(run)
+        return self._outcomes.is_unsuccessful(run) or (known is not None and known.run != run)
+
+    def _reconcile(self, worker: bytes, run: bytes, started_at: float) -> None:
+        """Accept that a worker runs a job that no worker has, or make it abort an abandoned job."""
+        if run not in self._runs:
+            if self._is_abandoned(run):
+                self._workers[worker].to_abort.append(run)
+            return
+        job = self._runs[run]
+        each = self._jobs[job]
+        if each.worker is None and self._workers[worker].accepts(Isolation.NONE):
             self._withdraw(job)
             self._end_delay(each)
             # The job's worker has not died after all.
@@ -423,7 +470,7 @@ class Backlog:
 
     def _lose(self, worker: bytes, now: float, *, is_connected: bool) -> list[Effect]:
         """Requeue the jobs of a silent or disconnected worker. A connected one keeps those with a limit."""
-        watched = _heartbeat_id(worker)
+        watched = _hashed_id(worker)
         self._watched.pop(watched, None)
         self._watcher.forget(watched)
         effects: list[Effect] = [Dismiss(worker)]
@@ -466,7 +513,7 @@ class Backlog:
 
     def _abort(self, job: bytes, outcome: bytes) -> list[Effect]:
         if (worker := self._jobs[job].worker) is not None:
-            self._workers[worker].to_abort.append(job)
+            self._workers[worker].to_abort.append(self._jobs[job].run)
         return self._end(job, outcome)
 
     def _enqueue(self, job: bytes, *, in_front: bool = False) -> None:
@@ -531,7 +578,7 @@ class Backlog:
             self._assign(job, name, now)
             self._workers[name].requests -= 1
             self._workers[name].turn = next(self._turns)
-            given.append(Give(name, job, self._jobs[job].call))
+            given.append(Give(name, self._jobs[job].run, self._jobs[job].call))
         if self._check_at is None and any(self._waiting.values()):
             self._check_at = now + LOOK_S
         return given
@@ -571,28 +618,32 @@ class Backlog:
                 effects.append(Retry(job, pack_failure(NO_WORKER, notice)))
         return effects
 
-    def _end(self, job: bytes, outcome: bytes) -> list[Effect]:
+    def _end(self, job: bytes, outcome: bytes, traceback: str = "") -> list[Effect]:
         self._withdraw(job)
         each = self._jobs.pop(job)
+        del self._runs[each.run]
         self._capacity.count(each.task, -1, is_delayed=each.is_delayed)
-        return [End(job, outcome), *self._keep(job, outcome)]
+        details = (each.call, each.tries, each.time_limit_s, traceback) if is_failure(outcome) else ()
+        finished = Finished(outcome, self._outcomes.next_number, each.run, *details)
+        return [End(job, outcome), *self._keep(job, finished)]
 
-    def _keep(self, job: bytes, outcome: bytes) -> list[Effect]:
-        self._outcomes[job] = outcome
-        ended: list[Effect] = []
-        while len(self._outcomes) > self._results_max:
-            oldest = next(iter(self._outcomes))
-            del self._outcomes[oldest]
-            ended.append(Forget(oldest))
-        return ended
+    def _keep(self, job: bytes, finished: Finished) -> list[Effect]:
+        self._outcomes.add(job, finished)
+        effects: list[Effect] = []
+        for oldest, each in self._outcomes.trim():
+            effects.append(Forget(oldest))
+            if each.call:
+                text = f"forgot the failed job {oldest.hex()} of the task {method_of(each.call)!r}"
+                effects.append(Warn(f"{text}; raise results_max or results_max_bytes to keep more"))
+        return effects
 
     def check(self) -> None:
         """Assert that each job is either running, queued, held or delayed, that the size limits and
         isolation levels hold, and that no job is queued while a worker could take it."""
         self._watcher.check()
-        assert not self._jobs.keys() & self._outcomes.keys()
+        assert not any(map(self._outcomes.get, self._jobs))
+        assert self._runs == {each.run: job for job, each in self._jobs.items()}
         assert len(self._jobs) <= self._capacity.total_max
-        assert len(self._outcomes) <= self._results_max
         at_workers = [job for worker in self._workers.values() for job in worker.jobs]
         waiting = [job for level in self._waiting.values() for jobs in level.values() for job in jobs]
         delayed = [job for job in self._timers if self._jobs[job].worker is None]

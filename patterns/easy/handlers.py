@@ -34,7 +34,7 @@ _NO_KEYWORDS: Final[Keywords] = MappingProxyType({})
 _BY_KEYWORD: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 _ABORTED: Final = pack_error(JobAborted())
 
-#: The id of the job that the current thread or asyncio task is running, or b"".
+#: The run id of the job that the current thread or asyncio task is running, or b"".
 current_job: Final = ContextVar("current_job", default=b"")
 
 

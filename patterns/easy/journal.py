@@ -7,9 +7,13 @@ import secrets
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 FEED_BYTES: Final = 8
+_LATER_COLUMNS: Final = {
+    "tries": "INTEGER", "start_at": "REAL", "time_limit_s": "REAL", "run": "BLOB", "number": "INTEGER",
+    "traceback": "TEXT",
+}  # fmt: skip
 
 
 class _File:
@@ -61,6 +65,23 @@ class _File:
         self._database.execute(statement, values)
 
 
+class StoredJob(NamedTuple):
+    """A row of a job queue's file."""
+
+    id: bytes
+    call: bytes
+    outcome: bytes | None
+    tries: int | None
+    start_at: float
+    """The earliest start as a Unix time, or 0 if the job has no delay."""
+    time_limit_s: float | None
+    run: bytes
+    """The id under which workers know the job."""
+    number: int
+    """A finished job's position in the order of finishing. Older releases stored only that of submission."""
+    traceback: str
+
+
 class JobsFile(_File):
     whose = "a job queue"
     # Running jobs have their own table, because changing a column would rewrite the job's call.
@@ -74,31 +95,44 @@ class JobsFile(_File):
         super()._open(path)
         # Files from older releases lack these columns. Those releases ignore them once they are added.
         existing = self._database.execute("SELECT name FROM pragma_table_info('jobs')").fetchall()
-        for column, kind in (("tries", "INTEGER"), ("start_at", "REAL"), ("time_limit_s", "REAL")):
+        for column, kind in _LATER_COLUMNS.items():
             if (column,) not in existing:
                 self._database.execute(f"ALTER TABLE jobs ADD COLUMN {column} {kind}")
         self.running: set[bytes] = {job for (job,) in self._database.execute("SELECT id FROM running")}
         """The jobs that are stored as running."""
 
+    def rows(self) -> Iterator[StoredJob]:
+        """Yield all stored jobs in the order of their submission."""
+        statement = """
+            SELECT id, call, outcome, tries, coalesce(start_at, 0.0), time_limit_s, coalesce(run, id),
+                coalesce(number, rowid), coalesce(traceback, '')
+            FROM jobs ORDER BY rowid
+            """
+        return map(StoredJob._make, self._database.execute(statement))
+
     def jobs(self) -> Iterator[tuple[bytes, bytes, bytes | None, int | None]]:
         """Yield (id, encoded call, result or None, attempt limit) for each stored job, oldest first."""
-        yield from self._database.execute("SELECT id, call, outcome, tries FROM jobs ORDER BY rowid")
+        return (row[:4] for row in self.rows())
 
     def timings(self) -> dict[bytes, tuple[float, float | None]]:
         """Return each job's earliest start as a Unix time (0 if it has no delay) and its time limit."""
-        rows = self._database.execute("SELECT id, start_at, time_limit_s FROM jobs")
-        return {job: (start_at or 0.0, time_limit_s) for job, start_at, time_limit_s in rows}
+        return {row.id: (row.start_at, row.time_limit_s) for row in self.rows()}
 
     def add(
         self, job: bytes, call: bytes, tries: int | None = None, start_at: float = 0.0,
-        time_limit_s: float | None = None,
+        time_limit_s: float | None = None, run: bytes | None = None,
     ) -> None:  # fmt: skip
-        statement = "INSERT OR IGNORE INTO jobs (id, call, tries, start_at, time_limit_s) VALUES (?,?,?,?,?)"
-        self._execute(statement, job, call, tries, start_at, time_limit_s)
+        statement = """
+            INSERT OR IGNORE INTO jobs (id, call, tries, start_at, time_limit_s, run) VALUES (?,?,?,?,?,?)
+            """
+        self._execute(statement, job, call, tries, start_at, time_limit_s, run)
 
-    def end(self, job: bytes, outcome: bytes) -> None:
-        # A finished job no longer needs its call.
-        self._execute("UPDATE jobs SET call = x'', outcome = ?2 WHERE id = ?1", job, outcome)
+    def end(
+        self, job: bytes, outcome: bytes, number: int | None = None, call: bytes = b"", traceback: str = ""
+    ) -> None:
+        """Store a job's outcome. Its call is replaced with `call`, because most finished jobs need none."""
+        statement = "UPDATE jobs SET outcome = ?, number = ?, call = ?, traceback = ? WHERE id = ?"
+        self._execute(statement, outcome, number, call, traceback, job)
 
     def set_running(self, jobs: set[bytes]) -> None:
         for job in self.running - jobs:

@@ -4,7 +4,7 @@ import asyncio
 import queue
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
-from typing import Final, Generic, NoReturn, cast
+from typing import Final, Generic, NamedTuple, NoReturn, cast
 
 from patterns.easy.arguments import seconds
 from patterns.easy.values import Value, unpack_outcome
@@ -14,6 +14,19 @@ RESULT_S: Final = 3600.0
 
 def _no_producer() -> NoReturn:
     raise RuntimeError("only a job handle that a producer returned can cancel its job")
+
+
+class FailedJob(NamedTuple):
+    """An entry of `Producer.failed_jobs`. `kind` and `text` are those of the job's HandlerError.
+
+    `traceback` is that of the last attempt. It is empty if the task did not raise, as after a time limit.
+    """
+
+    id: bytes
+    task: str
+    kind: str
+    text: str
+    traceback: str
 
 
 class Job(Generic[Value]):

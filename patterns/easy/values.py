@@ -109,10 +109,15 @@ def unpack_call(frame: bytes | memoryview) -> Call:
     raise RemoteError("malformed call: expected a method name and arguments")
 
 
+def _first_value(frame: bytes | memoryview) -> list[Any]:
+    """Decode only the first value of a frame, because the others may be large. An empty frame has none."""
+    size = _PART.unpack_from(frame)[1] if len(frame) >= _PART.size else 0
+    return unpack(frame[: _PART.size + size])
+
+
 def method_of(call: bytes) -> str:
     """Return the method name of an encoded call without decoding its arguments."""
-    size = _PART.unpack_from(call)[1] if len(call) >= _PART.size else 0
-    match unpack(call[: _PART.size + size]):
+    match _first_value(call):
         case [str(method)]:
             return method
     raise RemoteError("malformed call: expected a method name")
@@ -138,7 +143,7 @@ def pack_failure(kind: str, text: str) -> bytes:
 
 
 def is_error(outcome: bytes | memoryview) -> bool:
-    return unpack(outcome)[:1] == ["error"]
+    return _first_value(outcome) == ["error"]
 
 
 def is_given_up(outcome: bytes) -> bool:

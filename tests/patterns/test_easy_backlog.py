@@ -4,9 +4,10 @@ No sockets, no waiting: times are numbers that the tests make up.
 """
 
 from collections import Counter
+from math import inf
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from patterns.easy.backlog import (
@@ -253,6 +254,65 @@ def test_jobs_and_results_are_bounded() -> None:
     assert b"1" not in jobs and b"2" in jobs
 
 
+@given(
+    st.lists(st.tuples(st.booleans(), st.integers(0, 300)), max_size=20),
+    st.integers(1, 5),
+    st.integers(1, 600),
+)
+def test_newest_results_and_failures_are_kept_within_their_limits(
+    outcomes: list[tuple[bool, int]], results_max: int, max_bytes: int
+) -> None:
+    jobs = Backlog(10, results_max, 1, AGAIN_S, LOST_S, results_max_bytes=max_bytes)
+    model: dict[bool, dict[bytes, int]] = {True: {}, False: {}}
+    stored = set()
+    for number, (has_failed, size) in enumerate(outcomes):
+        job = b"%d" % number
+        outcome = pack_error(GiveUp()) if has_failed else pack_value(bytes(size))
+        jobs.add(job, ONE, 0)
+        effects = jobs.reported(b"A", job, outcome, 0, "t" * size)
+        stored = stored - {effect.job for effect in effects if isinstance(effect, Forget)} | {job}
+        kept = model[has_failed]
+        kept[job] = len(outcome) + has_failed * (len(ONE) + size)
+        forgotten = 0
+        while len(kept) > results_max or (len(kept) > 1 and sum(kept.values()) > max_bytes):
+            del kept[next(iter(kept))]
+            forgotten += 1
+        assert sum(isinstance(effect, Warn) for effect in effects) == has_failed * forgotten
+        assert stored == {*model[True], *model[False]} == set(filter(jobs.outcome, stored))
+        assert [job for job, _ in jobs.failures(inf)] == [*reversed(model[True])]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "may_replace", "is_replaced"),
+    [
+        (None, True, False),
+        (DONE, True, False),
+        (CANCELLED, True, True),
+        (pack_error(GiveUp()), True, True),
+        (CANCELLED, False, False),
+        (pack_error(GiveUp()), False, False),
+    ],
+)
+def test_only_a_failed_or_cancelled_job_is_replaced(outcome, may_replace: bool, is_replaced: bool) -> None:
+    jobs = backlog()
+    jobs.restore(b"1", ONE, outcome, 0)
+    assert jobs.add(b"1", TWO, 0, may_replace=may_replace) == [Forget(b"1")] * is_replaced
+    assert jobs.outcome(b"1") == (None if is_replaced else outcome)
+
+
+def test_replaced_job_that_still_runs_is_not_mistaken_for_the_new_one() -> None:
+    jobs = backlog()
+    jobs.add(b"1", ONE, 0)
+    given_to(jobs, b"A", 2)
+    jobs.cancel(b"1", 0)
+    [_, give] = jobs.add(b"1", TWO, 0, may_replace=True)
+    assert isinstance(give, Give) and give.call == TWO and give.job != b"1"
+    jobs.heard(b"A", 0, running={b"1": 0, give.job: 0})
+    assert set(jobs.take_aborted(b"A")) == {b"1"}
+    assert jobs.reported(b"A", b"1", pack_value("stale"), 0) == []
+    assert jobs.reported(b"A", give.job, DONE, 0) == [End(b"1", DONE)]
+
+
 def test_an_earlier_life_is_gone_on_with() -> None:
     jobs = backlog()
     jobs.restore(b"1", ONE, DONE, 0)
@@ -428,11 +488,16 @@ EVENTS = st.one_of(
     st.tuples(st.just("leaves"), WORKERS),
     st.tuples(st.just("cancel"), JOBS),
     st.tuples(st.just("add timed"), JOBS),
+    st.tuples(st.just("add long limit"), JOBS),
+    st.tuples(st.just("replace"), JOBS),
+    st.tuples(st.just("beat"), WORKERS),
+    st.tuples(st.just("reconnects"), WORKERS),
     st.tuples(st.just("wait"), st.sampled_from([AGAIN_S, 2 * AGAIN_S, 1.2 * LOST_S])),
 )
 
 
-@given(st.lists(EVENTS, max_size=40))
+@settings(max_examples=200)
+@given(st.lists(EVENTS, min_size=10, max_size=40))
 def test_whatever_happens_a_job_ends_once_and_no_worker_has_more_than_it_asked_for(
     events: list[tuple[str, bytes | float]],
 ) -> None:
@@ -451,6 +516,8 @@ def test_whatever_happens_a_job_ends_once_and_no_worker_has_more_than_it_asked_f
                     asked[worker] = 0
                 case End(job):
                     ends[job] += 1
+                case Forget(job):
+                    assert ends.pop(job) == 1
         jobs.check()
         assert min(asked.values(), default=0) >= 0
 
@@ -465,6 +532,17 @@ def test_whatever_happens_a_job_ends_once_and_no_worker_has_more_than_it_asked_f
             note(jobs.asks(what, 1, now))
         elif event == "add timed" and jobs.has_room(is_delayed=True):
             note(jobs.add(what, ONE, now, delay_s=AGAIN_S, time_limit_s=AGAIN_S))
+        elif event == "add long limit" and jobs.has_room():
+            note(jobs.add(what, ONE, now, time_limit_s=2 * LOST_S))
+        elif event == "replace" and jobs.has_room():
+            note(jobs.add(what, ONE, now, may_replace=True))
+        elif event in ("beat", "reconnects"):
+            if event == "reconnects":
+                note(jobs.gone(what, now))
+            note(jobs.heard(what, now, running=dict.fromkeys(has[what], 0.0)))
+            aborted = jobs.take_aborted(what)
+            has[what] = [run for run in has[what] if run not in aborted]
+            assert all(jobs.outcome(run) in (None, DONE) for run in has[what]), "failed jobs are aborted"
         elif event == "cancel":
             note(jobs.cancel(what, now))
         elif event == "leaves":

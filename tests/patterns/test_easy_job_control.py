@@ -258,10 +258,11 @@ def test_an_older_queue_refuses_what_it_cannot_do(monkeypatch: pytest.MonkeyPatc
 
         with worker_of(queue, parent, abs, threads=2) as worker:
             job = producer.submit(parent)
-            assert job.result() == 1
+            assert job.result() == producer.submit_as("named", abs, -1).result() == 1
             worker.stop()
         delayed = producer.with_options(delay_s=1)
-        for call in (job.cancel, producer.queue_length, lambda: delayed.submit(abs, 1)):
+        queries = job.cancel, producer.queue_length, producer.failed_jobs
+        for call in (*queries, lambda: delayed.submit(abs, 1), lambda: producer.requeue(job.id)):
             with pytest.raises(RuntimeError, match="is too old for"):
                 call()
 

@@ -5,6 +5,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +22,9 @@ from patterns.easy import (
     Publisher,
     Worker,
 )
+from patterns.easy.jobs import server
 from patterns.easy.journal import JobsFile
-from patterns.easy.values import pack, pack_call
+from patterns.easy.values import pack, pack_call, pack_failure, pack_value
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket
 from tests.waiting import until
@@ -109,6 +111,76 @@ def test_job_waits_for_a_late_worker_and_its_unknown_task_is_logged(
             assert job.result() == 9
 
 
+def test_name_of_a_failed_or_cancelled_job_can_be_used_again(queue: JobQueue, producer: Producer) -> None:
+    cancelled = producer.submit_as("report", square, 2)
+    assert cancelled.cancel()
+    with worker_of(queue, square):
+        failed = producer.submit_as("report", square, "text", tries=1)
+        for job, kind in ((cancelled, "Cancelled"), (failed, "TypeError")):
+            with pytest.raises(HandlerError, match=kind):
+                job.result()
+        assert [producer.submit_as("report", square, number).result() for number in (3, 4)] == [9, 9]
+
+
+def test_reconnecting_producer_does_not_revive_a_cancelled_job(tmp_path: Path) -> None:
+    file = tmp_path / "jobs.sqlite"
+    with JobQueue(ANY_PORT, file) as queue:
+        producer = Producer(queue.endpoint)
+        job = producer.submit_as("report", square, 2)
+    with producer:
+        with JobQueue(ANY_PORT, file) as elsewhere, Producer(elsewhere.endpoint) as other:
+            assert other.job(job.id).cancel()
+        with JobQueue(queue.endpoint, file), pytest.raises(HandlerError, match="Cancelled"):
+            job.result(60)
+
+
+def test_failed_jobs_are_listed_and_requeued_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "_PAGE_BYTES", 1)
+    file, is_broken = tmp_path / "jobs.sqlite", True
+
+    def send_mail(to: str, tries: int) -> str:
+        if is_broken:
+            raise OSError(f"no route to {to}")
+        return f"{to} {tries}"
+
+    with JobQueue(ANY_PORT, file) as queue, Producer(queue.endpoint) as producer:
+        cancelled = producer.submit(send_mail, "nobody")
+        cancelled.cancel()
+        ada, ben = (producer.submit(send_mail, to, tries=1) for to in ("ada", "b\udcffn"))
+        with worker_of(queue, send_mail):
+            list(producer.finished([ada, ben]))
+    is_broken = False
+    with JobQueue(ANY_PORT, file) as queue, Producer(queue.endpoint) as producer:
+        newest, oldest = producer.failed_jobs()
+        assert (newest.id, *oldest[:4]) == (ben.id, ada.id, "send_mail", "OSError", "no route to ada")
+        assert "in send_mail" in oldest.traceback and oldest.traceback.endswith("no route to ada\n")
+        assert producer.requeue(ada.id).id == producer.requeue(ada.id.hex()).id == ada.id
+        assert producer.failed_jobs() == [newest] and producer.queue_length() == 1
+    with JobQueue(ANY_PORT, file) as queue, Producer(queue.endpoint) as producer, worker_of(queue, send_mail):
+        assert producer.job(ada.id).result() == "ada 1"
+        for job_id in (ada.id, cancelled.id, bytes(16)):
+            with pytest.raises(LookupError, match="cannot requeue the job"):
+                producer.requeue(job_id)
+        with pytest.raises(ValueError, match="keeps its own options"):
+            producer.with_options(delay_s=1).requeue(ben.id)
+
+
+def test_result_that_finished_first_is_forgotten_first_after_a_restart(tmp_path: Path) -> None:
+    make_queue = partial(JobQueue, ANY_PORT, tmp_path / "jobs.sqlite", results_max_bytes=2500)
+    with make_queue() as queue, Producer(queue.endpoint) as producer:
+        second, first = producer.submit("bytes", 1000), producer.submit("bytearray", 1000)
+        for job, task in ((first, bytearray), (second, bytes)):
+            with worker_of(queue, task):
+                job.result()
+    with make_queue() as queue, Producer(queue.endpoint) as producer, worker_of(queue, bytes):
+        producer.submit("bytes", 1000).result()
+        assert producer.job(second.id).done()
+        with pytest.raises(LookupError):
+            producer.job(first.id)
+
+
 def test_a_full_queue_lets_producers_wait() -> None:
     with JobQueue(ANY_PORT, jobs_max=2) as queue, Producer(queue.endpoint) as producer:
         jobs = [producer.submit("square", number) for number in range(2)]
@@ -184,6 +256,12 @@ def test_asyncio_has_the_same(queue: JobQueue) -> None:
             assert [job async for job in producer.finished(jobs)] == jobs
             named = [await producer.submit_as("one", "later", 1) for _ in range(2)]
             assert [await job.result() for job in named] == [1, 1]
+            with pytest.raises(HandlerError, match="TypeError"):
+                await (await producer.submit("later", tries=1)).result()
+            [failed] = await producer.failed_jobs()
+            assert "missing 1 required" in failed.traceback
+            with pytest.raises(HandlerError, match="TypeError"):
+                await (await producer.requeue(failed.id)).result()
 
     asyncio.run(main())
 
@@ -313,7 +391,14 @@ def test_a_file_of_an_earlier_release_opens_and_keeps_tries_from_then_on(tmp_pat
         earlier.execute("PRAGMA application_id = 0x4A6F6273")
         earlier.execute("CREATE TABLE jobs (id BLOB PRIMARY KEY, call BLOB NOT NULL, outcome BLOB)")
         earlier.execute("INSERT INTO jobs VALUES (?, ?, NULL)", (bytes(16), pack_call("square", [2], {})))
-    with JobQueue(ANY_PORT, file) as queue, Producer(queue.endpoint) as producer:
+        finished = {b"r" * 16: pack_value(4), b"f" * 16: pack_failure("OSError", "no")}
+        earlier.executemany("INSERT INTO jobs VALUES (?, x'', ?)", finished.items())
+    with JobQueue(ANY_PORT, file, results_max_bytes=1) as queue, Producer(queue.endpoint) as producer:
         job = producer.submit(square, 3, tries=7)
+        assert producer.job(b"r" * 16).result() == 4
+        assert producer.failed_jobs() == [(b"f" * 16, "", "OSError", "no", "")]
+        with pytest.raises(LookupError, match="no longer keeps its arguments"):
+            producer.requeue(b"f" * 16)
     with closing(JobsFile(file)) as kept:
-        assert {key: tries for key, _, _, tries in kept.jobs()} == {bytes(16): None, job.id: 7}
+        tries = {key: tries for key, _, _, tries in kept.jobs()}
+    assert tries == {**dict.fromkeys([bytes(16), *finished]), job.id: 7}

@@ -25,11 +25,13 @@ Guarantees
   - A job waits for a worker that offers its task. If there are workers but none offers the task, the queue
     and the producer log a warning within two seconds, and the job fails after ten minutes.
   - Jobs submitted under the same name (`submit_as`) are one job, whatever the producer and the arguments.
+    The name of a failed or cancelled job can be used again.
+  - `failed_jobs` lists the failed jobs with their tracebacks, and `requeue` runs one again.
   - When the queue is full, `submit` waits for space and eventually raises TimeoutError. Tasks that submit
     further jobs have extra capacity. Jobs that cannot run yet do not take the room of those that can.
 A job may run more than once, because a worker may die just before reporting it, so jobs must be idempotent.
-Only the last `results_max` results are kept. A task that is stuck in a blocking call may occupy its thread
-forever; see `patterns/easy/aborts.py`.
+Only the newest results and failed jobs are kept. A task that is stuck in a blocking call may occupy its
+thread forever; see `patterns/easy/aborts.py`.
 
 Built on `patterns/easy/backlog.py` and `patterns/heartbeat.py`.
 """
@@ -37,6 +39,8 @@ Built on `patterns/easy/backlog.py` and `patterns/heartbeat.py`.
 from patterns.easy.jobs.producer import AsyncProducer, Producer
 from patterns.easy.jobs.server import JobQueue
 from patterns.easy.jobs.worker import AsyncWorker, Task, Worker
-from patterns.easy.results import AsyncJob, Job
+from patterns.easy.results import AsyncJob, FailedJob, Job
 
-__all__ = ["AsyncJob", "AsyncProducer", "AsyncWorker", "Job", "JobQueue", "Producer", "Task", "Worker"]
+__all__ = [
+    "AsyncJob", "AsyncProducer", "AsyncWorker", "FailedJob", "Job", "JobQueue", "Producer", "Task", "Worker",
+]  # fmt: skip

@@ -14,12 +14,12 @@ from patterns.easy.arguments import at_least, seconds, to_connect
 from patterns.easy.handlers import current_job
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.producer_io import ProducerIO, unknown_job
-from patterns.easy.jobs.protocol import JOB_BYTES, NO, OK, TRIES_MAX, JobOptions
+from patterns.easy.jobs.protocol import JOB_BYTES, NO, NUMBER_BYTES, OK, TRIES_MAX, JobOptions
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.links import Promise
 from patterns.easy.loops import AsyncioLoop, ThreadLoop
-from patterns.easy.results import RESULT_S, AsyncJob, Job, finished, finished_async
-from patterns.easy.values import Value, pack_call
+from patterns.easy.results import RESULT_S, AsyncJob, FailedJob, Job, finished, finished_async
+from patterns.easy.values import Value, pack_call, unpack
 from patterns.zeromq.forks import ReconnectsAfterFork
 
 _Task: TypeAlias = str | Callable[..., Value]
@@ -65,6 +65,23 @@ class _AsyncioConnection:
             self._loop.close()
 
 
+class _FailureList:
+    """Collects the failed jobs, which the queue sends in several replies, newest first."""
+
+    def __init__(self) -> None:
+        self.jobs: list[FailedJob] = []
+        self.request = protocol.FAILURES + b"\xff" * NUMBER_BYTES
+        """The next request, or b"" once the list is complete."""
+
+    def add(self, reply: bytes) -> None:
+        values = unpack(reply[len(OK) :])
+        self.request = b""
+        for number, job, task, outcome, traceback in zip(*[iter(values)] * 5, strict=True):
+            _, kind, text = unpack(outcome)
+            self.jobs.append(FailedJob(job, task, kind, text, traceback))
+            self.request = protocol.FAILURES + number.to_bytes(NUMBER_BYTES)
+
+
 class _BaseProducer:
     """The settings that the blocking producer and the asyncio producer have in common."""
 
@@ -98,6 +115,11 @@ class _BaseProducer:
         if tries is not None and at_least("tries", tries, 1) > TRIES_MAX:
             raise ValueError(f"tries must be at most {TRIES_MAX}, got {tries}")
         return self._options._replace(tries=tries, parent=current_job.get())
+
+    def _id_to_requeue(self, job_id: bytes | str) -> bytes:
+        if self._options != JobOptions():
+            raise ValueError("a requeued job keeps its own options; use a producer without `with_options`")
+        return _parse_id(job_id)
 
     def _watch(self, job: bytes, reply: bytes, outcome: Promise) -> None:
         """Resolve `outcome` now or later, given the queue's reply to LOOK_UP. Raises LookupError."""
@@ -162,8 +184,9 @@ class Producer(_BaseProducer):
     def submit_as(
         self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> Job:
-        """Submit a named job. Submitting the same name again, from any producer, does not rerun it."""
-        return self._submit(_job_id(name), pack_call(task, arguments, keywords), tries)
+        """Submit a named job. Any producer that submits the same name again gets the same job, unless that
+        job has failed or was cancelled. In that case, the new job replaces it."""
+        return self._submit(_job_id(name), pack_call(task, arguments, keywords), tries, is_named=True)
 
     def finished(self, jobs: Iterable[Job[Value]], timeout_s: float = RESULT_S) -> Iterator[Job[Value]]:
         """Yield each job as it succeeds or fails. Raises TimeoutError if none finishes for `timeout_s`."""
@@ -183,6 +206,21 @@ class Producer(_BaseProducer):
         """Return the number of unfinished jobs in the queue: waiting, delayed or running."""
         return int.from_bytes(self._query(protocol.LENGTH))
 
+    def failed_jobs(self) -> list[FailedJob]:
+        """Return the failed jobs that the queue keeps, newest first. Cancelled jobs are not included."""
+        failures = _FailureList()
+        while failures.request:
+            failures.add(self._query(failures.request))
+        return failures.jobs
+
+    def requeue(self, job_id: bytes | str) -> Job:
+        """Run a failed job again with the same id, arguments, `tries` and time limit, and return its handle.
+
+        An unfinished job is left as it is. Raises LookupError for any other job that has not failed, and
+        TimeoutError if the queue stays unreachable or full.
+        """
+        return self._submit(self._id_to_requeue(job_id), b"", None)
+
     def close(self) -> None:
         """Disconnect from the queue. Jobs that the queue has accepted still run."""
         self._connection.close()
@@ -193,11 +231,11 @@ class Producer(_BaseProducer):
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def _submit(self, job: bytes, call: bytes, tries: int | None) -> Job:
+    def _submit(self, job: bytes, call: bytes, tries: int | None, *, is_named: bool = False) -> Job:
         options = self._job_options(tries)
         accepted: Future[None] = Future()
         outcome: Future[bytes] = Future()
-        self._connection.do(lambda work: work.submit(job, call, options, accepted, outcome))
+        self._connection.do(lambda work: work.submit(job, call, options, accepted, outcome, is_named))
         try:
             accepted.result(self._timeout_s)
         except TimeoutError:
@@ -262,8 +300,8 @@ class AsyncProducer(_BaseProducer):
     async def submit_as(
         self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> AsyncJob:
-        """Submit a named job. Submitting the same name again, from any producer, does not rerun it."""
-        return await self._submit(_job_id(name), pack_call(task, arguments, keywords), tries)
+        """Submit a named job. See `Producer.submit_as`."""
+        return await self._submit(_job_id(name), pack_call(task, arguments, keywords), tries, is_named=True)
 
     def finished(
         self, jobs: Iterable[AsyncJob[Value]], timeout_s: float = RESULT_S
@@ -282,6 +320,17 @@ class AsyncProducer(_BaseProducer):
         """Return the number of unfinished jobs in the queue: waiting, delayed or running."""
         return int.from_bytes(await self._query(protocol.LENGTH))
 
+    async def failed_jobs(self) -> list[FailedJob]:
+        """Return the failed jobs that the queue keeps, newest first. Cancelled jobs are not included."""
+        failures = _FailureList()
+        while failures.request:
+            failures.add(await self._query(failures.request))
+        return failures.jobs
+
+    async def requeue(self, job_id: bytes | str) -> AsyncJob:
+        """Run a failed job again, and return its handle. See `Producer.requeue`."""
+        return await self._submit(self._id_to_requeue(job_id), b"", None)
+
     async def close(self) -> None:
         """Disconnect from the queue. Jobs that the queue has accepted still run."""
         self._connection.close()
@@ -292,11 +341,13 @@ class AsyncProducer(_BaseProducer):
     async def __aexit__(self, *_error: object) -> None:
         await self.close()
 
-    async def _submit(self, job: bytes, call: bytes, tries: int | None) -> AsyncJob:
+    async def _submit(
+        self, job: bytes, call: bytes, tries: int | None, *, is_named: bool = False
+    ) -> AsyncJob:
         options = self._job_options(tries)
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         outcome: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._connection.do(lambda work: work.submit(job, call, options, accepted, outcome))
+        self._connection.do(lambda work: work.submit(job, call, options, accepted, outcome, is_named))
         try:
             await asyncio.wait_for(accepted, self._timeout_s)
         except TimeoutError:

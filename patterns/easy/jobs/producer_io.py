@@ -4,6 +4,7 @@ import logging
 import time
 from collections import deque
 from functools import partial
+from itertools import chain
 from math import inf
 from typing import Final
 
@@ -22,22 +23,27 @@ _RESUBMIT_S: Final = 0.2
 
 
 class _Submitted:
-    """A job whose result a producer is waiting for. `call` is empty if the job was only looked up by id."""
+    """A job whose result a producer is waiting for. `call` is empty if the producer has only the job's id."""
 
-    def __init__(self, job: bytes, call: bytes, options: JobOptions) -> None:
+    def __init__(self, job: bytes, call: bytes, options: JobOptions, outcome: Promise) -> None:
         self.job = job
         self.call = call
         self.options = options
         self.start_at = time.monotonic() + options.delay_s
         self.is_result_requested = False
-        # These lists have several futures if the same job was submitted or looked up more than once.
+        # True while the submission may replace a failed or cancelled job. A resubmission must not.
+        self.is_named = False
+        # The future of a submission, until the queue has accepted it.
         self.accepted: list[Promise] = []
-        self.outcomes: list[Promise] = []
+        # This list has several futures if the same job was submitted or looked up more than once.
+        self.outcomes = [outcome]
 
     def request(self) -> bytes:
+        if not self.call:
+            return protocol.REQUEUE + self.job
         # The delay does not start again when the job is resubmitted.
-        delay_s = max(0.0, self.start_at - time.monotonic())
-        return protocol.pack_submit(self.job, self.call, self.options._replace(delay_s=delay_s))
+        options = self.options._replace(delay_s=max(0.0, self.start_at - time.monotonic()))
+        return protocol.pack_submit(self.job, self.call, options, is_named=self.is_named)
 
 
 class ProducerIO:
@@ -46,6 +52,9 @@ class ProducerIO:
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint
         self._jobs: dict[bytes, _Submitted] = {}
+        # Submissions join `_jobs` only once they are accepted. Until then, an outcome that arrives for their
+        # id belongs to an earlier job, which they may replace.
+        self._unaccepted: dict[bytes, list[_Submitted]] = {}
         self._resubmits: deque[tuple[float, _Submitted]] = deque()
         # The requests of `query` that have no reply yet.
         self._queries: dict[Promise, bytes] = {}
@@ -58,25 +67,28 @@ class ProducerIO:
         self._links.connect(self._endpoint)
 
     def submit(
-        self, job: bytes, call: bytes, options: JobOptions, accepted: Promise, outcome: Promise
-    ) -> None:
-        """Submit a job. The future `accepted` resolves once it is queued, `outcome` once it finishes."""
-        each = self._jobs.setdefault(job, _Submitted(job, call, options))
-        each.call = each.call or call
-        each.accepted.append(accepted)
-        each.outcomes.append(outcome)
+        self, job: bytes, call: bytes, options: JobOptions, accepted: Promise, outcome: Promise,
+        is_named: bool = False,
+    ) -> None:  # fmt: skip
+        """Submit a job. The future `accepted` resolves once it is queued, `outcome` once it finishes.
+
+        An empty `call` requeues the failed job with this id.
+        """
+        each = _Submitted(job, call, options, outcome)
+        each.accepted, each.is_named = [accepted], is_named
+        self._unaccepted.setdefault(job, []).append(each)
         self._offer(each)
 
     def watch(self, job: bytes, outcome: Promise) -> None:
         """Resolve the future `outcome` once a job that is already in the queue finishes."""
-        if job not in self._jobs:
-            self._jobs[job] = _Submitted(job, b"", JobOptions())
-            self._offer(self._jobs[job])
-        self._jobs[job].outcomes.append(outcome)
+        each = _Submitted(job, b"", JobOptions(), outcome)
+        if self._join(each) is each:
+            self._offer(each)
 
     def forget(self, job: bytes) -> None:
         """Drop a job that nobody waits for, so that it is not resubmitted if the job queue loses it."""
         self._jobs.pop(job, None)
+        self._unaccepted.pop(job, None)
 
     def query(self, request: bytes, reply: Promise) -> None:
         """Send an idempotent request, again after each reconnect, and resolve `reply` with the reply."""
@@ -98,16 +110,38 @@ class ProducerIO:
     def end(self) -> None:
         error = self._links.failure or ConnectionError("the producer was closed")
         _fail(list(self._queries), error)
-        for each in self._jobs.values():
+        for each in self._all():
             _fail(each.accepted + each.outcomes, error)
+
+    def _all(self) -> list[_Submitted]:
+        return list(chain(self._jobs.values(), *self._unaccepted.values()))
+
+    def _is_wanted(self, each: _Submitted) -> bool:
+        return self._jobs.get(each.job) is each or each in self._unaccepted.get(each.job, ())
+
+    def _drop(self, each: _Submitted) -> None:
+        if self._jobs.get(each.job) is each:
+            del self._jobs[each.job]
+        elif self._is_wanted(each):
+            self._unaccepted[each.job].remove(each)
+            if not self._unaccepted[each.job]:
+                del self._unaccepted[each.job]
+
+    def _join(self, each: _Submitted) -> _Submitted:
+        """Register a job that the queue has, and return the one entry that waits for its result."""
+        first = self._jobs.setdefault(each.job, each)
+        if first is not each:
+            first.call = first.call or each.call
+            first.outcomes += each.outcomes
+        return first
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
         self._resubmits.clear()
         if stands:
-            if any(not each.accepted for each in self._jobs.values()):
+            if self._jobs:
                 self._links.ask(self._endpoint, protocol.RESUBMITTING, lambda _reply: None, inf)
             # Jobs go first, so that a restarted queue knows them when it gets a query about them.
-            for each in self._jobs.values():
+            for each in self._all():
                 self._offer(each)
             for reply, request in self._queries.items():
                 self.query(request, reply)
@@ -121,11 +155,11 @@ class ProducerIO:
             _settle([reply], bytes(body))
 
     def _offer(self, each: _Submitted) -> None:
-        if self._jobs.get(each.job) is not each or not self._links.stands(self._endpoint):
+        if not self._is_wanted(each) or not self._links.stands(self._endpoint):
             return
         if not self._links.has_room():
             self._offer_later(each)
-        elif each.call:
+        elif each.call or each.accepted:
             request = each.request()
             self._links.ask(self._endpoint, request, partial(self._offered, each, request[:1]), inf)
         else:
@@ -135,18 +169,31 @@ class ProducerIO:
         self._resubmits.append((time.monotonic() + _RESUBMIT_S, each))
 
     def _offered(self, each: _Submitted, kind: bytes, body: memoryview | None) -> None:
-        if body is None:
+        if body is None or not self._is_wanted(each):
             return
         if bytes(body) == NO:
             self._offer_later(each)
+        elif bytes(body) == protocol.NOT_FAILED:
+            text = "it has not failed, or the queue no longer keeps its arguments"
+            self._give_up(each, LookupError(f"cannot requeue the job {each.job.hex()}: {text}"))
         elif kind != protocol.SUBMIT and bytes(body) != OK:
             self._offer_to_older_queue(each, kind)
         else:
-            _settle(each.accepted, None)
-            self._await(each)
+            if each.accepted:
+                self._drop(each)
+                each.is_named = False
+                _settle(each.accepted, None)
+            self._await(self._join(each))
 
     def _offer_to_older_queue(self, each: _Submitted, unknown_kind: bytes) -> None:
         """Submit a job without the options that the queue does not know, unless the job depends on them."""
+        if unknown_kind == protocol.REQUEUE:
+            self._give_up(each, self._too_old("requeue"))
+            return
+        if unknown_kind == protocol.SUBMIT_NAMED:
+            each.is_named = False
+            self._offer(each)
+            return
         if each.options.delay_s or each.options.time_limit_s:
             self._give_up(each, self._too_old("delay_s and time_limit_s"))
             return
@@ -174,12 +221,11 @@ class ProducerIO:
             self._log_error(each, body[1:])
             self._await(each)
         else:
-            self.forget(each.job)
-            _settle(each.accepted, None)
+            self._drop(each)
             _settle(each.outcomes, bytes(body))
 
     def _give_up(self, each: _Submitted, error: Exception) -> None:
-        self.forget(each.job)
+        self._drop(each)
         _fail(each.accepted + each.outcomes, error)
 
     def _too_old(self, feature: str) -> RuntimeError:

@@ -2,6 +2,8 @@
 
 The first byte of a request is its type. A queue replies YES to a type that it does not know. Requests that
 older queues lack therefore never use YES as their reply, unless the client works without them.
+
+In the messages of workers, a job's id is its run id; see `patterns/easy/backlog.py`.
 """
 
 import struct
@@ -19,6 +21,15 @@ SUBMIT_TRIES: Final = b"S"
 NO if the queue is full."""
 SUBMIT_OPTIONS: Final = b"o"
 """A request to add a job with any options. Payload: job id, `JobOptions`, call. Reply: OK or NO."""
+SUBMIT_NAMED: Final = b"N"
+"""Like SUBMIT_OPTIONS, but it replaces a failed or cancelled job with the same id. The other requests never
+do, because producers send them again after each reconnect."""
+REQUEUE: Final = b"q"
+"""A request to run a failed job again. Payload: job id. Reply: OK if the job is now unfinished, NO if the
+queue is full, or NOT_FAILED."""
+FAILURES: Final = b"f"
+"""A request for the newest failed jobs whose number is below a limit. Payload: u64 limit. Reply: OK, and five
+values for each job: number, id, task name, outcome and traceback. A reply without jobs ends the list."""
 RESULT: Final = b"r"
 """A producer's request for a job's result. Payload: job id. Reply: the result or error once the job has
 finished, TRIED plus the error if an attempt failed and will be retried or if no worker offers the task, or NO
@@ -36,6 +47,9 @@ ASK: Final = b"a"
 """A worker's request for a job. Payload: u16 worker concurrency, task names, WANTS_TRIES. Reply: job id and
 call once available, or NO to request again. If the job has its own limit on attempts, WITH_TRIES and the u16
 limit precede the call. Older workers omit WANTS_TRIES and do not receive the limit."""
+TRACEBACK: Final = b"T"
+"""The traceback for the worker's next report. Payload: UTF-8 text. Reply: YES. It is not a part of the
+outcome, because older queues would pass it on to producers that cannot decode it."""
 DONE: Final = b"d"
 """A worker's report that it has run a job. Payload: job id, encoded result or error. Reply: YES."""
 BEAT: Final = b"b"
@@ -47,6 +61,7 @@ LEAVE: Final = b"x"
 YES: Final = b"y"
 OK: Final = b"Y"
 NO: Final = b""
+NOT_FAILED: Final = b"-"
 #: No outcome starts with this byte.
 TRIED: Final = b"t"
 WANTS_TRIES: Final = "tries"
@@ -57,6 +72,9 @@ CONCURRENCY: Final = struct.Struct(">H")
 TRIES: Final = struct.Struct(">H")
 TRIES_MAX: Final = 0xFFFF
 JOB_BYTES: Final = 16
+NUMBER_BYTES: Final = 8
+#: A longer traceback loses its beginning.
+TRACEBACK_MAX_BYTES: Final = 32 << 10
 
 #: The fields of `JobOptions`. Zeros stand for an option that is not set.
 _OPTIONS: Final = struct.Struct(f">Hdd{JOB_BYTES}s")
@@ -65,7 +83,7 @@ _RUNNING: Final = struct.Struct(f">{JOB_BYTES}sd")
 
 
 class JobOptions(NamedTuple):
-    """The options of one job. `parent` is the id of the job whose task submitted it, if any."""
+    """The options of one job. `parent` is the run id of the job whose task submitted it, if any."""
 
     tries: int | None = None
     delay_s: float = 0.0
@@ -73,11 +91,12 @@ class JobOptions(NamedTuple):
     parent: bytes = b""
 
 
-def pack_submit(job: bytes, call: bytes, options: JobOptions) -> bytes:
+def pack_submit(job: bytes, call: bytes, options: JobOptions, *, is_named: bool = False) -> bytes:
     """Encode the request that adds a job, using the oldest request type that can carry its options."""
     tries, delay_s, time_limit_s, parent = options
-    if delay_s or time_limit_s or parent:
-        return SUBMIT_OPTIONS + job + _OPTIONS.pack(tries or 0, delay_s, time_limit_s or 0.0, parent) + call
+    if is_named or delay_s or time_limit_s or parent:
+        kind = SUBMIT_NAMED if is_named else SUBMIT_OPTIONS
+        return kind + job + _OPTIONS.pack(tries or 0, delay_s, time_limit_s or 0.0, parent) + call
     return SUBMIT + job + call if tries is None else SUBMIT_TRIES + job + TRIES.pack(tries) + call
 
 

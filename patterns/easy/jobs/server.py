@@ -12,15 +12,16 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from patterns.easy.arguments import at_least, seconds
-from patterns.easy.backlog import CANCELLED, Backlog, Dismiss, Effect, End, Forget, Give, Refuse, Retry, Warn
+from patterns.easy.backlog import Backlog, Dismiss, Effect, End, Forget, Give, Refuse, Retry, Warn
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.protocol import CONCURRENCY, JOB_BYTES, NO, OK, TRIES, YES, JobOptions
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Absences, bound, earliest
 from patterns.easy.loops import Loop
+from patterns.easy.outcomes import CANCELLED, RESULTS_MAX_BYTES, Finished
 from patterns.easy.servers import Server
-from patterns.easy.values import method_of, unpack
+from patterns.easy.values import method_of, pack, unpack
 from patterns.errors import RemoteError
 from patterns.zeromq.service import Service as Router
 
@@ -31,6 +32,8 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: The limit on deferred replies: awaited results plus workers' job requests. Further requests get NO.
 _DEFERRED_MAX: Final = 1 << 20
+#: A reply that lists failed jobs ends once it has reached this size.
+_PAGE_BYTES: Final = 1 << 20
 
 
 def _tasks_in(frame: memoryview) -> frozenset[str] | None:
@@ -65,6 +68,8 @@ class _QueueIO:
         self._waiting: dict[bytes, dict[bytes, int]] = {}
         self._workers: set[bytes] = set()
         self._workers_wanting_tries: set[bytes] = set()
+        # Each worker's traceback for the report that follows it.
+        self._tracebacks: dict[bytes, str] = {}
         # Replies are held back until the changes that they report are on disk.
         self._outbox: list[Callable[[], object]] = []
 
@@ -76,13 +81,7 @@ class _QueueIO:
             from patterns.easy.journal import JobsFile  # only processes with a journal load SQLite
 
             self._journal = JobsFile(self._path)
-            timings = self._journal.timings()
-            for job, call, outcome, tries in self._journal.jobs():
-                start_at, time_limit_s = timings[job]
-                self._backlog.restore(
-                    job, call, outcome, time.monotonic(), tries, delay_s=start_at - time.time(),
-                    time_limit_s=time_limit_s, was_running=job in self._journal.running,
-                )  # fmt: skip
+            self._restore(self._journal)
 
     def tick(self, now: float) -> None:
         effects = self._backlog.tick(now, awaited=self._waiting)
@@ -108,6 +107,20 @@ class _QueueIO:
     def end(self) -> None:
         if self._journal is not None:
             self._journal.close()
+
+    def _restore(self, journal: "JobsFile") -> None:
+        finished = {}
+        for row in journal.rows():
+            if row.outcome is not None:
+                details = row.call, row.tries, row.time_limit_s, row.traceback
+                finished[row.id] = Finished(row.outcome, row.number, row.run, *details)
+                continue
+            self._backlog.restore(
+                row.id, row.call, None, time.monotonic(), row.tries, delay_s=row.start_at - time.time(),
+                time_limit_s=row.time_limit_s, was_running=row.id in journal.running, run=row.run,
+            )  # fmt: skip
+        for job in sorted(finished, key=lambda job: finished[job].number):
+            self._backlog.restore_finished(job, finished[job])
 
     def _peers(self) -> Iterable[bytes]:
         return chain(self._workers, *self._waiting.values())
@@ -140,10 +153,15 @@ class _QueueIO:
         """Handle a request whose reply is not deferred, and return that reply."""
         backlog, job = self._backlog, bytes(payload[:JOB_BYTES])
         match kind:
-            case protocol.SUBMIT | protocol.SUBMIT_TRIES | protocol.SUBMIT_OPTIONS:
-                if not self._store(job, *protocol.unpack_submit(kind, payload[JOB_BYTES:]), now):
+            case protocol.SUBMIT | protocol.SUBMIT_TRIES | protocol.SUBMIT_OPTIONS | protocol.SUBMIT_NAMED:
+                call, options = protocol.unpack_submit(kind, payload[JOB_BYTES:])
+                if not self._store(job, call, options, now, may_replace=kind == protocol.SUBMIT_NAMED):
                     return NO
                 return YES if kind == protocol.SUBMIT else OK
+            case protocol.REQUEUE:
+                return self._requeue(job, now)
+            case protocol.FAILURES:
+                return self._failures(int.from_bytes(payload[: protocol.NUMBER_BYTES]))
             case protocol.LOOK_UP:
                 return backlog.outcome(job) or (OK if job in backlog else NO)
             case protocol.CANCEL:
@@ -153,8 +171,11 @@ class _QueueIO:
                 return len(backlog).to_bytes(8)
             case protocol.RESUBMITTING if self._journal is None:
                 backlog.expect_resubmissions(self._started_at)
+            case protocol.TRACEBACK if peer in self._workers:
+                self._tracebacks[peer] = str(payload[-protocol.TRACEBACK_MAX_BYTES :], errors="ignore")
             case protocol.DONE:
-                self._apply(backlog.reported(peer, job, bytes(payload[JOB_BYTES:]), now))
+                traceback = self._tracebacks.pop(peer, "")
+                self._apply(backlog.reported(peer, job, bytes(payload[JOB_BYTES:]), now, traceback))
             case protocol.BEAT:
                 self._apply(backlog.heard(peer, now, _tasks_in(payload), _running_in(payload)))
                 self._workers.add(peer)
@@ -164,18 +185,41 @@ class _QueueIO:
                 self._workers.add(peer)
         return YES
 
-    def _store(self, job: bytes, call: bytes, options: JobOptions, now: float) -> bool:
+    def _store(self, job: bytes, call: bytes, options: JobOptions, now: float, *, may_replace: bool) -> bool:
         """Add a job, if new, to the queue and its optional SQLite file. Return False if the queue is full."""
+        backlog = self._backlog
         tries, delay_s, time_limit_s, parent = options
-        has_room = self._backlog.has_room(parent, method_of(call), is_delayed=delay_s > 0)
-        if job not in self._backlog and has_room:
-            effects = self._backlog.add(
-                job, call, now, tries, delay_s=delay_s, time_limit_s=time_limit_s, parent=parent
-            )
-            self._apply(effects)
-            if self._journal is not None:
-                self._journal.add(job, call, tries, time.time() + delay_s if delay_s else 0.0, time_limit_s)
-        return job in self._backlog
+        if not backlog.accepts(job, may_replace=may_replace):
+            return True
+        if not backlog.has_room(parent, method_of(call), is_delayed=delay_s > 0):
+            return False
+        effects = backlog.add(
+            job, call, now, tries, delay_s=delay_s, time_limit_s=time_limit_s, parent=parent,
+            may_replace=may_replace,
+        )  # fmt: skip
+        self._apply(effects)
+        if self._journal is not None:
+            start_at = time.time() + delay_s if delay_s else 0.0
+            self._journal.add(job, call, tries, start_at, time_limit_s, backlog.run_id(job))
+        return True
+
+    def _requeue(self, job: bytes, now: float) -> bytes:
+        finished = self._backlog.finished(job)
+        if finished is None or not finished.call:
+            # An unfinished job counts as requeued, because a producer repeats a request whose reply was lost.
+            return OK if finished is None and job in self._backlog else protocol.NOT_FAILED
+        options = JobOptions(finished.tries, time_limit_s=finished.time_limit_s)
+        return OK if self._store(job, finished.call, options, now, may_replace=True) else NO
+
+    def _failures(self, before: int) -> bytes:
+        reply = bytearray(OK)
+        for job, each in self._backlog.failures(before):
+            # Older releases did not keep the calls of failed jobs.
+            task = method_of(each.call) if each.call else ""
+            reply += pack([each.number, job, task, each.outcome, each.traceback])
+            if len(reply) >= _PAGE_BYTES:
+                break
+        return bytes(reply)
 
     def _wait(self, peer: bytes, job: bytes, token: int) -> None:
         outcome = self._backlog.outcome(job)
@@ -202,8 +246,9 @@ class _QueueIO:
                     for token in self._waiting.pop(job, {}).values():
                         self._resolve(token, protocol.TRIED + outcome)
                 case End(job, outcome):
-                    if self._journal is not None:
-                        self._journal.end(job, outcome)
+                    # A later effect may already have pushed the job out of the backlog.
+                    if self._journal is not None and (each := self._backlog.finished(job)):
+                        self._journal.end(job, outcome, each.number, each.call, each.traceback)
                     for token in self._waiting.pop(job, {}).values():
                         self._resolve(token, outcome)
                 case Forget(job):
@@ -228,6 +273,7 @@ class _QueueIO:
                 del self._waiting[job]
         if peer in self._workers:
             self._workers.remove(peer)
+            self._tracebacks.pop(peer, None)
             self._apply(self._backlog.gone(peer, time.monotonic()))
 
 
@@ -238,7 +284,8 @@ class JobQueue(Server):
         path: An optional SQLite file that persists the jobs across restarts.
         jobs_max: The maximum number of unfinished jobs that are due. Delayed jobs, and jobs whose task no
             worker offers, are counted separately.
-        results_max: How many results are kept.
+        results_max: How many results are kept, and separately how many failed jobs.
+        results_max_bytes: The total size of the kept results, and separately that of the failed jobs.
         tries_max: The maximum number of attempts per job.
         retry_after_s: The first retry delay, which doubles after each failure.
         lost_after_s: A worker is considered dead after this much silence. A killed one is noticed at once.
@@ -254,6 +301,7 @@ class JobQueue(Server):
         *,
         jobs_max: int = 10_000,
         results_max: int = 10_000,
+        results_max_bytes: int = RESULTS_MAX_BYTES,
         tries_max: int = 10,
         retry_after_s: float = 1.0,
         lost_after_s: float = 10.0,
@@ -268,5 +316,6 @@ class JobQueue(Server):
             seconds("retry_after_s", retry_after_s),
             seconds("lost_after_s", lost_after_s),
             at_least("overflow_max", overflow_max, 0),
+            at_least("results_max_bytes", results_max_bytes, 1),
         )
         super().__init__(endpoint, lambda endpoint: _QueueIO(endpoint, path, make_backlog()), key)

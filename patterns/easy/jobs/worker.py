@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import logging
 import time
+import traceback
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -18,7 +19,7 @@ from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Reply, earliest
 from patterns.easy.loops import Loop
-from patterns.easy.values import GiveUp, pack, pack_value
+from patterns.easy.values import GiveUp, is_error, pack, pack_value, unpack
 
 _log: Final = logging.getLogger("patterns.easy")
 
@@ -29,7 +30,10 @@ Task = TypeVar("Task", bound=Callable[..., Any])
 
 
 class _TaskHandlers(Handlers):
-    """A worker's tasks. A result that cannot be encoded is final: a retry would repeat the task's effects."""
+    """A worker's tasks. A result that cannot be encoded is final: a retry would repeat the task's effects.
+
+    The outcome of a task that raised has its traceback as a fourth value, which only the queue receives.
+    """
 
     def __init__(self) -> None:
         super().__init__("task")
@@ -41,6 +45,10 @@ class _TaskHandlers(Handlers):
             text = f"the task succeeded, but its result cannot be encoded: {error}"
             _log.error("%s", text)
             raise GiveUp(text) from None
+
+    def _failed(self, error: BaseException) -> bytes:
+        text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace")
+        return super()._failed(error) + pack([text[-protocol.TRACEBACK_MAX_BYTES :]])
 
     def _is_interrupt(self, error: BaseException) -> bool:
         return super()._is_interrupt(error) and signals_can_raise()
@@ -208,7 +216,12 @@ class _WorkerIO:
         self._ask_for_jobs()
 
     def _report(self, job: bytes) -> None:
-        self._ask(protocol.DONE + job + self._unreported[job], partial(self._reported, job))
+        outcome = self._unreported[job]
+        if is_error(outcome):
+            values = unpack(outcome)
+            outcome = pack(values[:3])
+            self._ask(protocol.TRACEBACK + b"".join(values[3:]), lambda _reply: None)
+        self._ask(protocol.DONE + job + outcome, partial(self._reported, job))
 
     def _reported(self, job: bytes, body: memoryview | None) -> None:
         if body is not None:
