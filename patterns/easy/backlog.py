@@ -49,6 +49,8 @@ ABSENT_S: Final = 600.0
 LOOK_S: Final = 0.25
 #: Workers reconnect to a restarted queue and report their jobs within this time.
 RECONNECT_S: Final = 2.0
+#: A job that is assigned this long after a worker's last heartbeat has not started on that worker.
+_FROZEN_S: Final = 1.0
 _RETRY_MAX_S: Final = 300.0
 _NO_JOBS: Final[Mapping[bytes, float]] = MappingProxyType({})
 #: The error kind of the notice that a job is waiting because no worker offers its task.
@@ -133,8 +135,8 @@ class Isolation(IntEnum):
 
 class _Job:
     __slots__ = (
-        "call", "is_delayed", "is_wait_reported", "isolation", "pause_s", "run", "task", "time_limit_s",
-        "tries", "tries_left", "turn", "worker", "workers_lost",
+        "call", "is_delayed", "is_wait_reported", "isolation", "pause_s", "run", "started_at", "task",
+        "time_limit_s", "tries", "tries_left", "turn", "worker", "workers_lost",
     )  # fmt: skip
 
     def __init__(
@@ -154,6 +156,7 @@ class _Job:
         self.pause_s = min(pause_s, _RETRY_MAX_S)
         self.workers_lost = 0
         self.worker: bytes | None = None
+        self.started_at = 0.0
         # Position in the queue. The lowest value runs next.
         self.turn = 0
 
@@ -213,7 +216,8 @@ class Backlog:
         # Jobs waiting for a worker, by isolation level and task name, in queue order.
         self._waiting: dict[Isolation, dict[str, OrderedDict[bytes, _Job]]] = {each: {} for each in Isolation}
         self._turns = count(1)
-        # Jobs that may be running on a worker that has not reconnected yet, in queue order.
+        # Jobs that may be running on a worker that has not reconnected yet, in queue order. They are released
+        # at `_held_until`, and jobs that are added before `_new_held_until` join them.
         self._held: dict[bytes, None] = {}
         self._held_until = self._new_held_until = -inf
         # Workers by connection id. A worker that returns after it was declared lost counts as new.
@@ -303,7 +307,10 @@ class Backlog:
         self, job: bytes, call: bytes, outcome: bytes | None, now: float, tries: int | None = None, *,
         delay_s: float = 0.0, time_limit_s: float | None = None, was_running: bool = False, run: bytes = b"",
     ) -> None:  # fmt: skip
-        """Reload a job after a restart, before workers connect. Raises LocalError if the queue is full."""
+        """Reload a job after a restart, before workers connect. Raises LocalError if the queue is full.
+
+        A job that `was_running` is held back for `lost_after_s`. `run` is its run id, if not its own id.
+        """
         if outcome is not None:
             self.restore_finished(job, Finished(outcome, self._outcomes.next_number, run or job))
             return
@@ -384,7 +391,7 @@ class Backlog:
 
     def gone(self, worker: bytes, now: float) -> list[Effect]:
         """Remove a worker that has died or shut down, and requeue its jobs."""
-        return self._lose(worker, now, is_connected=False)
+        return self._lose(worker, now, frozen_at=-inf)
 
     def tick(self, now: float, awaited: Container[bytes] = ()) -> list[Effect]:
         """Detect dead workers, run the jobs' timers, and check for jobs that no worker can run.
@@ -394,7 +401,8 @@ class Backlog:
         effects: list[Effect] = []
         for watched, state in self._watcher.poll(now):
             if state == heartbeat.DEAD:
-                effects += self._lose(self._watched[watched], now, is_connected=True)
+                frozen_at = (self._watcher.heard_at(watched) or 0.0) + _FROZEN_S
+                effects += self._lose(self._watched[watched], now, frozen_at)
         if self._held and now >= self._held_until:
             for job in reversed(self._held):
                 self._enqueue(job, in_front=True)
@@ -462,14 +470,14 @@ class Backlog:
 
     def _assign(self, job: bytes, name: bytes, started_at: float) -> None:
         each, worker = self._jobs[job], self._workers[name]
-        each.worker = name
+        each.worker, each.started_at = name, started_at
         worker.jobs.append(job)
         worker.isolation = max(worker.isolation, each.isolation)
         if each.time_limit_s is not None:
             self._set_timer(job, started_at + each.time_limit_s)
 
-    def _lose(self, worker: bytes, now: float, *, is_connected: bool) -> list[Effect]:
-        """Requeue the jobs of a silent or disconnected worker. A connected one keeps those with a limit."""
+    def _lose(self, worker: bytes, now: float, frozen_at: float) -> list[Effect]:
+        """Requeue a lost worker's jobs, except those with a time limit that started before `frozen_at`."""
         watched = _hashed_id(worker)
         self._watched.pop(watched, None)
         self._watcher.forget(watched)
@@ -479,7 +487,7 @@ class Backlog:
         # Reverse the order, because each job is inserted at the front.
         for job in lost.jobs[::-1]:
             each = self._jobs[job]
-            if is_connected and each.time_limit_s is not None:
+            if each.time_limit_s is not None and each.started_at < frozen_at:
                 continue
             self._withdraw(job)
             if not lost.is_leaving:

@@ -332,6 +332,15 @@ def test_job_with_a_time_limit_fails_once_if_its_worker_freezes() -> None:
     assert jobs.take_aborted(b"frozen") == [b"limited"]
 
 
+def test_job_that_was_sent_to_an_already_frozen_worker_runs_elsewhere() -> None:
+    jobs = backlog()
+    given_to(jobs, b"frozen", 1)
+    pass_time(jobs, 5)
+    assert jobs.add(b"1", ONE, 5, time_limit_s=30) == [Give(b"frozen", b"1", ONE)]
+    jobs.asks(b"B", 1, 5)
+    assert pass_time(jobs, LOST_S, b"B") == [Dismiss(b"frozen"), Give(b"B", b"1", ONE)]
+
+
 def test_job_with_a_time_limit_runs_again_if_its_silent_worker_disconnects() -> None:
     jobs = backlog()
     jobs.add(b"1", ONE, 0, time_limit_s=30)

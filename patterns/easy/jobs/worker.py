@@ -188,6 +188,9 @@ class _WorkerIO:
                 optional["tries"] = TRIES.unpack_from(call, 1)[0]
                 call = call[1 + TRIES.size :]
             started_at = time.monotonic()
+            if started_at >= self._beat_at:
+                # The task may freeze this thread, and the queue assumes that a silent worker starts no jobs.
+                self._beat()
             abort = self._executor.execute(bytes(call), partial(self._done, job), optional, job)
             self._running[job] = _Running(abort, started_at)
         # If a job of this id was aborted here and has been submitted again, the queue now needs an outcome.
