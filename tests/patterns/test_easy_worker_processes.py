@@ -127,7 +127,7 @@ def test_a_pool_is_restarted_under_load_and_every_job_runs_once(producer, start:
     jobs = []
 
     def is_working(process: subprocess.Popen) -> bool:
-        while producer.queue_length() < 100:
+        for _ in range(100 - producer.queue_length()):
             jobs.append(producer.submit("work", len(jobs), 0.05))
         return any(line.endswith(f" {process.pid}") for line in lines("begun"))
 
