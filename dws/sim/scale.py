@@ -21,10 +21,11 @@ from dws.messages import Record
 from dws.names import make_version
 from dws.sim.disks import DiskPage
 from dws.sim.fuzz import NoConvergence, resume_drained
-from dws.sim.observer import BrokenInvariant, SimObserver
+from dws.sim.observer import SimObserver
 from dws.sim.options import REGIONS, Options
 from dws.sim.placement_checks import find_misplaced, holders_of
 from dws.sim.rules import require
+from dws.sim.server_node import ServerNode
 from dws.sim.world import World
 from dws.stores.interface import KnownServer
 
@@ -32,6 +33,8 @@ PAGES_MAX: Final = 10_000_000
 _PAGE_BYTES: Final = 64
 _STEP_S: Final = 0.5
 _TIMEOUT_S: Final = 600.0
+#: The time within which a change on a disk must reach the balancer.
+_REPORTED_S: Final = 2.0
 
 
 class ScaleStage(Struct):
@@ -166,8 +169,22 @@ def _has_copies(world: World) -> bool:
     live = {number for number, server in members if server.live and server.id in here}
     if any(len(live.intersection(holders)) < world.options.copies for _, holders in balancer.catalog.groups):
         return False
-    for server in world.servers:
-        known = balancer.members.by_id[server.disk.identity.server]
-        if known.live and balancer.catalog.inventories[known.number].sums != server.disk.summary()[1]:
-            raise BrokenInvariant("picture", f"the replica map of {server.name} differs from its disk")
+    _check_replica_map(world)
     return True
+
+
+def _check_replica_map(world: World) -> None:
+    """Raise BrokenInvariant if the balancer's replica map keeps differing from a live server's disk.
+
+    A brief difference is normal, because replicas may still be moving, and their reports take time to arrive.
+    """
+    balancer, until = _balancer(world), world.now + _REPORTED_S
+
+    def differs(server: ServerNode) -> bool:
+        known = balancer.members.by_id[server.disk.identity.server]
+        return known.live and balancer.catalog.inventories[known.number].sums != server.disk.summary()[1]
+
+    differing = world.servers
+    while differing := list(filter(differs, differing)):
+        require(world.now < until, "picture", f"the replica map of {differing[0].name} differs from its disk")
+        world.run(_STEP_S)

@@ -224,7 +224,7 @@ PLANTED = [
         old="        return max(self._heard_at, asked_at) + self.patience_s",
         new="        return asked_at",
         found_by={"asked-again"},
-        said={"line_bytes_s": 300e3, "far_s": 0.0, "large": 0.3, "faults": ()},
+        said={"line_bytes_s": 20e3, "far_s": 0.0, "large": 0.3, "faults": ()},
     ),
     Planted(
         name="a-location-is-good-for-ever",
