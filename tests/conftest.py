@@ -36,7 +36,9 @@ COLLECT_EVERY_OBJECTS = 20_000
 hypothesis.settings.register_profile(
     "dev", max_examples=20, deadline=None, derandomize=False, print_blob=True
 )
-hypothesis.settings.register_profile("ci", parent=hypothesis.settings.get_profile("dev"), max_examples=100)
+hypothesis.settings.register_profile(
+    "ci", parent=hypothesis.settings.get_profile("dev"), max_examples=100, derandomize=True
+)
 PROFILE = os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "dev")
 hypothesis.settings.load_profile(PROFILE)
 
