@@ -36,6 +36,7 @@ from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
 from loadgen.clients import RunError
 from loadgen.connecting import connect, own_cluster
+from loadgen.failure_labels import message_of
 from loadgen.live import LiveTable
 from loadgen.plan import Plan, PlanError, in_order_of_popularity
 from loadgen.reports.analysis import even
@@ -245,7 +246,7 @@ class Story:
             try:
                 read_bytes, digest = _read(client, name)
             except DwsError as error:
-                self._go_on(f"{name}: {type(error).__name__}: {error}")
+                self._go_on(f"{name}: {message_of(error)}")
                 read_bytes, digest = 0, b""
             size += read_bytes
             if digest != _digest(sources[name]):

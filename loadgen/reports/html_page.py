@@ -73,7 +73,7 @@ table { border-collapse: collapse; width: 100%; font-size: .9rem; font-variant-n
 th, td { text-align: right; padding: .28rem .55rem; border-bottom: 1px solid var(--line); white-space: nowrap; }
 th { color: var(--muted); font-weight: 600; } .scroll:focus-visible { outline: 3px solid var(--accent); outline-offset: 2px; }
 th:first-child, td:first-child { position: sticky; left: 0; background: var(--raised); } .l { text-align: left; } td.wrap { white-space: normal; overflow-wrap: anywhere; min-width: 18rem; }
-td.better { color: var(--good); } td.worse { color: var(--bad); }
+td.wrap:first-child { min-width: 9rem; } td.better { color: var(--good); } td.worse { color: var(--bad); }
 pre { margin: .3rem 0 0; padding: .7rem .9rem; background: var(--track); border-radius: .4rem; font-size: .88rem; white-space: pre-wrap; }
 .facts { display: grid; grid-template-columns: max-content 1fr; gap: .15rem 1rem; margin: 0; font-size: .92rem; }
 .facts dt { color: var(--muted); } .facts dd { margin: 0; }
