@@ -30,7 +30,7 @@ venv: $(STAMPS)/venv ## only create .venv
 
 install-test: $(STAMPS)/collected ## only install what the fast tests need
 
-demo: $(STAMPS)/run ## run a 30-second demo: start a cluster, store a site, load-test it and print a report
+demo: $(STAMPS)/run ## run a 30-second demo: store a site, load-test it, slow a server down and print a report
 	@$(BIN)/python -m loadgen demo
 
 drill: $(STAMPS)/test ## kill a web server under load and check the guarantees; FAULT=hang picks another fault

@@ -556,7 +556,7 @@ def demo(html_path: Path, keys: bool) -> int:
     """Run a 30-second demo on a temporary cluster.
 
     Starts a cluster, stores a site with two copies of each page, runs a load
-    test and prints the analysis.
+    test, slows one server down and prints the analysis.
     """
     from loadgen.demo import Options
     from loadgen.demo import main as tell
