@@ -135,8 +135,10 @@ def test_reconnecting_producer_does_not_revive_a_cancelled_job(tmp_path: Path) -
 
 
 def test_failed_jobs_are_listed_and_requeued_after_a_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    # pytest-xdist cannot transfer a captured log that contains the surrogate below.
+    caplog.set_level("CRITICAL")
     monkeypatch.setattr(server, "_PAGE_BYTES", 1)
     file, is_broken = tmp_path / "jobs.sqlite", True
 
