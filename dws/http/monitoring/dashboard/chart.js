@@ -85,7 +85,8 @@ export class Chart {
       for (const each of shown) {
         if (!known(each[key])) { close(); continue; }
         const px = x(each.t).toFixed(1), py = y(each[key]).toFixed(1);
-        line += `${first === null ? "M" : "L"}${px} ${py}`;
+        // Each stretch starts with a short dash, so that a single point is visible.
+        line += first === null ? `M${px} ${py}m-2 0h2` : `L${px} ${py}`;
         if (first === null) { area += `M${px} ${py}`; first = px; } else area += `L${px} ${py}`;
         lastX = px;
       }
