@@ -1,9 +1,7 @@
 """A web server that has run out of file descriptors lives on, and serves again when it has some."""
 
-import os
 import resource
 from collections.abc import Callable
-from itertools import count
 
 import pytest
 
@@ -14,6 +12,9 @@ from tests.cluster.conftest import ClusterUnderTest
 Make = Callable[..., ClusterUnderTest]
 
 LARGE = bytes(INLINE_MAX_BYTES + 1)  # a file of its own
+# The limit applies to a new descriptor's number. A server keeps these first ones for life, while higher ones
+# are freed all the time, as after each reading of /proc.
+FEW_FILES = 8
 
 
 def allow(pid: int, files: int) -> None:
@@ -34,8 +35,7 @@ def test_a_page_that_no_server_can_open_comes_later(cluster: Make) -> None:
         for _ in range(20):
             client.get("/small")  # connects to both
         for pid in pids:
-            used = {int(number) for number in os.listdir(f"/proc/{pid}/fd")}
-            allow(pid, next(number for number in count() if number not in used))
+            allow(pid, FEW_FILES)
         with pytest.raises(dws.DwsError) as caught:
             client.get("/large")
         assert not isinstance(caught.value, dws.NotFound)
