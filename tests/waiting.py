@@ -1,5 +1,7 @@
 """Waiting for what a test wants to see: for a condition, never for a time."""
 
+import os
+import signal
 import time
 from collections.abc import Callable
 from typing import Any
@@ -12,3 +14,13 @@ def until(condition: Callable[[], Any], what: str, within_s: float = 120.0) -> A
         assert time.monotonic() < give_up, f"waited {within_s:g} s in vain: {what}"
         time.sleep(0.01)
     return value
+
+
+def suspend(pid: int) -> None:
+    """Send SIGSTOP to a child process, and wait until all its threads have stopped.
+
+    One thread receives the signal, and the others keep answering requests until that thread is scheduled.
+    """
+    os.kill(pid, signal.SIGSTOP)
+    flags = os.WSTOPPED | os.WNOHANG | os.WNOWAIT
+    until(lambda: os.waitid(os.P_PID, pid, flags), f"process {pid} to stop")

@@ -35,7 +35,7 @@ from dws.stores.page_tables import decode_identity
 from dws.supervisor.supervisor import BALANCER, WEBSERVER
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
-from tests.waiting import until
+from tests.waiting import suspend, until
 
 WITHIN_S = 30.0
 MAP_BYTES = 1 << 36
@@ -207,7 +207,7 @@ class ClusterUnderTest:
 
     def pause(self, *names: str) -> None:
         for name in names:
-            self.nodes[name].signal(signal.SIGSTOP)
+            suspend(self.nodes[name].pid)
 
     def resume(self, *names: str) -> None:
         for name in names:

@@ -22,7 +22,7 @@ from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.etcd import Etcd
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from dws.supervisor import etcd_members
-from tests.waiting import until
+from tests.waiting import suspend, until
 
 pytestmark = [
     pytest.mark.slow,
@@ -152,7 +152,7 @@ def test_a_member_may_be_killed_and_another_hang(tmp_path: Path) -> None:
             node.ended()
             node.start()
             until(lambda node=node: is_in_touch(node), f"{node.name} to be back")
-            node.signal(signal.SIGSTOP)
+            suspend(node.pid)
             ask(etcd, Transaction((), (Put(f"hangs/{number}", b""),)))
             node.signal(signal.SIGCONT)
         assert len(ask(etcd, Transaction((), (ReadRange("", "~"),))).found[0]) == 6
@@ -160,8 +160,9 @@ def test_a_member_may_be_killed_and_another_hang(tmp_path: Path) -> None:
 
 def test_without_a_majority_only_what_may_lag_is_answered(members: Members, etcd: Etcd) -> None:
     ask(etcd, Transaction((), (Put("a", b"1"),)))
+    until(lambda: is_in_touch(members.nodes[0]), "the remaining member to apply the write")
     for node in members.nodes[1:]:
-        node.signal(signal.SIGSTOP)
+        suspend(node.pid)
     try:
         with pytest.raises(Unreachable, match="no response within"):
             etcd.transact(READ, 1.0)
