@@ -23,6 +23,7 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from dws import __version__
+from dws.cli.local_path import LocalPath
 from dws.errors import ConfigError
 from dws.places import parse_place
 from loadgen.cli_reports import COMMANDS, OutputError, read_report, to_file, writable
@@ -114,13 +115,13 @@ def cli() -> None:
 )
 @click.option(
     "--key",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     help="File that contains a key, as printed by `dws keys show ROLE`. Alternatively, set DWS_KEY to the "
     "key itself.",
 )
 @click.option(
     "--keys",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     help="The nodes' key file, for running on one of the cluster's hosts. Can also be set with DWS_KEYS.",
 )
 @click.option(
@@ -134,7 +135,7 @@ def cli() -> None:
 @click.option(
     "--requests",
     "listed",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     help="File of requests to send in rotation, one per line: `GET /path?query`, just a path, a full URL, "
     'or a request with a body such as `POST /items {"id": 2}`. The report has figures for each URL.',
 )
@@ -165,7 +166,7 @@ def cli() -> None:
 @click.option("--body", metavar="TEXT|@FILE", help="With a URL: the request body.")
 @click.option(
     "--data",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=LocalPath(dir_okay=False, path_type=Path),
     help="With a URL: a CSV or JSON Lines file. Each request takes the next row to fill {name} "
     "placeholders in its path, headers and body.",
 )
@@ -179,7 +180,7 @@ def cli() -> None:
 @click.option("-k", "--insecure", is_flag=True, help="With HTTPS: do not verify the server's certificate.")
 @click.option(
     "--cacert",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     help="With HTTPS: trust the CA certificates in this PEM file instead of the system's.",
 )
 @click.option(
@@ -282,13 +283,13 @@ def cli() -> None:
 )
 @click.option(
     "--names",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     help="File of page names to download, one per line. For zipf, list the most popular first.",
 )
 @click.option(
     "--from",
     "directory",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=LocalPath(exists=True, file_okay=False, path_type=Path),
     help="Upload the files in this directory. Each thread takes different files.",
 )
 @click.option(
@@ -344,26 +345,26 @@ def cli() -> None:
 )
 @click.option(
     "--baseline",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     help="JSON report of an earlier run. The new report shows the speed-up relative to that run.",
 )
 @click.option(
     "--json",
     "json_path",
-    type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
+    type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
     help="Write the report to this file as JSON. With `-`, JSON goes to standard output and the text "
     "report to standard error.",
 )
 @click.option(
     "--html",
     "html_path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=LocalPath(dir_okay=False, path_type=Path),
     help="Write the report to this file as self-contained HTML with charts.",
 )
 @click.option(
     "--record-trace",
     "record",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=LocalPath(dir_okay=False, path_type=Path),
     help="Record every request in this trace file, for use with --choice trace:FILE or by other programs.",
 )
 def run(
@@ -546,7 +547,7 @@ def judge(report: Report, thresholds: Sequence[Threshold], base: tuple[str, Repo
 @click.option(
     "--html",
     "html_path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=LocalPath(dir_okay=False, path_type=Path),
     show_default=True,
     default=Path("dws-demo-report.html"),
     help="Write the HTML report to this file.",

@@ -11,6 +11,7 @@ from typing import Final
 
 import click
 
+from dws.cli.local_path import LocalPath
 from loadgen.reports import comparing
 from loadgen.reports.comparing import compare
 from loadgen.reports.merging import merge
@@ -25,17 +26,17 @@ class OutputError(Exception):
     """A file cannot be written; the text, one line, says why."""
 
 
-_FILE = click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path)
+_FILE = LocalPath(exists=True, dir_okay=False, allow_dash=True, path_type=Path)
 _HTML = click.option(
     "--html",
     "html_path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=LocalPath(dir_okay=False, path_type=Path),
     help="Write the result to this file as self-contained HTML with charts.",
 )
 _JSON = click.option(
     "--json",
     "json_path",
-    type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
+    type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
     help="Write the result to this file as JSON, or to standard output with `-`.",
 )
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from dws.cli.local_path import LocalPath
 from dws.errors import DwsError
 from loadgen.cli_reports import OutputError, writable, write
 from loadgen.plan import Plan
@@ -50,14 +51,14 @@ from loadgen.sizes import parse_size
 @click.option(
     "--json",
     "json_path",
-    type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
+    type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
     help="Write the results to this file as JSON. With `-`, JSON goes to standard output and the text "
     "report to standard error.",
 )
 @click.option(
     "--html",
     "html_path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=LocalPath(dir_okay=False, path_type=Path),
     help="Write the results to this file as self-contained HTML.",
 )
 def scale_clusters(

@@ -9,6 +9,7 @@ import click
 
 from dws.cli import output
 from dws.cli.credential_files import read_credentials
+from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.times import keep_seconds
 from dws.errors import NotFound
@@ -61,7 +62,7 @@ Examples:
     help="Let the key expire after this time, such as 12h or 90d. By default, it does not expire.",
 )  # fmt: skip
 @click.option(
-    "--import", "imported", metavar="FILE", type=click.Path(dir_okay=False, allow_dash=True),
+    "--import", "imported", metavar="FILE", type=LocalPath(dir_okay=False, allow_dash=True),
     help="Use the id and secret in this environment, INI, JSON or CSV file (- for standard input).",
 )  # fmt: skip
 @json_option

@@ -23,6 +23,7 @@ from msgspec import structs
 from dws.cli import exits, output, released
 from dws.cli.backup_locks import history_json, history_text, locked_buckets, versions_to_save
 from dws.cli.batching import get_batch, grouped_by_size
+from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.deploy.missing_blobs import SiteBlobs, check_backup
@@ -53,7 +54,7 @@ Examples:
   dws backup /srv/backup --verify      check the existing data first, and replace damaged files
 """
 )
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, file_okay=False))
 @click.option("--keep", metavar="N", type=click.IntRange(min=1), help="Delete all but the newest N backups.")
 @click.option(
     "--force-prune",
@@ -297,9 +298,7 @@ def _download_small(client: "Client", archive: WritableArchive, records: Iterabl
     return lacking.keys() - added
 
 
-def _download_version(
-    client: "Client", archive: WritableArchive, record: Record, bar: ProgressBar
-) -> bool:
+def _download_version(client: "Client", archive: WritableArchive, record: Record, bar: ProgressBar) -> bool:
     """Download exactly this version into the archive. Return False if it has been purged."""
     path = archive.new_path()
     try:
@@ -310,9 +309,7 @@ def _download_version(
     return True
 
 
-def _download(
-    client: "Client", archive: WritableArchive, listed: Record, bar: ProgressBar
-) -> Record | None:
+def _download(client: "Client", archive: WritableArchive, listed: Record, bar: ProgressBar) -> Record | None:
     """Download a page's current version into the archive. Return its record, or None if it was removed."""
     path = archive.new_path()
     try:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dws.cli import output
+from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_options, json_option, pass_session
 
 if TYPE_CHECKING:
@@ -54,8 +55,8 @@ Examples:
 """
 )
 @click.argument("host")
-@click.argument("chain", type=click.Path(path_type=Path))
-@click.argument("private_key", required=False, type=click.Path(path_type=Path))
+@click.argument("chain", type=LocalPath(path_type=Path))
+@click.argument("private_key", required=False, type=LocalPath(path_type=Path))
 @client_options
 @pass_session
 def attach(session: Session, /, host: str, chain: Path, private_key: Path | None) -> None:

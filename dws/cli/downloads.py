@@ -16,6 +16,7 @@ import click
 
 from dws.cli import exits, output, released, times, trees
 from dws.cli.batching import get_batch, grouped_by_size
+from dws.cli.local_path import PATH_TEXT
 from dws.cli.packed_list import PackedList
 from dws.cli.pages import pages_within
 from dws.cli.progress import ProgressBar
@@ -68,7 +69,9 @@ Examples:
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Download all pages under each NAME into a directory.")
-@click.option("-o", "--output", "to", metavar="PATH", help="Target file or directory, or - for stdout.")
+@click.option(
+    "-o", "--output", "to", metavar="PATH", type=PATH_TEXT, help="Target file or directory, or - for stdout."
+)
 @click.option("--skip-unfit", is_flag=True, help="Skip pages that cannot be saved as files, with a warning.")
 @click.option("--at", metavar="TIME", callback=times.moment, help=f"Get an earlier time, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="Get this version of one page.")

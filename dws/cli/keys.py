@@ -7,6 +7,7 @@ from typing import Final
 import click
 
 from dws.cli import output
+from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
@@ -31,7 +32,7 @@ def keys() -> None:
 
 
 @keys.command(epilog="\b\nExamples:\n  dws keys init /etc/dws/keys\n")
-@click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
 @pass_session
 def init(session: Session, /, file: Path | None) -> None:
     """Create the key file for a new cluster.

@@ -9,6 +9,7 @@ import click
 
 from dws.cli import exits, exposure, output, released, times
 from dws.cli.certificate_wait import wait_for_certificates
+from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
 from dws.cli.site_urls import SiteUrls
@@ -43,7 +44,7 @@ Examples:
   dws deploy site --to /blog --gateway https://dws.example.org
 """
 )
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, exists=True, file_okay=False))
 @click.option("--to", metavar="SITE", required=True, help="Path prefix of the site, such as /blog or /.")
 @click.option("--preview", is_flag=True, help="Do not activate the release; print a secret preview URL.")
 @click.option(
@@ -178,7 +179,7 @@ Examples:
 @click.argument("which", metavar="[RELEASE]", required=False)
 @click.option("--files", "lists_files", is_flag=True, help="List the files of RELEASE.")
 @click.option(
-    "--download", "directory", metavar="DIR", type=click.Path(path_type=Path),
+    "--download", "directory", metavar="DIR", type=LocalPath(file_okay=False, path_type=Path),
     help="Write the files of RELEASE to a new or empty directory.",
 )  # fmt: skip
 @click.option("--remove-preview", "preview", metavar="NAME", help="Remove a preview, by its name or number.")

@@ -7,6 +7,7 @@ import click
 
 from dws.cli.fuzz import replay_seed, run_options
 from dws.cli.incident import events_of, replay_file
+from dws.cli.local_path import PATH_TEXT
 
 
 @click.command(
@@ -33,7 +34,7 @@ Exit codes:
    12  a state machine raised an exception; for a recording, as in the original run
    13  the replay differs from the recording, or the recording is damaged"""
 )
-@click.argument("what", metavar="SEED|FILE")
+@click.argument("what", metavar="SEED|FILE", type=PATH_TEXT)
 @click.option("--trace", is_flag=True, help="Print every message and event of a seed's run.")
 @click.option("--events", metavar="N[-N]", help="Print these recorded events and the node's outputs.")
 @run_options

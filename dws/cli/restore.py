@@ -18,6 +18,7 @@ from msgspec import structs
 from dws.cli import exits, output, released, trees
 from dws.cli.backup_locks import history_json, history_text
 from dws.cli.batching import grouped_by_size
+from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.restore_config import ConfigRestore
 from dws.cli.restore_locks import LockRestore, Target
@@ -71,7 +72,7 @@ Examples:
   dws restore /srv/backup --at 2026-12-18 --dry-run
 """
 )
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, file_okay=False))
 @click.argument("prefixes", metavar="[PREFIX...]", nargs=-1)
 @click.option("--at", metavar="TIME", help="Use the newest backup made at or before this date or time (UTC).")
 @click.option("--overwrite", is_flag=True, help="Replace pages that differ, and set missing locks.")

@@ -13,6 +13,7 @@ import click
 
 from dws.addresses import host_error, is_loopback, is_wildcard
 from dws.cli.https_settings import gateway_port, https_settings
+from dws.cli.local_path import LocalPath
 from dws.cli.node_settings import Values, build, check_http_files, node_options, resolve
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
@@ -329,7 +330,7 @@ def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline:
 @click.option("--port", type=int, required=True)
 @click.option("--peer-port", type=int, required=True)
 @click.option("--cluster", required=True)
-@click.option("--data", type=click.Path(path_type=Path), required=True)
+@click.option("--data", type=LocalPath(path_type=Path), required=True)
 @_lifeline_option
 def etcd(name: str, port: int, peer_port: int, cluster: str, data: Path, lifeline: int | None) -> None:
     """Run one member of etcd. `dws cluster run --balancers N` starts these."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from dws.cli import output
+from dws.cli.local_path import PATH_TEXT
 from dws.settings.declarations import DECLARED, Setting
 
 if TYPE_CHECKING:
@@ -145,6 +146,7 @@ def setting_options(*settings: Setting) -> Callable[[_Command], _Command]:
             default = f"; default {setting.default}" if setting.default else ""
             command = click.option(
                 *words, setting.field, metavar=metavar, is_flag=metavar is None, multiple=multiple,
+                type=PATH_TEXT if metavar in ("FILE", "DIR", "PATH") else None,
                 default=None, expose_value=False, callback=partial(_remember, setting.key),
                 help=f"{setting.help}{' Repeatable.' * multiple}  [env {setting.variable}{default}]",
             )(command)  # fmt: skip

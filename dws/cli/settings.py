@@ -16,6 +16,7 @@ from dws.config import Config
 from dws.errors import ConfigError
 from dws.settings.declarations import DECLARED, ROLES, Setting, as_text, config_setting
 from dws.settings.parsers import parse_bool
+from dws.settings.paths import parse_path
 from dws.units import parse_duration, parse_size
 
 FILE_NAME: Final = "dws.toml"
@@ -148,7 +149,10 @@ def find_file(environ: Mapping[str, str], directory: Path) -> Path | None:
     """Return the settings file to read, or None. A path in DWS_CONFIG is returned even if it is missing."""
     named = environ.get(FILE_VARIABLE)
     if named is not None:
-        return Path(named) if named else None
+        try:
+            return parse_path(named) if named else None
+        except ValueError as error:
+            raise ConfigError(f"{FILE_VARIABLE}: {error}") from None
     home = environ.get("XDG_CONFIG_HOME") or (environ["HOME"] + "/.config" if environ.get("HOME") else None)
     paths = [directory / FILE_NAME, *([Path(home) / "dws" / FILE_NAME] if home else []), SYSTEM_FILE]
     return next((path for path in paths if _is_file(path)), None)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import output, trace_text
+from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.diagnostics.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.messages import to_plain
@@ -21,8 +22,7 @@ _ENDED: Final = "end"
 
 
 class TracePrinter:
-    """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set.
-    """
+    """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set."""
 
     def __init__(self, balancer: str, *, is_json: bool, show_all: bool) -> None:
         self.trace = Trace(time.monotonic(), balancer)
@@ -196,7 +196,7 @@ Examples:
   dws trace put video.mp4 --to /media
 """
 )
-@click.argument("file", metavar="FILE")
+@click.argument("file", metavar="FILE", type=PATH_TEXT)
 @click.option("--to", default="/", metavar="PREFIX", help="Prefix to store the page under.  [default: /]")
 @_all_option
 @json_option

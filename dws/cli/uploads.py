@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, exposure, mirror, output, password_changes, released, times, trees
+from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.undo_notes import UndoNote
@@ -51,7 +52,7 @@ Examples:
   dws put index.html --if-version 3.17   store only if the page is still at version 3.17
 """
 )
-@click.argument("paths", metavar="PATH...", nargs=-1, required=True)
+@click.argument("paths", metavar="PATH...", type=PATH_TEXT, nargs=-1, required=True)
 @click.option("--to", metavar="PREFIX", help="Target prefix, or the page name if PATH is -.  [default: /]")
 @tree_options
 @click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")

@@ -7,6 +7,7 @@ import click
 import msgspec
 
 from dws.cli import exits, output
+from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 from dws.cli.times import seconds
@@ -74,14 +75,13 @@ docs/design/simulation.md lists what the model leaves out.
 )  # fmt: skip
 @click.option("--seed", type=int, metavar="N", help="Random seed.  [default: 1]")
 @click.option(
-    "--trace", metavar="FILE", type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    "--trace", metavar="FILE", type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     help="Read the requests from a trace recorded by loadgen with --record-trace.",
 )  # fmt: skip
 @json_option
 @pass_session
 def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags: Any) -> int:
-    """Compare load-balancing policies by fairness, wait times, and repair time after losing 1 % of servers.
-    """
+    """Compare load-balancing policies by fairness, wait times, and repair time after losing 1 % of servers."""
     from dws.sim.whatif import Study, run
 
     given = {name: value for name, value in flags.items() if value is not None}

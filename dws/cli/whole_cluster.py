@@ -10,6 +10,7 @@ import click
 
 from dws.cli import exits
 from dws.cli.https_settings import gateway_port, https_settings
+from dws.cli.local_path import PATH_TEXT, LocalPath
 from dws.cli.node_settings import check_http_files, node_options, resolve
 from dws.cli.session import Session
 from dws.settings.declarations import CLUSTER
@@ -53,7 +54,7 @@ Examples:
     " the first one. Repeatable.",
 )  # fmt: skip
 @click.option(
-    "--data", default="./dws-data", show_default=True, metavar="DIR", type=click.Path(path_type=Path),
+    "--data", default="./dws-data", show_default=True, metavar="DIR", type=LocalPath(path_type=Path),
     help="The directory for the pages, the catalog, the logs and cluster.json.",
 )  # fmt: skip
 @click.option(
@@ -87,7 +88,7 @@ Examples:
 )  # fmt: skip
 @click.option("--no-http", is_flag=True, help="Start no gateway, and no HTTP endpoints on the web servers.")
 @click.option(
-    "--site", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path),
+    "--site", metavar="DIR", type=LocalPath(exists=True, file_okay=False, path_type=Path),
     help="Upload this directory on the first start.",
 )  # fmt: skip
 @click.option(
@@ -100,11 +101,11 @@ Examples:
     help="Rebuild the catalog from the pages on the web servers; see `dws serve balancer --help`.",
 )  # fmt: skip
 @click.option(
-    "--record", metavar="DIR", type=click.Path(file_okay=False, path_type=Path),
+    "--record", metavar="DIR", type=LocalPath(file_okay=False, path_type=Path),
     help="Record the nodes' events in this directory, for `dws sim replay`.",
 )  # fmt: skip
 @click.option(
-    "--keys", is_flag=False, flag_value="", metavar="[FILE]",
+    "--keys", is_flag=False, flag_value="", metavar="[FILE]", type=PATH_TEXT,
     help="Require a key from every client and node, and create the cluster's key file if it is missing."
     " Without FILE, it is `keys` in the data directory, which later starts also use.  [env DWS_KEYS]",
 )  # fmt: skip

@@ -6,14 +6,13 @@ value in the field of that name in the node's settings structure. `dws cluster r
 also name CLUSTER. The fields of `Config` declare themselves (dws/config.py); only their short flags are here.
 """
 
-import os
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from dws.addresses import EXAMPLE
 from dws.places import parse_place
 from dws.settings import parsers
+from dws.settings.paths import parse_path, parse_path_text
 from dws.units import parse_size
 
 #: The roles of `dws serve`. In dws.toml, a table such as `[serve.gateway]` overrides `[serve]`.
@@ -60,7 +59,7 @@ DECLARATIONS: Final = (
         "How long a request is retried. The default is 10s, or 60s for put and 30s for rm."),
     Setting("key", "DWS_KEY", "--key FILE", parsers.parse_key, None,
         "A client key from `dws keys show ROLE`. The flag names a file; the variable holds the key itself."),
-    Setting("keys", "DWS_KEYS", "--keys FILE", Path, None,
+    Setting("keys", "DWS_KEYS", "--keys FILE", parse_path, None,
         "The cluster's key file, which only the hosts that run nodes should have.", ROLES),
     Setting("gateway", "DWS_GATEWAY", "--gateway URL", parsers.parse_origin, "",
         "Send the request to this gateway over HTTP or HTTPS, with the token in DWS_TOKEN."),
@@ -72,7 +71,7 @@ DECLARATIONS: Final = (
         "The nodes' log level: debug, info, warning or error.", (*ROLES, CLUSTER)),
     Setting("serve.name", "DWS_NAME", "--name NAME", str, None,
         "The node's name in reports and in `dws node`. Required for a web server.", ROLES),
-    Setting("serve.data", "DWS_DATA", "--data DIR", Path, None,
+    Setting("serve.data", "DWS_DATA", "--data DIR", parse_path, None,
         "The node's data directory. Required for a balancer and a web server.", ROLES),
     Setting("serve.bind", "DWS_BIND", "--bind ADDRESS", str, "127.0.0.1", "The address to listen on.", ROLES),
     Setting("serve.advertise", "DWS_ADVERTISE", "--advertise ADDRESS", str, "",
@@ -91,7 +90,7 @@ DECLARATIONS: Final = (
     Setting("serve.peers", "DWS_PEERS", "--peers ETCD", parsers.parse_peers, "",
         "Run as one of several balancers that share this etcd, such as etcd://HOST:2379,HOST:2379,HOST:2379."
         " Use none to return to a single balancer.", ("balancer",)),
-    Setting("serve.record", "DWS_RECORD", "--record PATH", Path, None,
+    Setting("serve.record", "DWS_RECORD", "--record PATH", parse_path, None,
         "Record the node's events for `dws sim replay`, in a new file or in a directory with one file per"
         " start.", _STORAGE),
     Setting("serve.record_max", "DWS_RECORD_MAX", "--record-max SIZE", parse_size, None,
@@ -107,16 +106,16 @@ DECLARATIONS: Final = (
     Setting("serve.cache_size", "DWS_CACHE_SIZE", "--cache-size SIZE", parsers.parse_cache_size, None,
         "The memory that each HTTP or S3 process may use for its cache. The default is 256MiB.",
         (*_HTTP, CLUSTER), alias="cache_bytes"),
-    Setting("serve.tls_cert", "DWS_TLS_CERT", "--tls-cert FILE", Path, None,
+    Setting("serve.tls_cert", "DWS_TLS_CERT", "--tls-cert FILE", parse_path, None,
         "Serve HTTPS with this PEM file, which holds the certificate and its chain.", _HTTP_PORTS),
-    Setting("serve.tls_key", "DWS_TLS_KEY", "--tls-key FILE", Path, None,
+    Setting("serve.tls_key", "DWS_TLS_KEY", "--tls-key FILE", parse_path, None,
         "The PEM file with the certificate's private key.", _HTTP_PORTS),
     Setting("serve.acme", "DWS_ACME", "--acme EMAIL", parsers.parse_email, "",
         "Serve HTTPS, and order and renew a certificate for every domain. This accepts the authority's terms"
         " of service, with EMAIL as the contact. Requires keys.", _GATEWAYS),
     Setting("serve.acme_directory", "DWS_ACME_DIRECTORY", "--acme-directory URL", parsers.parse_directory, "",
         "The ACME directory of the certificate authority. The default is Let's Encrypt.", _GATEWAYS),
-    Setting("serve.acme_ca", "DWS_ACME_CA", "--acme-ca FILE", Path, None,
+    Setting("serve.acme_ca", "DWS_ACME_CA", "--acme-ca FILE", parse_path, None,
         "The PEM root certificate for connecting to a private authority.", _GATEWAYS),
     Setting("serve.https", "DWS_HTTPS", "--https", parsers.parse_bool, False,
         "Serve HTTPS with the certificates that are stored in the cluster, without ordering any. Requires"
@@ -127,7 +126,7 @@ DECLARATIONS: Final = (
     Setting("serve.dashboard", "DWS_DASHBOARD", "--dashboard ADDRESS", parsers.parse_listen_address, "",
         "Also serve plain HTTP at this address, such as 127.0.0.1:8080, and show the dashboard, status and"
         " metrics only there.", ("gateway", CLUSTER)),
-    Setting("serve.access_log", "DWS_ACCESS_LOG", "--access-log FILE", os.path.expanduser, "",
+    Setting("serve.access_log", "DWS_ACCESS_LOG", "--access-log FILE", parse_path_text, "",
         "Log each HTTP request to this file, in the combined format. Use - for standard output.",
         _HTTP_PORTS),
     Setting("serve.access_log_site", "DWS_ACCESS_LOG_SITE", "--access-log-site", parsers.parse_bool, False,

@@ -12,6 +12,7 @@ from typing import Final
 import click
 import msgspec
 
+from dws.cli.local_path import LocalPath
 from loadgen.bench.table import ALL, GROUPS, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
@@ -88,25 +89,25 @@ Exit codes:
     help="Print ratios even if they are unreliable, labelled as such. Does not change the exit code.",
 )
 @click.option(
-    "--data", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path), help=_DATA_HELP
+    "--data", type=LocalPath(exists=True, file_okay=False, writable=True, path_type=Path), help=_DATA_HELP
 )
 @click.option(
     "--site",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=LocalPath(exists=True, file_okay=False, path_type=Path),
     help="The static site that the browser rows request.  [default: the Python documentation, from the "
     "Debian package python3.11-doc]",
 )
 @click.option(
     "--json",
     "json_path",
-    type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
+    type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
     help="Write the results to this file as JSON. With `-`, JSON goes to standard output and the text "
     "report to standard error.",
 )
 @click.option(
     "--html",
     "html_path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=LocalPath(dir_okay=False, path_type=Path),
     help="Write the results to this file as self-contained HTML with charts.",
 )
 def bench(

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import click
 
+from dws.cli.local_path import LocalPath
 from dws.cli.settings import Settings
 from dws.config import Config
 from dws.errors import ConfigError, DwsError
@@ -154,14 +155,14 @@ Exit codes:
 )
 @click.option(
     "--keep",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=LocalPath(file_okay=False, path_type=Path),
     metavar="DIR",
     help="If the drill fails, copy the nodes' data directories here.",
 )
 @click.option(
     "--json",
     "json_path",
-    type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
+    type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
     help="Write the report to this file as JSON. With `-`, JSON goes to standard output and the text "
     "report to standard error.",
 )

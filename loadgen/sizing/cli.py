@@ -5,6 +5,7 @@ from typing import Final
 
 import click
 
+from dws.cli.local_path import LocalPath
 from dws.errors import DwsError
 from loadgen.sizing.steps import STEPS, Sizing
 
@@ -13,7 +14,7 @@ MARKER: Final = "sizing-run"
 
 
 @click.command("sizing")
-@click.argument("data", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("data", type=LocalPath(file_okay=False, path_type=Path))
 @click.option(
     "--pages", type=click.IntRange(1_000), default=1_000_000, show_default=True, help="The number of pages."
 )
@@ -22,7 +23,7 @@ MARKER: Final = "sizing-run"
 )
 @click.option(
     "--baseline",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=LocalPath(exists=True, file_okay=False, path_type=Path),
     help="The source tree of another dws release. The step `restart` also restarts its balancer.",
 )
 def sizing(data: Path, pages: int, only: tuple[str, ...], baseline: Path | None) -> int:

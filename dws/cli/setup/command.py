@@ -10,6 +10,7 @@ import click
 
 from dws.auth.keys import ClusterKeys
 from dws.cli import output
+from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, pass_session
 from dws.cli.settings import SYSTEM_FILE, Settings, find_file
 from dws.cli.setup import options as flags
@@ -41,7 +42,7 @@ Examples:
 )  # fmt: skip
 @click.option("--acme-directory", metavar="URL", help="The ACME directory.  [default: Let's Encrypt]")
 @click.option(
-    "--acme-ca", metavar="FILE", type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    "--acme-ca", metavar="FILE", type=LocalPath(path_type=Path, exists=True, dir_okay=False),
     help="The PEM root certificate of a private authority's HTTPS API. It is copied to /etc/dws.",
 )  # fmt: skip
 @click.option(
