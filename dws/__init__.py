@@ -54,7 +54,7 @@ class _MovedModules:
     """An import hook that keeps the old paths of renamed modules working. Python tries it last."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        if not name.startswith("dws."):
+        if not name.startswith(("dws.", "loadgen.")):
             return None
         from dws.moved import MOVED
 

@@ -5,12 +5,14 @@ import os
 import subprocess
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from pkgutil import resolve_name
 
 import pytest
 
 from dws.moved import MOVED
+from tests.released_modules import released_modules
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -74,6 +76,20 @@ def test_every_name_that_a_release_has_shown_is_there() -> None:
     names = [line for line in lines if not line.startswith("#")]
     missing = [name for name in names if not is_there(name.removeprefix("-"))]
     assert missing == [name for name in names if name.startswith("-")]
+
+
+def test_every_module_of_every_release_can_be_imported() -> None:
+    # Importing a __main__ module would run its program. The colon rules out an attribute of the same name.
+    missing = [
+        name
+        for name in released_modules()
+        if not (find_spec(name) if name.endswith(".__main__") else is_there(f"{name}:"))
+    ]
+    assert missing == [], "add these paths to dws/moved.py"
+
+
+def test_an_old_loadgen_path_works_as_the_first_import_of_a_program() -> None:
+    subprocess.run([sys.executable, "-c", "from loadgen.thresholds import Threshold"], cwd=ROOT, check=True)
 
 
 def test_a_moved_name_is_the_same_object() -> None:
