@@ -14,6 +14,7 @@ from dws.s3.part_layout import PartLayout
 from dws.s3.request import S3Request
 from dws.s3.responses import respond_xml
 from dws.s3.storage import Storage
+from dws.s3.storage_classes import class_of
 from dws.s3.xml import element, fields
 
 _ASKED: Final = "x-amz-object-attributes"
@@ -41,7 +42,7 @@ async def get_attributes(storage: Storage, request: S3Request) -> None:
         "ETag": fields(ETag=etag_of(record)),
         "Checksum": element("Checksum", checksum_xml(checksums)) if checksums else "",
         "ObjectParts": _parts_xml(record, request.headers) if "ObjectParts" in asked else "",
-        "StorageClass": fields(StorageClass="STANDARD"),
+        "StorageClass": fields(StorageClass=class_of(record)),
         "ObjectSize": fields(ObjectSize=record.size),
     }
     chosen = (text for name, text in elements.items() if name in asked)

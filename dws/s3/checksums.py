@@ -20,6 +20,7 @@ from dws.s3.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, SignatureChain
 
 CHECKSUM_PREFIX: Final = "x-amz-checksum-"
 CHECKSUM_ALGORITHM: Final = f"{CHECKSUM_PREFIX}algorithm"
+SDK_ALGORITHM: Final = "x-amz-sdk-checksum-algorithm"
 CHECKSUM_TYPE: Final = f"{CHECKSUM_PREFIX}type"
 #: A checksum of the parts' checksums, which ends with `-COUNT`, and a checksum of the content.
 COMPOSITE: Final = "COMPOSITE"
@@ -85,9 +86,9 @@ def digest_of(field: str, data: bytes) -> bytes:
     return computed.digest()
 
 
-def asked_checksum(headers: Mapping[str, str]) -> str:
-    """Return the checksum header that x-amz-checksum-algorithm asks for, or "". Raises S3Error."""
-    if not (algorithm := headers.get(CHECKSUM_ALGORITHM, "").lower()):
+def asked_checksum(headers: Mapping[str, str], option: str = CHECKSUM_ALGORITHM) -> str:
+    """Return the checksum header that the header `option` asks for, or "". Raises S3Error."""
+    if not (algorithm := headers.get(option, "").lower()):
         return ""
     if algorithm not in _ALGORITHMS:
         raise _unsupported(algorithm[:40])

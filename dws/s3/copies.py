@@ -13,7 +13,7 @@ from dws.s3.checksums import asked_checksum, checksum_xml, new_hash, typed_check
 from dws.s3.conditions import check_source
 from dws.s3.errors import S3Error
 from dws.s3.locks import sent_lock
-from dws.s3.metadata import ETAG, Metadata, checksums_of, etag_of, stored_metadata
+from dws.s3.metadata import ETAG, NOT_COPIED, Metadata, checksums_of, copied_metadata, etag_of
 from dws.s3.names import check_bucket, name_of
 from dws.s3.objects import new_metadata
 from dws.s3.part_layout import PART_CHECKSUMS, PART_SIZES
@@ -43,13 +43,15 @@ class CopySource(NamedTuple):
 async def copy_object(storage: Storage, request: S3Request) -> None:
     name, metadata = name_of(request.bucket, request.key), new_metadata(request)
     keeps_metadata, keeps_tags = (_directive(request, each) == "COPY" for each in ("metadata", "tagging"))
+    # No object has annotations, so both directives have the same result.
+    _directive(request, "object-annotation", "EXCLUDE")
     checksum_name = asked_checksum(request.headers)
     source, headers, is_by_id = await source_of(storage, request)
     if keeps_metadata:
-        is_changed = is_by_id or checksum_name or not keeps_tags or "x-amz-storage-class" in request.headers
+        is_changed = is_by_id or checksum_name or not keeps_tags or request.headers.keys() & NOT_COPIED
         if source.name == name and not is_changed:
             raise S3Error("InvalidRequest", "to copy an object onto itself, use metadata directive REPLACE")
-        metadata = stored_metadata(source)
+        metadata = copied_metadata(source, metadata)
     metadata = metadata.with_tags(stored_tags(source) if keeps_tags else sent_tags(request.headers))
     await storage.require_bucket(request.bucket, for_writing=True)
     lock, condition = sent_lock(request), await storage.condition(request, name)
@@ -65,10 +67,10 @@ async def copy_object(storage: Storage, request: S3Request) -> None:
     await respond_when_done(request, "CopyObjectResult", work(), headers=headers)
 
 
-def _directive(request: S3Request, subject: str) -> str:
+def _directive(request: S3Request, subject: str, alternative: str = "REPLACE") -> str:
     header = f"x-amz-{subject}-directive"
-    if (directive := request.headers.get(header, "COPY").upper()) not in ("COPY", "REPLACE"):
-        raise S3Error("InvalidArgument", f"{header} must be COPY or REPLACE")
+    if (directive := request.headers.get(header, "COPY").upper()) not in ("COPY", alternative):
+        raise S3Error("InvalidArgument", f"{header} must be COPY or {alternative}")
     return directive
 
 

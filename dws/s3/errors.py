@@ -14,9 +14,9 @@ _CODES: Final = {
     400: """AccessControlListNotSupported AuthorizationHeaderMalformed AuthorizationQueryParametersError
         BadDigest BadRequest EntityTooLarge EntityTooSmall IncompleteBody IncorrectNumberOfFilesInPostRequest
         InvalidArgument InvalidBucketName InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument
-        InvalidRequest InvalidTag InvalidURI KeyTooLongError MalformedPolicy MalformedPOSTRequest
-        MalformedTrailerError MalformedXML MaxMessageLengthExceeded MaxPostPreDataLengthExceededError
-        MetadataTooLarge RequestTimeout XAmzContentSHA256Mismatch""",
+        InvalidRequest InvalidStorageClass InvalidTag InvalidURI KeyTooLongError MalformedPolicy
+        MalformedPOSTRequest MalformedTrailerError MalformedXML MaxMessageLengthExceeded
+        MaxPostPreDataLengthExceededError MetadataTooLarge RequestTimeout XAmzContentSHA256Mismatch""",
     403: """AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed
         SignatureDoesNotMatch""",
     404: """NoSuchBucket NoSuchBucketPolicy NoSuchCORSConfiguration NoSuchKey NoSuchLifecycleConfiguration

@@ -12,13 +12,12 @@ from typing import Final
 from multipart import MultipartError, MultipartSegment, PushMultipartParser, parse_options_header
 
 from dws.extras import TAGS
-from dws.http.content.stored_headers import STORED_HEADERS
 from dws.httpd.exchange import Exchange
 from dws.httpd.request_fields import HeaderFields
 from dws.limits import KIB, PAGE_MAX_BYTES
 from dws.s3 import tags
 from dws.s3.errors import S3Error
-from dws.s3.targets import Target, header_value
+from dws.s3.targets import MOVABLE_HEADERS, Target, header_value
 
 #: The limits for everything in a form except the content of its file.
 FIELDS_MAX: Final = 100
@@ -26,8 +25,6 @@ OVERHEAD_MAX_BYTES: Final = 64 * KIB
 #: The parser gets the body in pieces of this size, so that it stops soon after a limit is exceeded.
 _PIECE_BYTES: Final = 16 * KIB
 _FILENAME: Final = "${filename}"
-#: The fields that mean the same as the headers of a PutObject request.
-_HEADER_FIELDS: Final = (*STORED_HEADERS, "content-type", "content-md5", "x-amz-", "if-")
 
 
 class _State(Enum):
@@ -84,7 +81,7 @@ class Form:
         headers = HeaderFields(
             {it: value for it, value in self._request_headers.items() if it.startswith("if-")}
         )
-        named = {name: value for name, value in self.fields.items() if name.startswith(_HEADER_FIELDS)}
+        named = {name: value for name, value in self.fields.items() if name.startswith(MOVABLE_HEADERS)}
         if "acl" in self.fields:
             named["x-amz-acl"] = self.fields["acl"]
         if "tagging" in self.fields:

@@ -12,6 +12,7 @@ from dws.s3.names import key_of, span_of
 from dws.s3.request import S3Request
 from dws.s3.responses import OWNER, respond_xml
 from dws.s3.storage import Storage
+from dws.s3.storage_classes import listed_class
 from dws.s3.xml import element, escaped, fields, timestamp
 
 #: How many consecutive release folders one listing request may skip before it fails.
@@ -112,7 +113,7 @@ def object_xml(tag: str, key: str, record: Record, details: str) -> str:
     return (
         f"<{tag}><Key>{escaped(key)}</Key>"
         f'<LastModified>{timestamp(record.modified)}</LastModified><ETag>"{etag_of(record)}"</ETag>'
-        f"<Size>{record.size}</Size><StorageClass>STANDARD</StorageClass>{details}</{tag}>"
+        f"<Size>{record.size}</Size><StorageClass>{listed_class(record)}</StorageClass>{details}</{tag}>"
     )
 
 

@@ -19,6 +19,7 @@ from dws.messages import Record
 from dws.names import is_content_type
 from dws.s3.checksums import CHECKSUM_NAMES, typed_checksums
 from dws.s3.errors import S3Error
+from dws.s3.storage_classes import STORAGE_CLASS, sent_class
 from dws.s3.tags import Tags, encoded
 from dws.sdk.content_types import UNKNOWN_TYPE, bare_type
 
@@ -28,14 +29,17 @@ METADATA_MAX_BYTES: Final = 2_560
 a multipart upload must also store the object key there."""
 
 _USER_PREFIX: Final = "x-amz-meta-"
-_RETURNED: Final = frozenset({*STORED_HEADERS, DECLARED_TYPE})
+_REDIRECT: Final = "x-amz-website-redirect-location"
+#: As in S3, a copy takes these headers from its request, and never from its source.
+NOT_COPIED: Final = frozenset({STORAGE_CLASS, _REDIRECT})
+_RETURNED: Final = frozenset({*STORED_HEADERS, *NOT_COPIED, DECLARED_TYPE})
+#: These short entries do not count towards METADATA_MAX_BYTES.
+_UNCOUNTED: Final = (DECLARED_TYPE, STORAGE_CLASS)
 OVERRIDES: Final = {f"response-{name}": name for name in (*STORED_HEADERS, "content-type")}
 #: The content type that curl and urllib send for any data.
 _FORM_TYPE: Final = "application/x-www-form-urlencoded"
 #: Some S3 clients send this content type by default, so it may mean either "binary" or "unknown".
 _BINARY_TYPE: Final = "binary/octet-stream"
-#: To ignore these would let a client believe that its object is encrypted or appended to.
-_UNSUPPORTED: Final = ("x-amz-server-side-encryption", "x-amz-write-offset-bytes")
 _TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 
 
@@ -63,13 +67,11 @@ def sent_metadata(headers: HeaderFields, *, is_site: bool = True) -> Metadata:
     In a site, a generic binary type counts as no type, unless the object is an attachment. Otherwise a site
     that was copied by a client that declares this type for every file would not display.
     """
-    pairs = {}
+    pairs = sent_class(headers)
     for name in headers:
-        if name.startswith(_USER_PREFIX) or name in STORED_HEADERS:
+        if name.startswith(_USER_PREFIX) or name in STORED_HEADERS or name == _REDIRECT:
             pairs[name] = ",".join(headers.get_all(name))
             _check_field(name, pairs[name])
-        elif name.startswith(_UNSUPPORTED):
-            raise S3Error("NotImplemented", f"{name[:80]}: dws does not encrypt or append to objects")
     _check_size(pairs)
     kind = headers.get("content-type", "").strip()
     if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
@@ -81,7 +83,7 @@ def sent_metadata(headers: HeaderFields, *, is_site: bool = True) -> Metadata:
 
 
 def _check_size(pairs: Mapping[str, str]) -> None:
-    sizes = (len(name) + len(value.encode()) for name, value in pairs.items() if name != DECLARED_TYPE)
+    sizes = (len(name) + len(value.encode()) for name, value in pairs.items() if name not in _UNCOUNTED)
     if sum(sizes) > METADATA_MAX_BYTES:
         text = f"object metadata too large (limit: {METADATA_MAX_BYTES:,} bytes, including tags)"
         raise S3Error("MetadataTooLarge", text)
@@ -95,6 +97,15 @@ def stored_metadata(record: Record) -> Metadata:
         if (name.startswith(_USER_PREFIX) or name in _RETURNED) and is_header(name, value)
     }
     return Metadata(record.content_type, pairs)
+
+
+def copied_metadata(source: Record, sent: Metadata) -> Metadata:
+    """Return the metadata of a copy with the directive COPY. Raises S3Error if it is too large."""
+    pairs = {name: value for name, value in stored_metadata(source).pairs.items() if name not in NOT_COPIED}
+    pairs |= {name: value for name, value in sent.pairs.items() if name in NOT_COPIED}
+    if _REDIRECT in pairs:
+        _check_size(pairs)
+    return Metadata(source.content_type, pairs)
 
 
 def checksums_of(record: Record, *, with_type: bool = False) -> dict[str, str]:

@@ -31,6 +31,7 @@ from dws.s3.part_layout import layout_pairs
 from dws.s3.request import S3Request
 from dws.s3.responses import ACCOUNT, OWNER, Result, respond_when_done, respond_xml
 from dws.s3.storage import Storage, new_version_headers
+from dws.s3.storage_classes import class_of
 from dws.s3.tags import sent_tags, stored_tags
 from dws.s3.upload_checks import check_object, declared_checksum, stated_values
 from dws.s3.upload_expiry import abort_headers, expiry_of, expiry_of_new_upload, is_overdue
@@ -44,7 +45,7 @@ _UPLOAD: Final = "upload"
 _LOCK: Final = "lock"
 #: A digest of the size and checksums that were verified, so that a retry with other values does not succeed.
 _VERIFIED: Final = "verified"
-_UPLOAD_ELEMENTS: Final = element("Initiator", ACCOUNT) + OWNER + fields(StorageClass="STANDARD")
+_UPLOAD_ELEMENTS: Final = element("Initiator", ACCOUNT) + OWNER
 
 
 async def create_upload(storage: Storage, request: S3Request) -> None:
@@ -213,7 +214,7 @@ async def list_parts(storage: Storage, request: S3Request) -> None:
     head = fields(
         Bucket=request.bucket, Key=request.key, UploadId=query["uploadId"], PartNumberMarker=marker,
         NextPartNumberMarker=_number_of(records[-1]) if records else marker, MaxParts=limit,
-        IsTruncated=bool(limit) and listing.more,
+        IsTruncated=bool(limit) and listing.more, StorageClass=class_of(upload),
     )  # fmt: skip
     headers = abort_headers(settings, request.key, expiry_of(settings, request.key, upload))
     entries = [checksum_xml(declared_checksum(upload.extra)), *map(_part_entry, records)]
@@ -226,15 +227,24 @@ def _part_entry(part: Record) -> str:
     return element("Part", details, checksum_xml(checksums_of(part)))
 
 
+class _ListedUpload(NamedTuple):
+    """An entry of ListMultipartUploads. A folder (common prefix) has only a key."""
+
+    key: str
+    upload_id: str = ""
+    began: float = 0.0
+    storage_class: str = ""
+
+
 async def list_uploads(storage: Storage, request: S3Request) -> None:
     query, encode, limit = request.query, key_encoder(request.query), limit_of(request.query, "max-uploads")
     await storage.require_bucket(request.bucket)
     found = await _first_uploads(storage, request, limit + 1)
     entries, key, upload_id = [], "", ""
-    for key, upload_id, began in found[:limit]:
+    for key, upload_id, began, storage_class in found[:limit]:
         if upload_id:
             details = fields(Key=encode(key), UploadId=upload_id, Initiated=timestamp(began))
-            entries.append(element("Upload", details, _UPLOAD_ELEMENTS))
+            entries.append(element("Upload", details, _UPLOAD_ELEMENTS, fields(StorageClass=storage_class)))
         else:
             entries.append(element("CommonPrefixes", fields(Prefix=encode(key))))
     head = fields(
@@ -247,23 +257,22 @@ async def list_uploads(storage: Storage, request: S3Request) -> None:
     respond_xml(request, "ListMultipartUploadsResult", head, *entries)
 
 
-async def _first_uploads(storage: Storage, request: S3Request, count: int) -> list[tuple[str, str, float]]:
-    """Return the next `count` entries for ListMultipartUploads, as sorted (object key, upload id, start
-    time). A folder (common prefix) has an empty id."""
+async def _first_uploads(storage: Storage, request: S3Request, count: int) -> list[_ListedUpload]:
+    """Return the next `count` entries for ListMultipartUploads, in order."""
     query = request.query
     prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
     after = (query.get("key-marker", ""), query.get("upload-id-marker") or "~")  # "~" sorts last
-    first: list[tuple[str, str, float]] = []
+    first: list[_ListedUpload] = []
     # Scan all uploads of the bucket: their page names hold only the id, as key and id may not both fit.
     async for record in storage.client.list(f"{UPLOADS}{request.bucket}/"):
         key = record.extra.get(_KEY, "")
         if is_overdue(request.settings, key, record):
             await _discard(storage, record.name.removeprefix(UPLOADS))
             continue
-        entry = (key, record.name.rpartition("/")[2], record.modified)
+        entry = _ListedUpload(key, record.name.rpartition("/")[2], record.modified, class_of(record))
         if delimiter and (cut := key.find(delimiter, len(prefix))) >= 0:
-            entry = (key[: cut + len(delimiter)], "", 0.0)
-        if key.startswith(prefix) and entry[:2] > after and (entry[1] or entry not in first):
+            entry = _ListedUpload(key[: cut + len(delimiter)])
+        if key.startswith(prefix) and entry[:2] > after and (entry.upload_id or entry not in first):
             insort(first, entry)
             del first[count:]
     return first

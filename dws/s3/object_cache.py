@@ -19,6 +19,7 @@ from dws.limits import KIB
 from dws.messages import Record, Revision, View
 from dws.s3.locks import lock_headers
 from dws.s3.metadata import etag_of, stored_metadata
+from dws.s3.storage_classes import restore_headers
 from dws.s3.tags import TAG_COUNT, stored_tags
 from dws.s3.version_ids import VERSION_ID, id_of
 from dws.sdk.async_client import AsyncClient
@@ -83,6 +84,7 @@ def fields_of(record: Record, revision: Revision | None) -> dict[str, str]:
         "content-type": page_type(record),
         "content-length": str(record.size),
         "accept-ranges": "bytes",
+        **restore_headers(record),
     }
     if tags := stored_tags(record):
         fields[TAG_COUNT] = str(len(tags))

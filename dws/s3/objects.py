@@ -4,6 +4,7 @@ A body is read only after the request's headers and preconditions have been chec
 """
 
 from dws.s3.acls import check_upload_acl
+from dws.s3.checksums import SDK_ALGORITHM, asked_checksum
 from dws.s3.locks import sent_lock
 from dws.s3.metadata import Metadata, sent_metadata
 from dws.s3.names import name_of
@@ -22,6 +23,10 @@ async def store_object(storage: Storage, request: S3Request) -> list[tuple[str, 
     metadata = new_metadata(request).with_tags(sent_tags(request.headers))
     await storage.require_bucket(request.bucket, for_writing=True)
     lock, condition = sent_lock(request), await storage.condition(request, name)
+    # A form or a presigned URL is signed before the content is known, so it may name only the algorithm.
+    asked = asked_checksum(request.headers) or asked_checksum(request.headers, SDK_ALGORITHM)
+    if asked and not request.body.checksums:
+        request.body.also_compute(asked)
     return await storage.put_body(request, name, metadata, condition=condition, lock=lock)
 
 

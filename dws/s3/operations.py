@@ -119,7 +119,7 @@ OPERATIONS: Final = {
     ),
     ("PUT", "object", ""): Operation(
         "PutObject", objects.put_object, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX),
-        note="Refuses encryption and appending. Ignores the storage class.",
+        note="Refuses encryption and appending.",
     ),
     ("POST", "form", ""): Operation(
         "PostObject", post_object, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX), note="The form must be signed."

@@ -12,6 +12,7 @@ from dws.s3.errors import S3Error
 from dws.s3.request import S3Request
 from dws.s3.responses import OWNER_ID
 from dws.s3.upload_checks import OBJECT_SIZE
+from dws.s3.write_headers import unknown_header
 
 #: In the parameters of an operation: any parameter with a value is ignored, such as a cache buster.
 ANY_WITH_VALUE: Final = "*"
@@ -41,7 +42,7 @@ def unknown_parameter(request: S3Request, parameters: Collection[str]) -> str:
 
 
 def check_conditions(request: S3Request, enforced: Collection[str]) -> None:
-    """Raise S3Error if the request has a precondition that its operation would ignore.
+    """Raise S3Error if the request has a precondition or a write option that its operation would ignore.
 
     Args:
         enforced: The headers that the operation enforces. CHECKSUM_PREFIX stands for all checksums.
@@ -57,6 +58,8 @@ def check_conditions(request: S3Request, enforced: Collection[str]) -> None:
             if not name.endswith("-match") and len(request.exchange.headers.get_all(name)) > 1:
                 raise S3Error("InvalidArgument", f"the request has more than one {name} header")
     is_upload = bool(request.key) and request.method in ("PUT", "POST")
+    if is_upload and (unknown := unknown_header(headers)):
+        raise _not_supported(unknown)
     if is_upload and CHECKSUM_PREFIX not in enforced and (checksums := checksum_fields(headers)):
         raise _not_supported(checksums[0])
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
+from dws.http.content.stored_headers import STORED_HEADERS
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import is_header
 from dws.s3.errors import S3Error
@@ -11,8 +12,8 @@ from dws.s3.errors import S3Error
 READS: Final = ("GET", "HEAD")
 
 _PARAMETERS_MAX: Final = 200
-#: The headers that SDKs move into the query string of a presigned URL.
-_HEADERS_IN_QUERY: Final = ("x-amz-", "if-", "content-md5", "content-type")
+#: The prefixes of the headers that can also be parameters of a presigned URL, or fields of a form.
+MOVABLE_HEADERS: Final = (*STORED_HEADERS, "content-type", "content-md5", "content-range", "x-amz-", "if-")
 #: AWS's JavaScript SDK presigns uploads with the checksum of an empty body, which must be ignored.
 _EMPTY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
 
@@ -54,10 +55,12 @@ def _parse_query(text: str) -> dict[str, str]:
 
 def headers_in(query: Mapping[str, str]) -> dict[str, str]:
     """Return the headers that a presigned URL carries in its query string. Raises S3Error."""
+    # In a URL with Signature Version 2, Expires belongs to the signature.
+    reserved = "Expires" if "Signature" in query else ""
     return {
         name.lower(): header_value(name, value)
         for name, value in query.items()
-        if name.lower().startswith(_HEADERS_IN_QUERY) and (name, value) != _EMPTY_CHECKSUM
+        if name.lower().startswith(MOVABLE_HEADERS) and name != reserved and (name, value) != _EMPTY_CHECKSUM
     }
 
 

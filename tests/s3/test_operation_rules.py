@@ -152,7 +152,7 @@ def test_lists_of_parts_that_are_refused(numbers: list[Any], code: str) -> None:
         ("x-amz-meta-a", "ä" * 1_500, "MetadataTooLarge"),
         ("x-amz-meta-a b", "c", "InvalidArgument"),
         ("content-type", "text/ä", "InvalidArgument"),
-        ("x-amz-server-side-encryption-customer-key", "a", "NotImplemented"),
+        ("x-amz-storage-class", "A" * 33, "InvalidStorageClass"),
     ],
     ids=lambda text: text[:20],
 )
