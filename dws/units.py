@@ -1,17 +1,26 @@
-"""Parsers for durations and sizes as people type them, such as `1h30m` and `1.5 GiB`."""
+"""Parsers for durations and sizes as people type them, such as `1h30m` and `1.5 GiB`.
+
+Each raises ValueError, with the cause, for a text that is invalid or has two plausible meanings.
+"""
 
 import re
+from itertools import pairwise
+from math import inf
 from typing import Final
 
+from dws.years import longest_years_s
+
+_DAY_S: Final = 86_400
+_YEAR_S: Final = 365 * _DAY_S
 _DURATION_SPELLINGS: Final = {
     1e-6: "us µs",
     1e-3: "ms",
     1: "s sec secs second seconds",
     60: "m min mins minute minutes",
     3600: "h hr hrs hour hours",
-    86_400: "d day days",
-    7 * 86_400: "w week weeks",
-    365 * 86_400: "y year years",
+    _DAY_S: "d day days",
+    7 * _DAY_S: "w week weeks",
+    _YEAR_S: "y year years",
 }
 _UNITS_S: Final = {unit: seconds for seconds, units in _DURATION_SPELLINGS.items() for unit in units.split()}
 _UNITS_BYTES: Final = {"": 1, "b": 1} | {
@@ -19,13 +28,20 @@ _UNITS_BYTES: Final = {"": 1, "b": 1} | {
     for power, letter in enumerate("kmgtp", start=1)
     for suffix, base in (("ib", 1024), ("", 1024), ("b", 1000))
 }
-#: A comma may only separate thousands, because `1,5` could mean 1.5 or 15.
-_NUMBER: Final = r"(?:\d{1,3}(?:,\d{3})+|\d+)(?:\.\d*)?|\.\d+"
+_NUMBER: Final = r"\d+(?:,\d+)*(?:\.\d*)?|\.\d+"
+_THOUSANDS: Final = r"[1-9]\d{0,2}(?:,\d{3})+(?:\.\d*)?"
 _DURATION_PART: Final = rf"({_NUMBER})\s*([a-zµ]+)\s*"
+MONTHS_ADVICE: Final = "write months as days (30d) and minutes as 5min"
 
 
-def _number(text: str) -> float:
-    return float(text.replace(",", ""))
+def parse_number(text: str, unit: float = 1) -> float:
+    """Return a number times its unit. A comma must clearly separate thousands.
+
+    Fractions of large units are common, so `1,500` is refused before such a unit, where it may mean 1.5.
+    """
+    if "," in text and (not re.fullmatch(_THOUSANDS, text) or (unit > 1 and re.fullmatch(r"\d+,\d+", text))):
+        raise ValueError(f"the comma in {text!r} is ambiguous; write a decimal point, or leave the comma out")
+    return float(text.replace(",", "")) * unit
 
 
 def is_plain_number(text: str) -> bool:
@@ -35,23 +51,50 @@ def is_plain_number(text: str) -> bool:
 
 def parse_duration(text: str) -> float:
     """Return the seconds in a duration such as `50ms`, `1h30m` or `2 weeks`. A plain number means seconds."""
+    try:
+        if is_plain_number(text):
+            return parse_number(text.strip())
+        return sum(seconds for seconds, _ in _duration_parts(text))
+    except ValueError as error:
+        raise ValueError(f"{text!r} is not a duration: {error}") from None
+
+
+def _duration_parts(text: str) -> list[tuple[float, float]]:
+    """Return the length and the unit of each part of a duration, both in seconds."""
     cleaned = text.strip().lower()
-    if is_plain_number(cleaned):
-        return _number(cleaned)
-    if re.fullmatch(f"(?:{_DURATION_PART})+", cleaned):
-        parts = re.findall(_DURATION_PART, cleaned)
-        if all(unit in _UNITS_S for _, unit in parts):
-            return sum(_number(number) * _UNITS_S[unit] for number, unit in parts)
-    raise ValueError(f"{text!r} is not a duration, such as 50ms, 90s, 10m or 2h")
+    parts = re.findall(_DURATION_PART, cleaned) if re.fullmatch(f"(?:{_DURATION_PART})+", cleaned) else []
+    units = [unit for _, unit in parts]
+    if not units or not all(unit in _UNITS_S for unit in units):
+        raise ValueError("expected a value such as 50ms, 90s, 10m or 2h")
+    for left, right in pairwise(units):
+        if (right == "m" and _UNITS_S[left] == _YEAR_S) or (left == "m" and _UNITS_S[right] >= _DAY_S):
+            raise ValueError(f"the m is ambiguous; {MONTHS_ADVICE}")
+    return [(parse_number(number, _UNITS_S[unit]), _UNITS_S[unit]) for number, unit in parts]
+
+
+def check_no_months(text: str) -> None:
+    """Reject a duration that seems to have months, such as `3M`."""
+    if re.search(r"M(?![A-Za-z])|(?i:mo)", text) and not re.search(r"H\s*\d+M", text):
+        raise ValueError(f"{text!r}: {MONTHS_ADVICE}")
 
 
 def parse_period(text: str) -> float:
     """Like `parse_duration`, but reject what could be misread: a plain number, and months such as `3M`."""
-    if re.search(r"M(?![A-Za-z])|(?i:mo)", text):
-        raise ValueError(f"{text!r}: write months as days (30d) and minutes as 5min")
+    check_no_months(text)
     if is_plain_number(text):
         raise ValueError(f"{text!r} has no unit: write 30d, 12h or 90s")
     return parse_duration(text)
+
+
+def years_in(text: str) -> float:
+    """Return how many years a period names, such as 2 for `2y30d` and 0 for `730d`."""
+    return sum(seconds for seconds, unit_s in _duration_parts(text) if unit_s == _YEAR_S) / _YEAR_S
+
+
+def leap_days_s(text: str) -> float:
+    """Return the seconds to add to a period, so that its years are never shorter than calendar years."""
+    years = years_in(text)
+    return longest_years_s(years) - years * _YEAR_S
 
 
 def parse_size(text: str) -> int:
@@ -59,4 +102,9 @@ def parse_size(text: str) -> int:
     match = re.fullmatch(rf"({_NUMBER})\s*([a-z]*)", text.strip().lower())
     if not match or match[2] not in _UNITS_BYTES:
         raise ValueError(f"{text!r} is not a size, such as 512MiB, 10GiB or 1000000")
-    return int(_number(match[1]) * _UNITS_BYTES[match[2]])
+    unit_bytes = _UNITS_BYTES[match[2]]
+    if unit_bytes == 1 and re.fullmatch(r"\d{1,3}\.\d{3}", match[1]):
+        raise ValueError(f"the point in {text!r} is ambiguous; leave it out, or add a unit such as MiB")
+    if (size_bytes := parse_number(match[1], unit_bytes)) == inf:
+        raise ValueError(f"{text[:40]!r} is too large for a size")
+    return int(size_bytes)

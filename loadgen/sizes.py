@@ -10,27 +10,29 @@ from typing import Any, Final
 
 import click
 
-from dws.units import parse_duration
+from dws.units import parse_duration, parse_number
 from dws.units import parse_size as parse_bytes
 from loadgen.plan import PlanError
 
 _COUNTS: Final = {"": 1.0, "/S": 1.0, "K": 1e3, "K/S": 1e3, "M": 1e6}
-#: Commas are between thousands alone: `1,5` may be meant as 1.5 or as 15.
-_FORM: Final = re.compile(r"\s*(\d{1,3}(?:,\d{3})+|\d+)(\.\d+)?\s*([a-zA-Z/]*)\s*", re.ASCII)
+_FORM: Final = re.compile(r"\s*([\d,]+)(\.\d+)?\s*([a-zA-Z/]*)\s*", re.ASCII)
 
 
 def _parsed(text: str, units: dict[str, float] | dict[str, int]) -> float | None:
     match = _FORM.fullmatch(text)
     unit = match and units.get(match[3].upper())
-    return float(match[1].replace(",", "") + (match[2] or "")) * unit if match and unit else None
+    try:
+        return parse_number(match[1] + (match[2] or ""), unit) if match and unit else None
+    except ValueError:
+        return None
 
 
 def parse_size(text: str) -> int:
     """Bytes: `4096`, `4,096`, `4KiB`, `4k`, `1.5 MiB`, `10MB`."""
     try:
         return parse_bytes(text)
-    except ValueError:
-        raise PlanError(f"invalid size {text!r}: expected a value such as 4096, 4KiB or 1MiB") from None
+    except ValueError as error:
+        raise PlanError(f"invalid size: {error}") from None
 
 
 def seconds_of(text: str) -> float | None:

@@ -62,7 +62,7 @@ Examples:
     "--keep",
     "keep_s",
     metavar="TIME",
-    callback=times.keep_seconds,
+    callback=times.page_lifetime,
     help="Remove the pages after this time, such as 12h or 30d.  [default: never]",
 )
 @click.option("--if-absent", is_flag=True, help="Store only if none of the pages exists.")

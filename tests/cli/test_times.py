@@ -3,6 +3,7 @@
 import click
 import pytest
 
+from dws.cli.token import token
 from dws.cli.uploads import put
 
 
@@ -29,3 +30,13 @@ def test_units_are_understood(text: str, hours: float) -> None:
 def test_nothing_is_guessed(text: str, why: str) -> None:
     with pytest.raises(click.BadParameter, match=why):
         keep_s(text)
+
+
+@pytest.mark.parametrize(("text", "days"), [("1y", 366), ("7 years", 2557), ("1y1d", 367), ("100y", 36_500)])
+def test_years_include_their_leap_days(text: str, days: int) -> None:
+    assert keep_s(text) == days * 86_400
+
+
+def test_the_months_of_a_token_are_not_read_as_minutes() -> None:
+    with pytest.raises(click.BadParameter, match="months"):
+        token.make_context("token", ["--for", "3M"])

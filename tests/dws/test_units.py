@@ -1,8 +1,9 @@
-"""Durations as people type them. Sizes are tested with the settings."""
+"""Durations and sizes as people type them."""
 
 import pytest
 
-from dws.units import parse_duration
+from dws.units import parse_duration, parse_size
+from loadgen.sizes import count_of
 
 
 @pytest.mark.parametrize(
@@ -20,3 +21,29 @@ def test_durations(text: str, seconds: float) -> None:
 def test_invalid_durations(text: str) -> None:
     with pytest.raises(ValueError, match="is not a duration"):
         parse_duration(text)
+
+
+@pytest.mark.parametrize("text", ["1y6m", "1 year 6 M", "6m15d", "0,500", "0,500s", "1,500h"])
+def test_ambiguous_durations_are_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="ambiguous"):
+        parse_duration(text)
+
+
+@pytest.mark.parametrize("text", ["0,500G", "1,500G", "1,5 GiB", "0,500", "500.000"])
+def test_ambiguous_sizes_are_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="ambiguous"):
+        parse_size(text)
+
+
+def test_ambiguous_counts_are_refused() -> None:
+    assert [count_of(text) for text in ("0,500", "1,500k", "1,500")] == [None, None, 1500]
+
+
+def test_clear_commas_and_minutes_are_accepted() -> None:
+    assert [parse_size(text) for text in ("4,096", "1,000.0 kB", "1,000,000kB")] == [4096, 10**6, 10**9]
+    assert parse_duration("1y6min") == parse_duration("365d6m")
+
+
+def test_an_infinite_size_is_refused() -> None:
+    with pytest.raises(ValueError, match="too large"):
+        parse_size("9" * 400)

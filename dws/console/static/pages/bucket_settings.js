@@ -8,6 +8,7 @@ import {checkbox, el, field, fill, input, message, notify, select} from "../ui.j
 import {DAY_S, period} from "../wording.js";
 
 const UNITS = {TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20};
+const QUOTA_FORMAT = new Intl.NumberFormat("en", {maximumSignificantDigits: 6, useGrouping: false});
 const PERIODS = [0, ...[1, 7, 30, 90, 365].map(days => days * DAY_S), "forever"];
 const NEW_BUCKET = {public: false, quota_bytes: null, history_s: 7 * DAY_S};
 
@@ -17,8 +18,9 @@ const length = historyS => historyS === "forever" ? Infinity : historyS;
 function settingsForm(bucket) {
   const isPublic = select("public", [["false", "Private: reading needs a key"], ["true", "Public: anyone can read it"]], String(bucket.public));
   const shownUnit = bucket.quota_bytes ? Object.keys(UNITS).find(each => bucket.quota_bytes >= UNITS[each]) ?? "MiB" : "GiB";
-  const shownQuota = bucket.quota_bytes ? String(Number((bucket.quota_bytes / UNITS[shownUnit]).toPrecision(6))) : "";
-  const quota = input("quota", {type: "number", min: "0", step: "any", value: shownQuota});
+  const shownQuota = bucket.quota_bytes ? QUOTA_FORMAT.format(bucket.quota_bytes / UNITS[shownUnit]) : "";
+  // A field of type "number" drops a comma as it is typed, so that 0,5 becomes 5.
+  const quota = input("quota", {pattern: " *\\d*\\.?\\d+ *", title: "A number without commas, such as 1500 or 0.5", value: shownQuota});
   const unit = select("unit", Object.keys(UNITS).reverse().map(each => [each, each]), shownUnit);
   const periods = [...new Set([...PERIODS, bucket.history_s])].sort((a, b) => length(a) - length(b));
   const history = select("history", periods.map(each => [each, each ? period(each) : "off"]), bucket.history_s);
