@@ -3,6 +3,7 @@
 import codecs
 import csv
 import re
+from collections.abc import Iterator
 from typing import IO, Final
 
 from dws.errors import ConfigError
@@ -15,8 +16,11 @@ _SECRET_NAMES: Final = (
     "awssecretaccesskey", "secretaccesskey", "secretkey", "miniorootpassword", "miniosecretkey",
 )  # fmt: skip
 _ASSIGNMENT: Final = re.compile(
-    r"""^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*[=:][ \t]*(["']?)(\S+?)\2(?:[ \t]+#.*)?\s*$""", re.M
+    r"""(?mx) ^[ \t]* (?:export[ \t]+)? (\w+) [ \t]*[=:][ \t]*
+    (?: (["'])(\S*?)\2[,;]? | ([^\s"']\S*) ) (?:[ \t]+[#;].*)? \s*$"""
 )
+#: Such as ${SECRET}, $(pass), $MINIO_SECRET, {{secret}}, <your-secret> or ********.
+_PLACEHOLDER: Final = re.compile(r"\$\{.+\}|\$\(.+\)|\$[A-Z]+(_[A-Z0-9]+)*|\{\{.+\}\}|<[\w-]+>|\*{8}.*")
 _JSON_FIELD: Final = re.compile(r'"(\w+)"\s*:\s*"((?:[^"\\]|\\/)*)"')
 
 
@@ -28,23 +32,42 @@ def read_credentials(file: IO[bytes]) -> tuple[str, str]:
             f"the file to import is too large for credentials (limit: {_FILE_MAX_BYTES:,} bytes)"
         )
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    fields = _fields_of("\n".join(data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").splitlines()))
+    text = "\n".join(data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").splitlines())
+    fields = list(_fields_of(text.replace("\N{NO-BREAK SPACE}", " ")))
     ids, secrets = (
-        {value for name, value in fields if name in names} for names in (_ID_NAMES, _SECRET_NAMES)
+        {value for name, value in fields if value and _normalized(name) in names}
+        for names in (_ID_NAMES, _SECRET_NAMES)
     )
     if len(ids) > 1 or len(secrets) > 1:
         raise ConfigError("the file to import contains several access keys; keep only one in it")
     if not (ids and secrets):
         raise ConfigError(
-            "the file to import needs the lines AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=…"
+            f"the file to import has no {'secret' if ids else 'access key id'}: it needs the lines"
+            " AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=…, or such columns or JSON fields"
         )
-    return ids.pop(), secrets.pop()
+    if _PLACEHOLDER.fullmatch(secret := secrets.pop()):
+        raise ConfigError("the file to import has a variable or a placeholder instead of the secret itself")
+    return ids.pop(), secret
 
 
-def _fields_of(text: str) -> list[tuple[str, str]]:
-    fields = [(name, value) for name, _, value in _ASSIGNMENT.findall(text)]
-    fields += [(name, value.replace("\\/", "/")) for name, value in _JSON_FIELD.findall(text)]
-    if not fields:
-        header, *rows = [*csv.reader(text.replace(";", ",").strip().split("\n"))]
-        fields = [(name, value.strip()) for row in rows for name, value in zip(header, row, strict=False)]
-    return [(re.sub(r"[\s_-]", "", name).lower(), value) for name, value in fields]
+def _normalized(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name).lower()
+
+
+def _fields_of(text: str) -> Iterator[tuple[str, str]]:
+    yield from ((name, quoted or bare) for name, _, quoted, bare in _ASSIGNMENT.findall(text))
+    yield from ((name, value.replace("\\/", "/")) for name, value in _JSON_FIELD.findall(text))
+    for delimiter in ",;\t":
+        yield from _cells_of(text, delimiter)
+
+
+def _cells_of(text: str, delimiter: str) -> Iterator[tuple[str, str]]:
+    """Yield each cell of a CSV table with the name of its column. Rows above the header are skipped."""
+    header: list[str] = []
+    for row in csv.reader(text.splitlines(keepends=True), delimiter=delimiter, skipinitialspace=True):
+        if len(row) < 2:
+            continue
+        if any(_normalized(cell) in _ID_NAMES for cell in row) and not header:
+            header = row
+        else:
+            yield from zip(header, map(str.strip, row), strict=False)

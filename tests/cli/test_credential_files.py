@@ -7,7 +7,7 @@ import pytest
 from dws.cli.credential_files import read_credentials
 from dws.errors import ConfigError
 
-SECRET = "s3/cr+et=="
+SECRET = "s3/cr+et;=="
 FILES = [
     f"AWS_ACCESS_KEY_ID=ID1\nAWS_SECRET_ACCESS_KEY={SECRET}\nDWS_TOKEN=x\n",
     f"# old\nexport AWS_ACCESS_KEY_ID=\"ID1\"\nexport AWS_SECRET_ACCESS_KEY='{SECRET}'  # note",
@@ -18,6 +18,9 @@ FILES = [
     f'{{\n  "AccessKeyId": "ID1",\n  "SecretAccessKey": "{SECRET}"\n}}\n',
     f"Access key ID,Secret access key\nID1,{SECRET}\n",
     f'"Access key ID";"Secret access key"\n"ID1";"{SECRET}"\n\n',
+    f"Our keys\n\nAccess key ID\tSecret access key\n\t\nID1\t{SECRET}\n",
+    f"sep=,\nLink,Access key ID,Secret access key\nhttps://example.org,ID1,{SECRET}\n",
+    f'accessKey\N{NO-BREAK SPACE}= "ID1";\nsecretKey = "{SECRET}";\n',
 ]
 
 
@@ -34,10 +37,12 @@ def test_credentials_are_found_in_any_encoding_and_line_ending(text: str) -> Non
         (b"\xff\x00\x01", "needs the lines"),
         (f"AWS_SECRET_ACCESS_KEY={SECRET}".encode(), "needs the lines"),
         ((FILES[2] + FILES[2].replace("ID1", "ID2")).encode(), "several access keys"),
+        (FILES[0].replace(SECRET, "${S3_SECRET}").encode(), "placeholder"),
+        (FILES[0].replace(SECRET, f'"{SECRET}').encode(), "has no secret"),
         (b" " * 60_000, "needs the lines"),
         (b"x" * 70_000, "too large"),
     ],
-    ids=range(6),
+    ids=range(8),
 )
 def test_errors_name_the_cause_but_not_the_secret(data: bytes, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason) as error:
