@@ -41,18 +41,26 @@ class _Download(Struct):
     end: int
 
 
-class _RawPage(io.RawIOBase):
-    """The unbuffered file of one page version. `get_calls` returns the client's calls in this process."""
+class RawPage(io.RawIOBase):
+    """The unbuffered file of one page version. `get_calls` returns the client's calls in this process.
 
-    def __init__(self, get_calls: Callable[[], ClientCalls], name: str, version: int) -> None:
+    `page` is a name, or a page that was opened elsewhere. Such a page is only looked up when it is read.
+    """
+
+    def __init__(self, get_calls: Callable[[], ClientCalls], page: str | Page, version: int) -> None:
         self._download: _Download | None = None
         self._chunks: OrderedDict[int, Chunk] = OrderedDict()
         self._get_calls = get_calls
         self._is_current_version = version == 0
         self._position = 0
-        calls = get_calls()
-        self._located_by = calls
+        self._digests = b""
+        self._located_by: ClientCalls | None = None
         """The connection that `page` and `_download` belong to. A forked process has a different one."""
+        self.page = page if isinstance(page, Page) else self._locate(page, version)
+        self._read_ahead = ReadAhead(self.page.size, CHUNK_BYTES * len(self._chunks))
+
+    def _locate(self, name: str, version: int) -> Page:
+        calls = self._located_by = self._get_calls()
         # A small page is read at once, so that it stays readable when it is replaced. A cached location is
         # checked by reading too, because the version that it names may be gone already.
         may_be_stale = calls._directory.locations is not None
@@ -63,8 +71,8 @@ class _RawPage(io.RawIOBase):
         with closing(complete(calls._open(name, version, select))) as reader:
             while chunk := complete(reader.next()):
                 self._chunks[0] = chunk
-        self.page, self._digests = reader.page, reader.digests
-        self._read_ahead = ReadAhead(self.page.size, CHUNK_BYTES * len(self._chunks))
+        self._digests = reader.digests
+        return reader.page
 
     def readable(self) -> bool:
         return True
@@ -120,6 +128,8 @@ class _RawPage(io.RawIOBase):
             download = self._download = self._start_download(calls, offset, end)
         try:
             chunk = complete(download.reader.next())
+            if download.reader.page.digest != self.page.digest:
+                raise replaced(self.page.name)  # another cluster can have a version with the same number
             download.offset += len(chunk)
             if download.offset >= download.end:
                 complete(download.reader.next())  # ends the download, and updates the client's statistics
@@ -136,7 +146,7 @@ class _RawPage(io.RawIOBase):
         return chunk
 
     def _start_download(self, calls: ClientCalls, start: int, end: int) -> _Download:
-        # After a fork, the new connection knows no servers yet, so it must look the page up.
+        # In another process, the connection knows no servers yet, so it must look the page up.
         page = replace(self.page) if calls is self._located_by else None
         reader = ChunkReader(
             calls._runner, calls.timeout_s, self.page.name, page, version=self.page.version,
@@ -156,10 +166,11 @@ class OpenPage(io.BufferedReader):
     Reading raises Unavailable if the version has been deleted since the file was opened.
     """
 
-    _raw: _RawPage | None = None  # stays None if the page cannot be opened
+    _raw_type = RawPage
+    _raw: RawPage | None = None  # stays None if the page cannot be opened
 
-    def __init__(self, get_calls: Callable[[], ClientCalls], name: str, version: int = 0) -> None:
-        raw = _RawPage(get_calls, name, version)
+    def __init__(self, get_calls: Callable[[], ClientCalls], name: str | Page, version: int = 0) -> None:
+        raw = self._raw_type(get_calls, name, version)
         super().__init__(raw, _BUFFER_BYTES)
         self._raw = raw
 

@@ -101,7 +101,7 @@ class PageWriter(io.BufferedRandom):
 
     def _dealloc_warn(self, _source: object, /) -> None:
         """Make `close` discard the data. A wrapper from `io` calls this when it is garbage-collected."""
-        if not (self.closed or self._is_abandoned):
+        if not (self.raw.closed or self._is_abandoned):
             self._is_abandoned = True
             # The user must notice the lost data, and Python hides a ResourceWarning by default.
             if os.getpid() == self._pid:

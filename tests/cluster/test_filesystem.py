@@ -1,5 +1,8 @@
 """The fsspec file system with a real cluster: fsspec's own test suite, and libraries that use its URLs."""
 
+import copy
+import gc
+import random
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,12 +16,16 @@ from fsspec.tests import abstract
 
 import dws
 from dws.limits import CHUNK_BYTES, LIST_MAX_ENTRIES
+from dws.s3.checksums import CHECKSUM_NAMES
+from dws.s3.metadata import ETAG
 from tests.cluster.conftest import ClusterUnderTest, close_shared_clients, running_cluster
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = count()
+LARGE = random.Random(0).randbytes(3 * CHUNK_BYTES + 5)
+COMPRESSIONS = fsspec.available_compressions()
 
 
 @pytest.fixture(scope="module")
@@ -149,8 +156,10 @@ def test_errors_are_those_of_a_file_system(running: ClusterUnderTest, fs, folder
     for call, says in ((fs.rm, "Is a directory"), (fs.rmdir, "not empty"), (move, "needs recursive")):
         with pytest.raises(OSError, match=says):
             call(folder)
-    with pytest.raises(ValueError, match="mode 'ab'"):
-        fs.open(f"{folder}/a", "ab")
+    with pytest.raises(ValueError, match="the modes are"):
+        fs.open(f"{folder}/a", "r+b")
+    with pytest.raises(ValueError, match="mode must be 'overwrite' or 'create'"):
+        fs.pipe_file(f"{folder}/a", b"second", mode="append")
     with pytest.raises(PermissionError):
         fsspec.filesystem("dws", key=running.key("read").line()).pipe(f"{folder}/a", b"second")
     assert fs.cat(f"{folder}/a") == b"first"
@@ -181,6 +190,179 @@ def test_a_transaction_stores_its_files_at_its_end(fs, folder: str) -> None:
         fs.pipe(f"{folder}/dropped", b"1")
         raise KeyError
     assert fs.find(folder) == [f"{folder}/kept"]
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS)
+@pytest.mark.parametrize(("kind", "data"), [("b", b"data"), ("t", "data")])
+def test_a_compressed_file_is_stored_only_by_a_clean_close(fs, folder: str, compression, kind, data) -> None:
+    options = {"encoding": "utf-16"} if kind == "t" else {}
+    open_page = partial(fs.open, folder, compression=compression, **options)
+    with open_page("w" + kind) as file:
+        file.write(data)
+    with pytest.raises(KeyError), open_page("w" + kind) as file:
+        file.write(data[:2])
+        raise KeyError
+    with pytest.raises(FileExistsError), open_page("w" + kind, if_version=0) as file:
+        file.write(data[:2])
+    with pytest.warns(RuntimeWarning, match="was not stored"):
+        open_page("w" + kind).write(data[:2])
+        gc.collect()
+    with fsspec.open(f"dws:/{folder}", "r" + kind, compression=compression, **options) as file:
+        assert file.read() == data
+
+
+@pytest.mark.parametrize("options", [{"compression": "unknown"}, {"encoding": "unknown"}])
+def test_a_file_that_fails_to_open_stores_nothing(fs, folder: str, options) -> None:
+    with fs.transaction, pytest.raises((ValueError, LookupError)):
+        fs.open(folder, "w", **options)
+    assert not fs.exists(folder)
+
+
+@pytest.mark.parametrize("compression", [each for each in COMPRESSIONS if each != "zip"])
+def test_appending_creates_and_extends_a_page(fs, folder: str, compression) -> None:
+    for line in ("one\n", "two\n"):
+        with fs.open(folder, "a", compression=compression, encoding="utf-16") as file:
+            file.write(line)
+    with fsspec.open(f"dws:/{folder}", "r", compression=compression, encoding="utf-16") as file:
+        assert file.read() == "one\ntwo\n"
+
+
+def test_appending_to_a_zip_archive_is_refused(fs, folder: str) -> None:
+    fs.pipe_file(folder, b"one", compression="zip")
+    with pytest.raises(ValueError, match="cannot append to the ZIP archive"):
+        fs.open(folder, "ab", compression="zip")
+
+
+def test_appending_keeps_metadata_and_concurrent_writes(running: ClusterUnderTest, fs, folder: str) -> None:
+    extra = {"owner": "me", ETAG: "0" * 32} | dict.fromkeys(CHECKSUM_NAMES, "old")
+    fs.pipe_file(folder, LARGE, content_type="text/x-mine", extra=extra, keep_s=3600, copies=1)
+    with running.client() as client:
+        old = client.stat([folder])[0].record
+        with pytest.raises(FileExistsError), fs.open(folder, "ab") as slow, fs.open(folder, "ab") as quick:
+            slow.write(b"slow")
+            quick.write(b"quick")
+        new = client.stat([folder])[0].record
+    assert fs.cat(folder) == LARGE + b"quick"
+    assert (new.content_type, new.extra, new.copies) == ("text/x-mine", {"owner": "me"}, 1)
+    assert new.expires == old.expires
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS)
+def test_a_transaction_stores_all_data_of_an_unclosed_file(fs, folder: str, compression) -> None:
+    with fs.transaction:
+        file = fs.open(folder, "w", compression=compression)
+        file.write("kept")
+    with pytest.raises(KeyError), fs.transaction:
+        fs.open(folder, "w", compression=compression).write("dropped")
+        raise KeyError
+    with fsspec.open(f"dws:/{folder}", "r", compression=compression) as file:
+        assert file.read() == "kept"
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS)
+def test_a_transaction_stores_a_text_file_that_was_opened_by_url(fs, folder: str, compression) -> None:
+    with fs.transaction:
+        with fsspec.open(f"dws:/{folder}", "w", compression=compression) as file:
+            file.write("kept")
+        del file
+    with fsspec.open(f"dws:/{folder}", "r", compression=compression) as file:
+        assert file.read() == "kept"
+
+
+def test_a_transaction_fails_if_one_of_its_files_was_dropped(fs, folder: str) -> None:
+    with pytest.raises(ValueError, match="never closed"), pytest.warns(RuntimeWarning), fs.transaction:
+        fsspec.open(f"dws:/{folder}", "w").open().write("half")
+    assert not fs.exists(folder)
+
+
+def test_an_append_continues_the_earlier_writes_of_its_transaction(fs, folder: str) -> None:
+    with fs.transaction:
+        for mode in "xaa":
+            with fs.open(folder, mode) as file:
+                file.write(mode)
+        with pytest.raises(KeyError), fs.open(folder, "a") as file:
+            file.write("half")
+            raise KeyError
+        with pytest.raises(RuntimeError, match="cannot be nested"), fs.transaction:
+            pass
+        assert not fs.exists(folder)
+    assert fs.cat(folder) == b"xaa"
+
+
+def test_writes_are_stored_after_a_transaction_failed_to_commit(fs, folder: str) -> None:
+    fs.pipe(folder, b"first")
+    with pytest.raises(FileExistsError), fs.transaction:
+        fs.pipe_file(folder, b"second", if_version=0)
+    fs.pipe(folder, b"third")
+    assert fs.cat(folder) == b"third"
+
+
+@pytest.mark.parametrize("size", [0, 9, CHUNK_BYTES, len(LARGE)])
+def test_a_copy_of_an_open_file_has_its_position(fs, folder: str, size: int) -> None:
+    fs.pipe(folder, LARGE[:size])
+    with fs.open(folder, size=size, default_cache="none") as file:
+        file.read(2)
+        with copy.deepcopy(file) as second:  # this uses the protocol of pickle
+            assert second.read() == file.read() == LARGE[2:size]
+
+
+@pytest.mark.parametrize("size", [9, len(LARGE)])
+def test_a_copy_of_an_open_file_never_reads_another_version(fs, folder: str, size: int) -> None:
+    fs.pipe(folder, LARGE[:size])
+    with fs.open(folder) as file:
+        fs.pipe(folder, bytes(size))
+        with copy.deepcopy(file) as second, pytest.raises(dws.Unavailable, match="was replaced"):
+            second.read()
+
+
+#: fsspec's block cache does not close the local file that it maps.
+UNCLOSED_CACHE_FILE = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
+
+
+@UNCLOSED_CACHE_FILE
+@pytest.mark.parametrize("cache", ["blockcache", "filecache", "simplecache"])
+@pytest.mark.parametrize("size", [9, len(LARGE)])
+def test_a_cache_serves_what_was_read(fs, folder: str, tmp_path: Path, cache: str, size: int) -> None:
+    open_page = partial(fsspec.open, f"{cache}::dws:/{folder}", **{cache: {"cache_storage": str(tmp_path)}})
+    with open_page("wb") as file:
+        file.write(LARGE[:size])
+    for start in (size // 2, 0):
+        with open_page() as file:
+            file.seek(start)
+            assert file.read() == LARGE[start:size]
+    fs.rm(folder)
+    with open_page() as file:
+        assert file.read() == LARGE[:size]
+
+
+@UNCLOSED_CACHE_FILE
+@pytest.mark.parametrize("size", [len(LARGE), len(LARGE) + 1])
+def test_the_block_cache_never_mixes_versions(fs, folder: str, tmp_path: Path, size: int) -> None:
+    cached = fsspec.filesystem("blockcache", fs=fs, cache_storage=str(tmp_path))
+    fs.pipe(folder, LARGE)
+    assert cached.head(folder, 9) == LARGE[:9]
+    fs.pipe(folder, bytes(size))
+    with pytest.raises(OSError, match="clear_cache"):
+        cached.cat_file(folder)
+    cached.clear_cache()
+    assert cached.cat_file(folder) == bytes(size)
+
+
+def test_urls_keep_their_balancer(running: ClusterUnderTest, fs, folder: str) -> None:
+    fs.pipe(f"{folder}/a", b"text")
+    start, port = running.endpoint.replace("tcp", "dws"), running.endpoint.rpartition(":")[2]
+    for each in (start, f"{start},localhost:{port}", "dws://"):
+        [file] = fsspec.open_files(f"{each}{folder}/*", use_listings_cache=False)
+        assert file.full_name == f"{each}{folder}/a"
+        assert file.fs.cat(file.full_name) == b"text"
+
+
+@pytest.mark.parametrize("chain", ["", "simplecache::"])
+def test_a_list_of_urls_cannot_mix_clusters(running: ClusterUnderTest, chain: str) -> None:
+    start = chain + running.endpoint.replace("tcp", "dws")
+    assert [file.path for file in fsspec.open_files([f"{start}/a", f"{start}/b"])] == ["/a", "/b"]
+    with pytest.raises(ValueError, match="is not in the cluster of this file system"):
+        fsspec.open_files([f"{start}/a", f"{chain}dws://other.invalid:5600/b"])
 
 
 def run(*arguments: object) -> str:
@@ -229,6 +411,11 @@ with client.open("/libraries/a.npz") as file:
 
 def test_data_libraries_read_and_write_by_url() -> None:
     run("-c", LIBRARIES)
+
+
+def test_dask_works_in_several_processes(running: ClusterUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DWS_BALANCER", "invalid")  # a call fails if it loses the balancer of its URL
+    run(Path(__file__).with_name("dask_program.py"), running.endpoint.replace("tcp", "dws") + "/dask")
 
 
 def test_reading_one_parquet_column_transfers_little_more_than_that_column() -> None:

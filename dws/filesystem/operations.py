@@ -1,41 +1,33 @@
-"""An fsspec file system, through which pandas, pyarrow, xarray and others read and write `dws://` URLs.
-
-    dws://127.0.0.1:5600/data/a.parquet    the page /data/a.parquet in the cluster of that balancer
-    dws://data/a.parquet                   the same page in the cluster that DWS_BALANCER names
-
-As in S3, a directory exists as long as it contains a page. Listings are never cached. fsspec imports this
-module through an entry point, so the rest of dws does not depend on fsspec.
-"""
+"""The operations of the fsspec file system: listing, opening, copying and removing pages."""
 
 import errno
-import os
-import re
+import io
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, Literal, NotRequired, TypedDict
+from typing import IO, Any, Final, Literal, NotRequired, TypedDict, cast
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
-from fsspec.utils import stringify_path
+from fsspec.core import get_compression
 
 from dws.addresses import split_list
 from dws.apps.cluster import shared_client
-from dws.errors import Conflict, NotAllowed, NotFound
+from dws.filesystem import urls
+from dws.filesystem.os_errors import os_error, os_errors
+from dws.filesystem.reading import PageFile, stale_cache_error
+from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
 from dws.messages import ABSENT, Record, Span
 from dws.names import RESERVED_PREFIX
 from dws.sdk.arguments import LocalPath
 from dws.sdk.client import Client
-from dws.sdk.page_reader import OpenPage
-from dws.sdk.page_writer import PageWriter
 from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
 
-#: The first part of a URL names a balancer only if it has a port. Otherwise, it is a top-level folder.
-_URL: Final = re.compile(r"dws://(?:(?P<balancer>[^/]+:\d+)(?=/|$))?(?P<path>.*)", re.DOTALL)
-#: fsspec's arguments for tuning its own buffered files. Open pages adapt their read-ahead by themselves.
-_BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options")
+#: Arguments with which fsspec and dask tune buffered files. Open pages adapt their read-ahead by themselves.
+_BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options", "default_cache")
+_TEXT_OPTIONS: Final = ("encoding", "errors", "newline")
 
 
 class Info(TypedDict):
@@ -61,17 +53,22 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     and DWS_PLACE. Inside a hosted app, the default is the cluster that hosts it.
 
     `asynchronous` and `anon` have no effect. zarr passes the first to every file system, and pandas passes
-    the second when it retries after a PermissionError.
+    the second when it retries after a PermissionError. `use_listings_cache` can only be False.
     """
 
     protocol = "dws"
     root_marker = "/"
+    transaction_type = PageTransaction
 
     def __init__(
         self, balancer: str | None = None, *, key: str | None = None, place: str | None = None,
         timeout_s: float = 10.0, max_stale_s: float = 0.0, asynchronous: bool = False, anon: bool = False,
+        use_listings_cache: bool = False,
     ) -> None:  # fmt: skip
+        if use_listings_cache:
+            raise ValueError("use_listings_cache must be False, because dws never caches listings")
         super().__init__()
+        self._balancer = balancer
         self._settings = balancer, key, place, timeout_s, max_stale_s
         # The base class calls this on every path. Only an instance can reject the URL of another cluster.
         self._strip_protocol = self._checked_page_name  # type: ignore[method-assign]
@@ -82,28 +79,32 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return shared_client(*self._settings)
 
     def _checked_page_name(self, path: LocalPath) -> str:
-        named = self._get_kwargs_from_urls(stringify_path(path)).get("balancer")
-        if named and named not in split_list(own := self._client.balancer):
+        named = urls.balancer_of(path)
+        if named and not set(split_list(named)) <= set(split_list(own := self._client.balancer)):
             raise ValueError(f"{path} is not in the cluster of this file system ({own})")
-        return _page_name(path)
+        return urls.page_name(path)
 
     @classmethod
     def _strip_protocol(cls, path: LocalPath) -> str:
-        return _page_name(path)
+        urls.check_url_in_list(path)
+        return urls.page_name(path)
 
     @staticmethod
     def _get_kwargs_from_urls(path: str) -> dict[str, str]:
-        url = _URL.fullmatch(path)
-        return {"balancer": f"tcp://{url['balancer']}"} if url and url["balancer"] else {}
+        balancer = urls.balancer_of(path)
+        return {"balancer": balancer} if balancer else {}
+
+    def unstrip_protocol(self, name: str) -> str:
+        return urls.url_of(name, self._balancer)
 
     def info(self, path: LocalPath, **_hints: object) -> Info:
         name = self._strip_protocol(path)
         if (record := self._record(name)) is not None:
             return _page_info(record)
-        with _os_errors(name):
+        with os_errors(name):
             if name == self.root_marker or self._client.listing(_prefix(name), limit=1).records:
                 return _directory_info(name)
-        raise _os_error(errno.ENOENT, name)
+        raise os_error(errno.ENOENT, name)
 
     # The next four methods raise authentication errors and timeouts, which fsspec would report as "no file".
 
@@ -137,7 +138,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         entries: list[Info] = []
         after, has_more = "", True
         while has_more:
-            with _os_errors(name):
+            with os_errors(name):
                 listing = self._client.listing(_prefix(name), after=after, delimiter="/")
             entries += map(_page_info, listing.records)
             entries += [_directory_info(each[:-1]) for each in listing.folders if each != RESERVED_PREFIX]
@@ -157,7 +158,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if maxdepth is not None:
             found = super().find(name, maxdepth, withdirs, detail=True, **hints)
             return found if detail else list(found)
-        with _os_errors(name):
+        with os_errors(name):
             for record in self._client.list(_prefix(name)):
                 if not record.name.startswith(RESERVED_PREFIX):
                     found[record.name] = _page_info(record)
@@ -168,27 +169,70 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             found[name] = _page_info(own)
         return dict(sorted(found.items())) if detail else sorted(found)
 
+    def open(
+        self, path: LocalPath, mode: str = "rb", block_size: int | None = None,
+        cache_options: dict[str, object] | None = None, compression: str | None = None, **options: Any,
+    ) -> IO[Any]:  # fmt: skip
+        """Open a page as a text or binary file. Closing the returned file stores what was written."""
+        name = self._strip_protocol(path)
+        if "r" in mode:
+            file: IO[Any] = super().open(name, mode, block_size, cache_options, compression, **options)
+            return file
+        # The base class returns a bare compressor, which does not close the file below it.
+        compression, is_text = get_compression(name, compression), "b" not in mode
+        text_options = {each: options.pop(each) for each in _TEXT_OPTIONS if is_text and each in options}
+        writer: FileWriter = super().open(name, mode.replace("t", "") + "b" if is_text else mode, **options)
+        with writer.discarded_on_error():
+            file = cast(IO[bytes], CompressedWriter(writer, compression)) if compression else writer
+            if is_text:
+                file = io.TextIOWrapper(file, **text_options)
+        writer.close_before_commit(file)
+        return file
+
     def _open(
-        self, path: LocalPath, mode: str = "rb", autocommit: bool = True, **options: Any
-    ) -> OpenPage | PageWriter:
-        """Open a page. `options` are those of `Client.open`."""
+        self, path: LocalPath, mode: str = "rb", autocommit: bool = True, size: int | None = None,
+        **options: Any,
+    ) -> PageFile | FileWriter:  # fmt: skip
+        """Open a page. `size` is the size that a cache expects. `options` are those of `Client.open`."""
         name = self._strip_protocol(path)
         options = {option: value for option, value in options.items() if option not in _BUFFER_HINTS}
         if mode == "rb":
-            with _os_errors(name):
-                return self._client.open(name, "rb", **options)
-        if mode not in ("wb", "xb"):
-            raise ValueError(f"cannot open {name} with mode {mode!r}: a page can only be read or replaced")
+            with os_errors(name):
+                file = PageFile(self._settings, name, **options)
+            if size not in (None, file.size):
+                file.close()
+                raise stale_cache_error(name, f"the page has {file.size:,} bytes, not the expected {size:,}")
+            return file
+        if size is not None:
+            raise TypeError(f"size is not an option for writing; open {name} without it")
+        if mode == "ab":
+            return self._open_to_append(name, autocommit, **options)
         if mode == "xb":
             if self.isfile(name):
-                raise _os_error(errno.EEXIST, name)
+                raise os_error(errno.EEXIST, name)
             options["if_version"] = ABSENT
-        writer = PageWriter if autocommit else _TransactionWriter
-        return writer(self._put, name, **options)
+        elif mode != "wb":
+            raise ValueError(f"cannot open {name} with mode {mode!r}: the modes are 'r', 'w', 'x' and 'a'")
+        return FileWriter(self._put, name, autocommit, **options)
+
+    def _open_to_append(self, name: str, autocommit: bool, **options: Any) -> FileWriter:
+        """Return a writer that starts with a page's content, and replaces only the version that it read."""
+        if self._intrans and (pending := self.transaction.pending_write(name)) is not None:
+            writer: FileWriter = pending.continued(autocommit, **options)
+            return writer
+        record, put = self._record(name), partial(self._put)
+        if options.get("if_version") is None:
+            options["if_version"] = ABSENT if record is None else record.version
+        if record is None:
+            return FileWriter(put, name, autocommit, **options)
+        if record.expires and options.get("keep_s") is None:
+            put = partial(put, expires={name: record.expires})
+        with self._open(name, version=record.version) as content:
+            return FileWriter(put, name, autocommit, content, **kept_metadata(record) | options)
 
     def pipe_file(self, path: LocalPath, value: bytes, mode: str = "overwrite", **options: Any) -> None:
         # The base class checks for an existing file only before it writes, which is not atomic.
-        with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
+        with self.open(path, "xb" if _is_exclusive(mode) else "wb", **options) as file:
             file.write(value)
 
     def put_file(
@@ -196,7 +240,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         mode: str = "overwrite", **options: Any,
     ) -> None:  # fmt: skip
         source, name = Path(lpath), self._strip_protocol(rpath)
-        if mode == "create":
+        if _is_exclusive(mode):
             options["if_version"] = ABSENT
         if self._intrans or options or source.is_dir():
             super().put_file(lpath, rpath, callback, mode, **options)
@@ -220,7 +264,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             if on_copied is not None:
                 on_copied(record, name)
         elif not self.exists(source):
-            raise _os_error(errno.ENOENT, source)
+            raise os_error(errno.ENOENT, source)
 
     def mv(
         self, path1: LocalPath | list[LocalPath], path2: LocalPath | list[LocalPath], recursive: bool = False,
@@ -241,62 +285,51 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if not sources:
             raise OSError(errno.EISDIR, "no page was moved; a directory needs recursive=True", str(path1))
         moved = {name: version for name, version in sources.items() if name not in copies}
-        with _os_errors(str(path1)):
+        with os_errors(str(path1)):
             self._client.remove(list(moved), conditions=moved)
 
     def rm(
         self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None
     ) -> None:
         names = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
-        with _os_errors(names[0]):
+        with os_errors(names[0]):
             removed = self._client.remove([name for name in names if name != self.root_marker]).removed
         if not removed and not recursive:
-            raise _os_error(errno.EISDIR if self.exists(names[0]) else errno.ENOENT, names[0])
+            raise os_error(errno.EISDIR if self.exists(names[0]) else errno.ENOENT, names[0])
 
     def rm_file(self, path: LocalPath) -> None:
         # Unlike `rm`, this must not treat characters such as "*" as wildcards.
         name = self._strip_protocol(path)
-        with _os_errors(name):
+        with os_errors(name):
             if not self._client.remove([name]).removed:
-                raise _os_error(errno.ENOENT, name)
+                raise os_error(errno.ENOENT, name)
 
     def rmdir(self, path: LocalPath) -> None:
         if self.isdir(path):
-            raise _os_error(errno.ENOTEMPTY, self._strip_protocol(path))
+            raise os_error(errno.ENOTEMPTY, self._strip_protocol(path))
 
     def _put(self, pages: dict[str, Source], **options: Any) -> PutResult:
         [name] = pages
-        with _os_errors(name):
+        with os_errors(name):
             return self._client.put(pages, **options)
 
     def _record(self, name: str) -> Record | None:
-        with _os_errors(name):
+        with os_errors(name):
             [stat] = self._client.stat([name])
         return None if stat is None else stat.record
 
     def _existing_record(self, path: LocalPath) -> Record:
         name = self._strip_protocol(path)
         if (record := self._record(name)) is None:
-            raise _os_error(errno.ENOENT, name)
+            raise os_error(errno.ENOENT, name)
         return record
 
 
-class _TransactionWriter(PageWriter):
-    """A file of an fsspec transaction. It keeps its data until the transaction commits or discards it."""
-
-    def _finish(self) -> None:
-        self.flush()
-
-    def commit(self) -> None:
-        if not self.closed:  # an exception in the file's own `with` block has discarded it
-            super().commit()
-
-
-def _page_name(path: LocalPath) -> str:
-    """Return the page name in a path or URL."""
-    text: str = stringify_path(path)
-    url = _URL.fullmatch(text)
-    return "/" + (url["path"] if url else text).strip("/")
+def _is_exclusive(mode: str) -> bool:
+    """Return whether a mode of `pipe_file` or `put_file` forbids replacing a page."""
+    if mode not in ("create", "overwrite", "w", "wb"):
+        raise ValueError(f"mode must be 'overwrite' or 'create', got {mode!r}; to append, use open()")
+    return mode == "create"
 
 
 def _prefix(directory: str) -> str:
@@ -312,21 +345,3 @@ def _page_info(record: Record) -> Info:
 
 def _directory_info(name: str) -> Info:
     return Info(name=name, type="directory", size=0)
-
-
-def _os_error(code: int, name: str, text: str = "") -> OSError:
-    """Return the subclass of OSError that belongs to the error number `code`."""
-    return OSError(code, text or os.strerror(code), name)
-
-
-@contextmanager
-def _os_errors(name: str) -> Iterator[None]:
-    """Convert the errors that have an equivalent in a local file system, as fsspec's callers expect."""
-    try:
-        yield
-    except NotFound as error:
-        raise _os_error(errno.ENOENT, name, str(error)) from None
-    except Conflict as error:
-        raise _os_error(errno.EEXIST, name, str(error)) from None
-    except NotAllowed as error:
-        raise _os_error(errno.EACCES, name, str(error)) from None
