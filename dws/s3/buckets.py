@@ -26,6 +26,9 @@ from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import Bucket, LockSettings
 from dws.tenancy.validation import is_bucket
 
+#: The query parameters of ListBuckets.
+LIST_PARAMETERS: Final = ("prefix", "max-buckets", "continuation-token", "bucket-region")
+
 _LOCK_ENABLED: Final = "x-amz-bucket-object-lock-enabled"
 _BUCKETS_MAX: Final = 10_000
 

@@ -9,7 +9,7 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Final
 
 from dws.errors import DwsError
@@ -19,14 +19,14 @@ from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.writer import ClientGone
 from dws.s3 import cors
+from dws.s3.addressing import Addressing
 from dws.s3.authentication import Authenticator
 from dws.s3.bodies import RawBody, UploadLimits
 from dws.s3.errors import S3Error, s3_error
 from dws.s3.form_parser import Form, form_of
 from dws.s3.form_policy import check_policy
 from dws.s3.request import S3Request
-from dws.s3.targets import READS, Target, target_of
-from dws.s3.virtual_hosts import VirtualHosts
+from dws.s3.targets import READS, Target
 from dws.s3.xml import DECLARATION
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule
@@ -47,12 +47,12 @@ class S3Gateway:
 
     def __init__(
         self, operate: Callable[[S3Request], Awaitable[None]], authenticator: Authenticator,
-        limits: UploadLimits, virtual_hosts: VirtualHosts, own_hosts: frozenset[str] = frozenset(),
+        limits: UploadLimits, addressing: Addressing, own_hosts: frozenset[str] = frozenset(),
     ) -> None:  # fmt: skip
         self._operate = operate
         self._authenticator = authenticator
         self._limits = limits
-        self._virtual_hosts = virtual_hosts
+        self._addressing = addressing
         self._own_hosts = own_hosts
         self._requests = SharedBudget(_REQUESTS_MAX, _BUSY)
         self._unverified_forms = SharedBudget(_UNVERIFIED_FORMS_MAX, _BUSY)
@@ -63,9 +63,11 @@ class S3Gateway:
             # Without this, after an empty body botocore reuses this response's status for the next one.
             exchange.send_continue()
         request_id = f"{random.getrandbits(64):016X}"
-        bucket = self._virtual_hosts.bucket_in(exchange.headers.get("host", ""))
+        bucket = self._addressing.host_bucket(exchange)
         try:
-            target = target_of(exchange, bucket)
+            # Only a bucket in the host name can need a lookup in the cluster.
+            with Claim(self._requests, 1) if bucket else nullcontext():
+                target = await self._addressing.target_of(exchange)
             bucket = target.bucket
             if exchange.method == "OPTIONS":
                 await self._preflight(exchange, request_id, bucket)
@@ -92,6 +94,7 @@ class S3Gateway:
                 await form.read_fields(body.next)
         with Claim(self._requests, 1):
             sender = await self._authenticator.authenticate(exchange, target, form)
+            await self._addressing.check(exchange, target, sender.permissions)
             rules = _rules_of(sender.permissions.config, target.bucket)
             if exchange.method not in READS:
                 self._check_origin(exchange, rules)

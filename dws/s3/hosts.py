@@ -54,7 +54,8 @@ def suspected_buckets(host: str, path_bucket: str, own_hosts: frozenset[str]) ->
             endpoint = host[end + 1 :]
             is_gateway = endpoint in own_hosts or endpoint.startswith("s3.")
             # Both backup.example.org/photos and backup.example.co.uk/backup are likely to be path-style.
-            if is_gateway or (endpoint.count(".") >= 2 and bucket != path_bucket):
+            may_be_gateway = endpoint.count(".") >= 2 or endpoint.endswith(".localhost")
+            if is_gateway or (may_be_gateway and bucket != path_bucket):
                 yield bucket
 
 

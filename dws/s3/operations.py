@@ -83,7 +83,7 @@ _CHECKSUMS: Final = (CHECKSUM_PREFIX,)
 #: The supported operations by method, kind of target and subresource.
 OPERATIONS: Final = {
     ("GET", "service", ""): Operation(
-        "ListBuckets", buckets.list_buckets, ("prefix", "max-buckets", "continuation-token", "bucket-region"),
+        "ListBuckets", buckets.list_buckets, buckets.LIST_PARAMETERS,
         note="Lists the buckets in which the key may read something.",
     ),
     ("PUT", "bucket", ""): Operation(
@@ -268,7 +268,7 @@ def _check_scope(request: S3Request, scope: _Scope) -> None:
 def _check_request(request: S3Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:
     if _VERSION not in parameters and request.query.get(_VERSION, "") not in ("", NULL_ID):
         raise S3Error("InvalidArgument", f"this operation does not accept a {_VERSION}")
-    if name := unknown_parameter(request, parameters):
+    if name := unknown_parameter(request.query, parameters):
         if not request.bucket:
             raise S3Error("InvalidRequest", f"unexpected query parameter {name[:40]!r}: {_NO_BUCKET}")
         if name == "partNumber":

@@ -4,7 +4,7 @@ An unknown query parameter may be a subresource, which would make the request a 
 unknown precondition may be all that protects an object. Both are refused before the operation starts.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from dws.s3.checksums import CHECKSUM_PREFIX, checksum_fields
@@ -32,9 +32,9 @@ _CONSTRAINTS: Final = frozenset({OBJECT_SIZE, "content-range", "x-amz-copy-sourc
 _EXPECTED_OWNERS: Final = ("x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner")
 
 
-def unknown_parameter(request: S3Request, parameters: Collection[str]) -> str:
+def unknown_parameter(query: Mapping[str, str], parameters: Collection[str]) -> str:
     """Return the first query parameter that an S3 operation neither accepts nor may safely ignore, or ""."""
-    for name, value in request.query.items():
+    for name, value in query.items():
         is_known = name in parameters or name in ("", "versionId") or (value and ANY_WITH_VALUE in parameters)
         if not is_known and not name.lower().startswith(_NOT_SUBRESOURCES):
             return name

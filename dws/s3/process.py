@@ -34,6 +34,7 @@ from dws.messages import Ping
 from dws.runtime.endpoints import announce, withdraw
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.runtime.processes import AccessLogSettings
+from dws.s3.addressing import Addressing
 from dws.s3.anonymous import AnonymousReads
 from dws.s3.authentication import Authenticator
 from dws.s3.bodies import UploadLimits
@@ -94,7 +95,9 @@ class _Application:
         self._keyring = keyring_of(settings.keys)
         self._limits = UploadLimits()
         self._advertise = settings.advertise or settings.bind
-        self._hosts = VirtualHosts(settings.s3_domains, (*settings.s3_hosts, self._advertise))
+        self._hosts = VirtualHosts(
+            settings.s3_domains, (*settings.s3_hosts, self._advertise), is_strict=bool(settings.s3_hosts)
+        )
         names = (*settings.s3_hosts, *settings.s3_domains)
         self.https = HttpsFront(settings.name, settings.https, self._keyring, settings.data, names, is_first)
 
@@ -119,14 +122,15 @@ class _Application:
             storage, reader, HostCheck(storage, self._hosts.own_hosts, bool(settings.s3_hosts))
         )
         authenticator = Authenticator(keyring, storage.current_config, KeyUseLog(storage.client).note)
+        self._addressing = Addressing(self._hosts, storage.has_bucket_now)
         self._gateway = S3Gateway(
-            operations.handle, authenticator, self._limits, self._hosts, own_hosts(self._advertise)
+            operations.handle, authenticator, self._limits, self._addressing, own_hosts(self._advertise)
         )
         self.https.start(storage.client, self._watch)
 
     async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
         is_health_check = exchange.path in (_LIVE, _READY) and exchange.method in READS
-        if not is_health_check or self._hosts.bucket_in(exchange.headers.get("host", "")):
+        if not (is_health_check and self._addressing.is_for_gateway(exchange)):
             await self._gateway.handle(exchange)
             return
         try:

@@ -16,7 +16,7 @@ from dws.s3.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.s3.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata
-from dws.s3.names import BUCKETS, name_of
+from dws.s3.names import BUCKETS, check_bucket, name_of
 from dws.s3.request import S3Request
 from dws.s3.spans import SpanReader
 from dws.s3.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
@@ -94,10 +94,17 @@ class Storage:
         """Return True if the bucket exists. The result may be up to a second old."""
         if time.monotonic() < self._missing_until.get(bucket, 0.0):
             return False
+        if not (exists := await self.has_bucket_now(bucket)):
+            _cache_bucket(self._missing_until, bucket)
+        return exists
+
+    async def has_bucket_now(self, bucket: str) -> bool:
+        """Return True if the bucket exists, even if another process has only just created it."""
+        await self.current_config()
         try:
+            check_bucket(bucket)
             await self.require_bucket(bucket)
         except S3Error:
-            _cache_bucket(self._missing_until, bucket)
             return False
         return True
 
@@ -159,8 +166,7 @@ class Storage:
             after, more = listing.last, listing.more
 
     async def condition(self, request: S3Request, name: str) -> int:
-        """Check an S3 write's If-* headers. Return the object version to require at commit (ANY: no check).
-        """
+        """Check an S3 write's If-* headers. Return the version to require at commit (ANY: no check)."""
         return await self.version_for(name, sent_condition(request.headers))
 
     async def version_for(self, name: str, condition: WriteCondition) -> int:

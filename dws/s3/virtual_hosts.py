@@ -15,10 +15,15 @@ class VirtualHosts:
     Args:
         domains: The names below which each subdomain is a bucket.
         path_style_hosts: Further names of the gateway. They never contain a bucket, even below a domain.
+        is_strict: True if the gateway has no other names.
     """
 
-    def __init__(self, domains: Iterable[str] = (), path_style_hosts: Iterable[str] = ()) -> None:
-        names = {*_LOCAL_DOMAINS, *map(host_name, domains)}
+    def __init__(
+        self, domains: Iterable[str] = (), path_style_hosts: Iterable[str] = (), *, is_strict: bool = False
+    ) -> None:
+        configured = set(map(host_name, domains))
+        names = {*_LOCAL_DOMAINS, *configured}
+        self._has_ambiguous_names = not is_strict and "localhost" not in configured
         self.own_hosts = frozenset({*names, *map(host_name, path_style_hosts)})
         """The names at which requests are path-style."""
         self._suffixes = sorted((f".{name}" for name in names), key=len, reverse=True)
@@ -31,3 +36,8 @@ class VirtualHosts:
                 if host.endswith(suffix):
                     return host.removesuffix(suffix)
         return ""
+
+    def is_ambiguous(self, host_header: str) -> bool:
+        """Return True for NAME.localhost if no setting says whether it is a bucket or the gateway itself."""
+        name = self.bucket_in(host_header) if self._has_ambiguous_names else ""
+        return bool(name) and host_name(host_header) == f"{name}.localhost"

@@ -116,3 +116,10 @@ def test_expired_and_out_of_range_urls_get_403_with_a_request_id() -> None:
 def test_the_bucket_in_a_host_name(host: str, bucket: str) -> None:
     hosts = VirtualHosts(["s3.example.org", "eu.s3.example.org"], ["minio.localhost"])
     assert hosts.bucket_in(host) == bucket
+
+
+def test_a_setting_decides_the_meaning_of_a_local_host_name() -> None:
+    host = "minio.localhost"
+    assert VirtualHosts(["s3.example.org"]).is_ambiguous(host)
+    for hosts in (VirtualHosts(["localhost"]), VirtualHosts([], [host]), VirtualHosts(is_strict=True)):
+        assert not hosts.is_ambiguous(host)

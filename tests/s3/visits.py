@@ -17,6 +17,7 @@ from dws.auth.keys import ClusterKeys
 from dws.httpd.parser import RequestParser
 from dws.limits import MIB
 from dws.s3.access_keys import issue
+from dws.s3.addressing import Addressing
 from dws.s3.authentication import Authenticator
 from dws.s3.bodies import UploadLimits
 from dws.s3.gateway import S3Gateway
@@ -99,7 +100,8 @@ class Visit:
         config.buckets = {bucket.name: bucket} if bucket else {}
         config.keys = {named.id: named} if named else {}
         authenticator = Authenticator(keyring, AsyncMock(return_value=config), self.used_keys.append)
-        gateway = S3Gateway(self._operate, authenticator, limits or UploadLimits(), VirtualHosts())
+        addressing = Addressing(VirtualHosts(), AsyncMock(side_effect=lambda name: name == "own"))
+        gateway = S3Gateway(self._operate, authenticator, limits or UploadLimits(), addressing)
         asyncio.run(self._play(gateway, wire, read_bytes))
         document = self.answer.rpartition(b"\r\n\r\n")[2]
         self.code = ElementTree.fromstring(document).findtext("Code") if document else ""
