@@ -18,6 +18,7 @@ from dws.limits import EXTRA_MAX_BYTES
 from dws.messages import Record
 from dws.names import CONFIG_PREFIX, is_below, page_key, record_hash
 from dws.releases import DEPLOY
+from dws.years import longest_years_s, years_after
 
 #: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
 ROOT: Final = "/"
@@ -37,6 +38,8 @@ SUSPENDED: Final = "suspended"
 #: The size limit of a bucket's record. The rest of the page's metadata stays free, so that an administrator
 #: can always change the visibility, the quota and the history.
 _BUCKET_MAX_BYTES: Final = EXTRA_MAX_BYTES - 256
+#: Version 0.2.0 stores a default retention in S3's `Years` only as a multiple of these 365.25 days.
+_MEAN_YEAR_S: Final = 31_557_600
 
 _Duration = Annotated[int, Meta(ge=0)]
 
@@ -60,10 +63,36 @@ class Grant(Struct, frozen=True):
 
 
 class LockSettings(Struct, frozen=True, omit_defaults=True):
-    """A bucket's Object Lock. With a `mode`, each new version is retained for `retain_s` seconds."""
+    """A bucket's Object Lock. With a `mode`, each new version is retained for `retain_s` seconds.
+
+    Attributes:
+        years: The calendar years that `retain_s` stands for, as `for_years` sets them. `retain_s` is then
+            their greatest length, so a node that does not know this field never retains a version for less.
+    """
 
     mode: str = ""
     retain_s: _Duration = 0
+    years: _Duration = 0
+
+    @classmethod
+    def for_years(cls, mode: str, years: int) -> "LockSettings":
+        """Return the settings that retain each new version for this many calendar years."""
+        return cls(mode, longest_years_s(years), years)
+
+    @property
+    def calendar_years(self) -> int:
+        """The period in calendar years, or 0 if it is a fixed number of seconds."""
+        if self.years:
+            # A program may have replaced only `retain_s`.
+            return self.years if self.retain_s == longest_years_s(self.years) else 0
+        return 0 if self.retain_s % _MEAN_YEAR_S else self.retain_s // _MEAN_YEAR_S
+
+    def retain_until(self, stored_at: float) -> float:
+        """Return the Unix time at which the default retention of a version ends."""
+        anniversary = years_after(stored_at, self.calendar_years)
+        if self.years and self.calendar_years:
+            return anniversary
+        return max(anniversary, stored_at + self.retain_s)
 
 
 class LifecycleRule(Struct, frozen=True, omit_defaults=True):
