@@ -1,5 +1,6 @@
 """The options of `dws bucket` for history, S3 versioning, Object Lock and lifecycle rules."""
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from math import ceil, inf
 from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
@@ -10,12 +11,14 @@ from msgspec.structs import asdict, replace
 
 from dws.cli import output, pages, prompts
 from dws.cli.moments import moment_text
-from dws.cli.times import keep_seconds
-from dws.errors import Refused
+from dws.cli.times import retention_seconds
+from dws.errors import BadRequest, Refused
 from dws.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history
 from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.lifecycle_prefixes import check_prefix, prefix_problem
 from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockSettings
+from dws.units import MONTHS_ADVICE, years_in
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -24,6 +27,16 @@ if TYPE_CHECKING:
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 _OFF: Final = ("off", "none")
+#: Backslashes, patterns, and spaces or quotes at either end. Page names may have them, but rarely do.
+_MISTYPED: Final = re.compile(r"""[\\?{\[]|^[\s^"'“]|\s$""")
+
+
+def _period(context: click.Context, parameter: click.Parameter, text: str) -> int:
+    """Parse a period into whole seconds, with a warning if its minutes may have been meant as months."""
+    period_s = ceil(retention_seconds(context, parameter, text))
+    if re.fullmatch(r"[\d.]+\s*m", text.strip()):
+        output.warn(f"{text.strip()} means {output.period_text(period_s)}; {MONTHS_ADVICE}")
+    return period_s
 
 
 def _age(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
@@ -31,10 +44,9 @@ def _age(context: click.Context, parameter: click.Parameter, text: str | None) -
     if text is not None and text.strip().lower() in _OFF:
         return 0
     try:
-        seconds = keep_seconds(context, parameter, text)
+        return None if text is None else _period(context, parameter, text)
     except click.BadParameter as error:
         raise click.BadParameter(f"{error.message}; `off` turns it off", param=parameter) from None
-    return None if seconds is None else ceil(seconds)
 
 
 def _history(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
@@ -51,7 +63,9 @@ def _retention(context: click.Context, parameter: click.Parameter, text: str | N
     if mode not in LOCK_MODES or not period:
         wanted = "governance:30d, compliance:1y or off"
         raise click.BadParameter(f"{text!r} is not a mode and a period: write {wanted}", param=parameter)
-    return LockSettings(mode, ceil(keep_seconds(context, parameter, period) or 0))
+    retain_s = _period(context, parameter, period)
+    whole_years = LockSettings.for_years(mode, int(years_in(period)))
+    return whole_years if whole_years.retain_s == retain_s else LockSettings(mode, retain_s)
 
 
 history_option = click.option(
@@ -145,6 +159,7 @@ def _changed_rules(flags: RetentionFlags, bucket: Bucket) -> list[LifecycleRule]
     cleared = dict.fromkeys(flags.ages, 0) | ({} if flags.expire_s is None else {"expire_at": 0})
     rules = [replace(rule, **cleared) if rule.prefix == prefix else rule for rule in rules]
     if added:
+        check_prefix(prefix)
         own = next((at for at, rule in enumerate(rules) if rule.prefix == prefix and rule.is_enabled), None)
         if own is None:
             rules.append(replace(LifecycleRule(prefix=prefix), **added))
@@ -154,6 +169,23 @@ def _changed_rules(flags: RetentionFlags, bucket: Bucket) -> list[LifecycleRule]
     if not (added or flags.clear_lifecycle) and rules and tuple(rules) == bucket.lifecycle:
         output.warn("no lifecycle rule changed; to change the rule of a prefix, name it with --prefix")
     return rules
+
+
+def check_prefix_matches(client: "Client", flags: RetentionFlags, name: str) -> None:
+    """Warn if no page matches the prefix of a new rule. Raise BadRequest if it also looks mistyped."""
+    if not (flags.prefix and any(flags.ages.values())):
+        return
+    folder = f"/{name}/"
+    start = folder + flags.prefix.removeprefix(folder)
+    if client.listing(start, limit=1).records:
+        return
+    problem = f"no page name starts with {start!r}"
+    if start != flags.prefix and (flags.prefix.startswith(f"{name}/") or _MISTYPED.search(flags.prefix)):
+        raise BadRequest(
+            f"{problem}: --prefix is literal text that follows {folder}, such as logs/; if you do mean these"
+            f" names, put {folder} before the prefix"
+        )
+    output.warn(f"{problem} yet")
 
 
 def confirm_purge(client: "Client", name: str, history_s: float | None, *, yes: bool) -> bool:
@@ -197,10 +229,15 @@ def _lasting_effects(flags: RetentionFlags, info: "BucketInfo") -> Iterator[str]
     elif flags.versioning and not info.history.versioning:
         yield "versioning cannot be turned off again, only suspended; S3 versions stay until they are deleted"
     if flags.retention is not None and flags.retention.mode == COMPLIANCE:
-        period = output.period_text(flags.retention.retain_s)
+        period = _retention_text(flags.retention)
         yield f"compliance mode cannot be overridden: not even an admin can delete a new version for {period}"
     if flags.expire_s:
         yield f"existing pages expire too, as soon as they are {output.period_text(flags.expire_s)} old"
+
+
+def _retention_text(lock: LockSettings) -> str:
+    years = lock.calendar_years
+    return output.counted(years, "year") if years else output.period_text(lock.retain_s)
 
 
 def history_text(info: "BucketInfo") -> str:
@@ -213,10 +250,12 @@ def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
     if info.history.versioning:
         yield "versioning", info.history.versioning
     if (lock := info.history.object_lock) is not None:
-        default = f"new versions are locked in {lock.mode} mode for {output.period_text(lock.retain_s)}"
+        default = f"new versions are locked in {lock.mode} mode for {_retention_text(lock)}"
         yield "Object Lock", default if lock.mode else "on, with no default retention"
     for rule in _rules_of(info):
         notes = "".join([f" (rule {rule.id})"] * bool(rule.id) + [" (disabled)"] * (not rule.is_enabled))
+        if problem := prefix_problem(rule.prefix):
+            notes += f" (its prefix {rule.prefix!r} {problem})"
         yield "lifecycle", f"/{info.name}/{rule.prefix}*: {', '.join(_actions(rule))}{notes}"
 
 
@@ -243,6 +282,11 @@ def settings_json(info: "BucketInfo") -> dict[str, object]:
         "kept_versions": info.kept_versions,
         "kept_bytes": info.kept_bytes,
         "versioning": policy.versioning or None,
-        "object_lock": None if policy.object_lock is None else asdict(policy.object_lock),
+        "object_lock": None if policy.object_lock is None else _lock_json(policy.object_lock),
         "lifecycle": list(map(asdict, _rules_of(info))),
     }
+
+
+def _lock_json(lock: LockSettings) -> dict[str, object]:
+    years = {"years": lock.calendar_years} if lock.calendar_years else {}
+    return {"mode": lock.mode, "retain_s": lock.retain_s, **years}

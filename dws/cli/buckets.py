@@ -160,6 +160,7 @@ def set_(
         if flags != RetentionFlags():
             info = client.bucket(name)
             change = bucket_retention.change_for(flags, info)
+            bucket_retention.check_prefix_matches(client, flags, info.name)
             may_purge = bucket_retention.confirm_purge(client, info.name, history_s, yes=yes)
             if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
                 return exits.FAILED

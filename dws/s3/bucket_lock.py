@@ -1,10 +1,8 @@
 """GetObjectLockConfiguration and PutObjectLockConfiguration."""
 
-from math import ceil
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from dws.limits import KEEP_MAX_S
 from dws.messages import COMPLIANCE
 from dws.s3.bucket_settings import change_settings, read_settings
 from dws.s3.errors import S3Error
@@ -16,11 +14,9 @@ from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, children, choice, element, fields, malformed, parse_document, required
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import ENABLED, Bucket, LockSettings
+from dws.years import YEARS_MAX
 
 _DOCUMENT: Final = "ObjectLockConfiguration"
-#: A quarter day allows for leap years. It also lets `Years=1` and `Days=365` each be returned as it was set.
-_YEAR_S: Final = 365 * DAY_S + DAY_S // 4
-_YEARS_MAX: Final = 100
 
 
 async def get_lock_configuration(storage: Storage, request: S3Request) -> None:
@@ -49,7 +45,12 @@ async def put_lock_configuration(storage: Storage, request: S3Request) -> None:
 
 
 def _is_weaker(new: LockSettings, old: LockSettings) -> bool:
-    return new.retain_s < old.retain_s or (old.mode == COMPLIANCE and new.mode != COMPLIANCE)
+    if new.years and old.calendar_years:
+        is_shorter = new.years < old.calendar_years
+    else:
+        # Calendar years can have one leap day less than `retain_s` includes.
+        is_shorter = new.retain_s - (DAY_S if new.years % 4 else 0) < old.retain_s
+    return is_shorter or (old.mode == COMPLIANCE and new.mode != COMPLIANCE)
 
 
 def _parse_rule(rule: Element) -> LockSettings:
@@ -61,16 +62,12 @@ def _parse_rule(rule: Element) -> LockSettings:
         raise malformed("must have either Days or Years in DefaultRetention")
     if "Days" in found:
         return LockSettings(mode, parse_days(found["Days"]))
-    return LockSettings(mode, _years_s(parse_count(found["Years"], _YEARS_MAX)))
+    return LockSettings.for_years(mode, parse_count(found["Years"], YEARS_MAX))
 
 
 def _rule_xml(lock: LockSettings) -> str:
     if not lock.mode:
         return ""
-    years = ceil(lock.retain_s / _YEAR_S)
-    period = fields(Years=years) if _years_s(years) == lock.retain_s else fields(Days=days_in(lock.retain_s))
+    years = lock.calendar_years
+    period = fields(Years=years) if years else fields(Days=days_in(lock.retain_s))
     return element("Rule", element("DefaultRetention", fields(Mode=lock.mode.upper()), period))
-
-
-def _years_s(years: int) -> int:
-    return min(years * _YEAR_S, KEEP_MAX_S)

@@ -5,9 +5,10 @@ from datetime import UTC, datetime
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from dws.limits import KEEP_MAX_S, TIME_MAX
+from dws.limits import TIME_MAX
 from dws.s3.arguments import parse_uint
 from dws.s3.errors import S3Error
+from dws.tenancy.bucket_history import PERIOD_MAX_S
 
 DAY_S: Final = 86_400
 
@@ -21,7 +22,7 @@ def parse_count(node: Element, limit: int) -> int:
 
 def parse_days(node: Element) -> int:
     """Return the seconds in an element that holds a number of days."""
-    return parse_count(node, KEEP_MAX_S // DAY_S) * DAY_S
+    return parse_count(node, PERIOD_MAX_S // DAY_S) * DAY_S
 
 
 def days_in(seconds: int) -> int:

@@ -11,9 +11,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Refused
-from dws.limits import KEEP_MAX_S, NAME_MAX_BYTES, TIME_MAX
+from dws.limits import NAME_MAX_BYTES, TIME_MAX
 from dws.messages import LOCK_MODES
 from dws.tenancy.history import DEFAULT_HISTORY_S, history_of
+from dws.tenancy.lifecycle_prefixes import check_prefix
 from dws.tenancy.records import (
     ENABLED,
     FOREVER,
@@ -24,7 +25,9 @@ from dws.tenancy.records import (
     LockSettings,
     check_bucket_size,
 )
+from dws.years import YEARS_MAX, longest_years_s
 
+PERIOD_MAX_S: Final = longest_years_s(YEARS_MAX)
 _RULE_ID_MAX: Final = 255
 
 
@@ -73,7 +76,7 @@ def changed(bucket: Bucket, change: HistoryChange, before: Mapping[str, Bucket],
     if change.versioning is not None:
         bucket = replace(bucket, versioning=_checked_versioning(change.versioning, bucket))
     if change.lifecycle is not None:
-        bucket = replace(bucket, lifecycle=_checked_rules(change.lifecycle))
+        bucket = replace(bucket, lifecycle=_checked_rules(change.lifecycle, bucket))
         check_bucket_size(bucket, "too many lifecycle rules")
     return bucket
 
@@ -94,7 +97,7 @@ def _complete_since(buckets: Mapping[str, Bucket], name: str, now: float) -> flo
 def _checked_history(history_s: float) -> int:
     if history_s == inf:
         return FOREVER
-    if type(history_s) not in (int, float) or not 0 <= history_s <= KEEP_MAX_S:
+    if type(history_s) not in (int, float) or not 0 <= history_s <= PERIOD_MAX_S:
         wanted = "0 for none, seconds up to 100 years, or math.inf to keep versions forever"
         raise BadRequest(f"history_s must be {wanted}, got {history_s!r}")
     return ceil(history_s)
@@ -112,14 +115,19 @@ def _checked_lock(settings: LockSettings) -> LockSettings:
     if not isinstance(settings, LockSettings):
         raise TypeError(f"object_lock: expected LockSettings, not {type(settings).__name__}")
     _check_seconds("a default retention", settings.retain_s)
+    if type(settings.years) is not int or not 0 <= settings.years <= YEARS_MAX:
+        raise BadRequest(f"years must be a whole number up to {YEARS_MAX}, got {settings.years!r}")
     if settings.mode not in (LOCK_MODES if settings.retain_s else ("",)):
         raise BadRequest(f"a default retention needs both a period and a mode ({' or '.join(LOCK_MODES)})")
     return settings
 
 
-def _checked_rules(rules: Sequence[LifecycleRule]) -> tuple[LifecycleRule, ...]:
+def _checked_rules(rules: Sequence[LifecycleRule], bucket: Bucket) -> tuple[LifecycleRule, ...]:
     for rule in rules:
         _check_rule(rule)
+        # A stored rule with an invalid prefix must not block changes to the other rules.
+        if all(rule.prefix != stored.prefix for stored in bucket.lifecycle):
+            check_prefix(rule.prefix)
     ids = [rule.id for rule in rules if rule.id]
     if len(set(ids)) < len(ids):
         raise BadRequest("two lifecycle rules have the same id")
@@ -141,12 +149,8 @@ def _check_rule(rule: LifecycleRule) -> None:
     if len(rule.id) > _RULE_ID_MAX or len(rule.prefix) > NAME_MAX_BYTES:
         limits = f"{_RULE_ID_MAX} characters, and its prefix {NAME_MAX_BYTES:,}"
         raise BadRequest(f"the id of a lifecycle rule may have {limits}")
-    if rule.prefix.startswith("/"):
-        raise BadRequest(
-            f"a lifecycle prefix is relative to the bucket, so {rule.prefix[:80]!r} never matches"
-        )
 
 
 def _check_seconds(what: str, seconds: int) -> None:
-    if type(seconds) is not int or not 0 <= seconds <= KEEP_MAX_S:
+    if type(seconds) is not int or not 0 <= seconds <= PERIOD_MAX_S:
         raise BadRequest(f"{what} must be a whole number of seconds up to 100 years, got {seconds!r}")

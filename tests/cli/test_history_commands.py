@@ -210,6 +210,25 @@ def test_lifecycle_flags_change_only_their_own_rule(sh: Shell, real: dws.Client)
     assert sh.json("bucket set cycle --clear-lifecycle")["lifecycle"] == []
 
 
+def test_a_mistyped_lifecycle_prefix_is_refused(sh: Shell, real: dws.Client) -> None:
+    real.create_bucket("typed")
+    real.put({"/typed/logs/a": b"a"})
+    for prefix in ("logs/*", "./logs/", "s3://typed/logs/", "typed/logs/", "logs\\", " logs/"):
+        assert "such as logs/" in sh(f"bucket set typed --prefix '{prefix}' --expire 1d", 2).stderr
+    assert real.history_policy("/typed/").lifecycle == ()
+    assert "no page name" in sh("bucket set typed --prefix /typed/typed/ --expire 1d").stderr
+    assert "no page name" not in sh("bucket set typed --prefix logs/ --expire 1d").stderr
+
+
+def test_years_are_calendar_years(sh: Shell, real: dws.Client) -> None:
+    real.create_bucket("years")
+    assert "6m means 6 minutes" in sh("bucket set years --object-lock --retention governance:6m").stderr
+    shown = sh.json("bucket set years --retention governance:7y --history 1y --expire 1y")
+    assert shown["object_lock"] == {"mode": "governance", "retain_s": 2557 * 86_400, "years": 7}
+    assert shown["history_s"] == shown["lifecycle"][0]["expire_s"] == 366 * 86_400
+    assert "for 7 years" in sh("bucket show years").stdout
+
+
 @pytest.mark.parametrize(
     "line",
     [

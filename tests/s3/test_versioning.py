@@ -17,6 +17,7 @@ from dws.limits import MIB
 from dws.names import format_version
 from dws.s3.names import PARTS
 from dws.tenancy.records import LifecycleRule, LockSettings
+from dws.years import years_after
 from tests.s3.boto import Api, code, connect, failure
 from tests.s3.keyed_cluster import KeyedCluster, keyed_cluster, new_name
 from tests.waiting import until
@@ -265,6 +266,22 @@ def test_only_an_admin_key_weakens_the_default_retention(locked: Api, admin: Api
     assert suspended == code(plain.set_default) == "InvalidBucketState"
     assert code(plain.create_bucket, ObjectLockEnabledForBucket=True) == "BucketAlreadyOwnedByYou"
     assert code(plain.get_object_lock_configuration) == "ObjectLockConfigurationNotFoundError"
+
+
+def test_a_default_retention_in_years_ends_on_the_anniversary(locked: Api) -> None:
+    locked.set_default(Mode="GOVERNANCE", Years=1)
+    before = time.time()
+    locked.put("a")
+    ends_at = locked.head_object(Key="a")["ObjectLockRetainUntilDate"].timestamp()
+    assert any(abs(ends_at - years_after(at, 1)) < 3600 for at in (before, time.time()))
+    locked.set_default(Mode="GOVERNANCE", Years=1)
+    locked.set_default(Mode="GOVERNANCE", Days=366)
+    assert code(locked.set_default, Mode="GOVERNANCE", Years=1) == "AccessDenied"
+
+
+def test_a_lifecycle_prefix_with_a_wildcard_is_refused(plain: Api) -> None:
+    rules = {"Rules": [ENABLED | {"Filter": {"Prefix": "logs/*"}, "Expiration": {"Days": 1}}]}
+    assert code(plain.put_bucket_lifecycle_configuration, LifecycleConfiguration=rules) == INVALID
 
 
 def test_a_change_needs_the_settings_that_were_checked(cluster: KeyedCluster, locked: Api) -> None:
