@@ -7,6 +7,7 @@ exception for an invalid port.
 
 import re
 from typing import Final
+from urllib.parse import urlsplit
 
 from patterns import address
 from patterns.address import Address, bracketed, ipv6_error, is_ipv6, plain_host
@@ -45,10 +46,12 @@ def endpoints_error(text: str) -> str | None:
 
 
 def host_error(host: str) -> str | None:
-    """Return an error message if `host` includes a port or is a malformed IPv6 address, otherwise None. An
-    IPv6 address may be written with or without brackets."""
+    """Return an error message if `host` includes a port, is not ASCII or is a malformed IPv6 address,
+    otherwise None. An IPv6 address may be written with or without brackets."""
     if is_ipv6(host):
         return _zone_error(host)
+    if not host.isascii():
+        return f"{host!r} is not ASCII; write an international name in its xn-- form"
     if host.count(":") == 1 or "]:" in host:
         return f"{host!r} must not include a port; specify the port separately"
     if ":" in host or "[" in host or "]" in host:
@@ -86,6 +89,32 @@ def host_name(netloc: str) -> str:
         return name[1:].partition("]")[0]
     # An IPv6 address without brackets has no port.
     return (name if name.count(":") > 1 else name.partition(":")[0]).removesuffix(".")
+
+
+def idna_name(name: str) -> str:
+    """Return a DNS name in the ASCII form that browsers send. Raise UnicodeError if it is invalid.
+
+    This follows IDNA 2008 with the mapping of UTS 46. Python's own codec follows IDNA 2003, which turns
+    straße.example into strasse.example, a different domain.
+    """
+    import idna  # loaded on demand, for a faster start
+
+    return idna.encode(name, uts46=True).decode()
+
+
+def ascii_host(host: str) -> str:
+    """Like `idna_name`, but leave ASCII unchanged, so that IP addresses and names such as web_1 pass."""
+    if not host.isascii():
+        return idna_name(host)
+    if not all(0 < len(label) <= 63 for label in host.removesuffix(".").split(".")):
+        raise UnicodeError("each part between dots must have 1 to 63 characters")
+    return host
+
+
+def ascii_url(url: str) -> str:
+    """Return a URL with its host name in ASCII. Raise ValueError if it is invalid."""
+    host, _ = split_netloc(urlsplit(url).netloc.rpartition("@")[2])
+    return url.replace(host, ascii_host(host), 1)
 
 
 def origin_of(scheme: str, netloc: str) -> str:

@@ -35,6 +35,7 @@ from loadgen.reports.comparing import differences, shortcomings
 from loadgen.reports.report import Baseline, Report, ReportError, summarise
 from loadgen.reports.thresholds import FIGURES, Threshold, ThresholdError, check, parse
 from loadgen.sizes import Count, Number, Seconds, SecondsUpTo, parse_size
+from loadgen.text_files import check_local
 from loadgen.traces import read_names
 
 DEFAULT_BALANCER = "tcp://127.0.0.1:5600"
@@ -509,6 +510,7 @@ def _options(scenario: str, url: str, options: Sequence[str]) -> dict[str, str]:
         raise PlanError(
             f"--scenario must look like my.py, my.py:Name or package.module:Name, got {scenario!r}"
         )
+    check_local(path)
     if path.endswith(".py") and not Path(path).is_file():
         raise PlanError(f"scenario file not found: {path!r}")
     if url:

@@ -13,6 +13,7 @@ from typing import Any, Final
 import dws
 from dws.auth.keys import ClientKey, ClusterKeys, admin_key
 from dws.sdk.transport.thread_runner import Key
+from loadgen.text_files import check_local
 
 _VARIABLE: Final = "DWS_KEY"
 _FILE_VARIABLE: Final = "DWS_KEYS"
@@ -46,6 +47,7 @@ def take_key(key: Path | None, keys: Path | None) -> None:
         _set(ClientKey.load(key))
         return
     if keys is None and not os.environ.get(_VARIABLE) and (named := os.environ.get(_FILE_VARIABLE)):
+        check_local(named)
         keys = Path(named)
     if keys is not None:
         _set(admin_key(keys))

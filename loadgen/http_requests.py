@@ -13,14 +13,14 @@ from urllib.parse import quote, urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.addresses import origin_of
+from dws.addresses import ascii_host, origin_of
 from loadgen.credentials import split_credentials
 from loadgen.data_files import read_rows
 from loadgen.expectations import Expected, parse_expected
 from loadgen.http_access import ANONYMOUS, Access
 from loadgen.plan import PlanError
 from loadgen.templates import PLACEHOLDER, Row, media_type_of, names_in, text_of
-from loadgen.text_files import read_lines
+from loadgen.text_files import check_local, read_lines
 
 _LINE: Final = re.compile(r"(?:([A-Za-z]+)[ \t]+)?(/.*?)(?:[ \t]+HTTP/[\d.]+)?")
 #: A request line with a full URL, which may lack a path.
@@ -82,7 +82,7 @@ def requests_of(
     try:
         parts = urlsplit(url)
         port = parts.port or (443 if parts.scheme == "https" else 80)
-        host = (parts.hostname or "").encode("idna").decode()
+        host = ascii_host(parts.hostname or "")
     except ValueError:
         host = ""
     if not host or parts.scheme not in ("http", "https") or parts.port == 0:
@@ -158,6 +158,7 @@ def _encoded(path: str, *, has_names: bool) -> str:
 def _body(text: str | None, directory: Path = Path()) -> bytes:
     if text is None or not text.startswith("@"):
         return (text or "").encode()
+    check_local(text[1:])
     try:
         return (directory / text[1:]).read_bytes()
     except OSError as error:

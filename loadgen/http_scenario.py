@@ -20,6 +20,7 @@ from urllib.parse import quote, urljoin, urlsplit
 
 from blake3 import blake3
 
+from dws.addresses import ascii_url
 from dws.errors import IntegrityError
 from loadgen.http_access import ANONYMOUS, Access
 from loadgen.http_drops import CLOSED_ERRORS, may_retry
@@ -49,6 +50,7 @@ class HttpError(Exception):
 def check_url(url: str) -> str:
     """The URL without a slash at its end; PlanError if it is none."""
     try:
+        url = ascii_url(url)
         parts = urlsplit(url)
         fault = parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0
     except ValueError:

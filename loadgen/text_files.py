@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, TextIO
 
+from dws.settings.paths import parse_path
 from loadgen.plan import PlanError
 
 #: Of a list; so many are in memory when they are read.
@@ -24,9 +25,18 @@ _MARKS: Final = (
 _START_BYTES: Final = 4096
 
 
+def check_local(path: str | Path) -> None:
+    """Raise PlanError if `path` is a URL or a path on another host."""
+    try:
+        parse_path(str(path))
+    except ValueError as error:
+        raise PlanError(str(error)) from None
+
+
 def open_text(path: str | Path) -> TextIO:
     """In the encoding that its mark says, UTF-8 without one. OSError if it cannot be read, PlanError if it is
     no text."""
+    check_local(path)
     with Path(path).open("rb") as file:
         start = file.read(_START_BYTES)
     encoding = next((name for mark, name in _MARKS if start.startswith(mark)), "utf-8")

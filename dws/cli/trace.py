@@ -22,7 +22,8 @@ _ENDED: Final = "end"
 
 
 class TracePrinter:
-    """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set."""
+    """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set.
+    """
 
     def __init__(self, balancer: str, *, is_json: bool, show_all: bool) -> None:
         self.trace = Trace(time.monotonic(), balancer)

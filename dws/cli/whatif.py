@@ -81,7 +81,8 @@ docs/design/simulation.md lists what the model leaves out.
 @json_option
 @pass_session
 def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags: Any) -> int:
-    """Compare load-balancing policies by fairness, wait times, and repair time after losing 1 % of servers."""
+    """Compare load-balancing policies by fairness, wait times, and repair time after losing 1 % of servers.
+    """
     from dws.sim.whatif import Study, run
 
     given = {name: value for name, value in flags.items() if value is not None}

@@ -14,6 +14,7 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
+from dws.addresses import ascii_url
 from dws.deploy.store import Step, StepResult
 from dws.errors import BadRequest, ConfigError, DwsError, GatewayUnreachable, NotAllowed, Refused, from_code
 from dws.limits import MIB
@@ -33,7 +34,10 @@ class GatewayLink:
         if not (token.isascii() and token.isprintable()):
             raise ConfigError("DWS_TOKEN is not a valid token; set it to the line that `dws token` prints")
         self.timeout_s = timeout_s
-        self._url = url
+        try:
+            self._url = ascii_url(url)
+        except ValueError as error:
+            raise ConfigError(f"invalid gateway URL {url[:80]!r}: {error}") from None
         self._site = site
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
         secure = partial(HTTPSConnection, context=ssl.create_default_context())

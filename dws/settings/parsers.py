@@ -5,7 +5,7 @@ from ipaddress import ip_network
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from dws.addresses import endpoints_error, host_name, origin_of, split_list
+from dws.addresses import ascii_host, ascii_url, endpoints_error, host_name, origin_of, split_list
 from dws.errors import ConfigError
 from dws.limits import CACHE_MIN_BYTES, GIB, MIB
 from dws.units import parse_duration, parse_size
@@ -153,7 +153,7 @@ def parse_directory(text: str) -> str:
     parts = urlsplit(url)
     if parts.scheme != "https" or not parts.hostname or len(url) > _URL_MAX_CHARS:
         raise ValueError(f"{url[:80]!r} is not an HTTPS URL, such as https://ca.example.org/directory")
-    return url
+    return ascii_url(url)
 
 
 def parse_listen_address(text: str) -> str:
@@ -206,13 +206,12 @@ def _host(text: str) -> str:
     """Return the host name in `text`, which may also be HOST:PORT or a URL copied from a browser."""
     netloc = re.sub(r"^https?://([^/]*)/?$", r"\1", text.strip(), flags=re.IGNORECASE)
     name = host_name(netloc)
-    try:
-        # Browsers send international names as punycode.
-        name = name if name.isascii() else name.encode("idna").decode()
-    except UnicodeError:
-        name = ""
     if name.startswith("*."):
         raise ValueError(f"{text.strip()!r} is not a host name: leave out the *.")
+    try:
+        name = ascii_host(name).removesuffix(".")
+    except UnicodeError as error:
+        raise ValueError(f"{text.strip()!r} is not a host name: {error}") from None
     if len(name) > 253 or not _HOST.fullmatch(name):
         raise ValueError(f"{text.strip()!r} is not a host name, such as www.example.org")
     return name

@@ -10,6 +10,7 @@ from urllib.parse import quote, urlsplit
 
 import idna
 
+from dws.addresses import idna_name
 from dws.errors import BadName, BadRequest
 from dws.names import normalize_prefix, site_name_error
 from dws.tenancy.records import ROOT
@@ -109,7 +110,7 @@ def unicode_host(host: str) -> str:
 
 def _ascii_host(name: str) -> str:
     try:
-        return idna.encode(name, uts46=True).decode().removesuffix(".")
+        return idna_name(name).removesuffix(".")
     except UnicodeError as error:
         raise BadName(f"invalid host name {name[:80]!r}: {error}") from None
 
