@@ -361,6 +361,8 @@ def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client, buc
     console.type("name", "Not valid\n")
     console.sees("Invalid bucket name")
     console.type("name", "bakery")
+    console.type("quota", "1,5")
+    assert console.all("[name=quota]:invalid"), "a decimal comma must not be dropped"
     console.type("quota", "1.5")
     console.click("Create")
     console.sees("Created the bucket bakery", "0 B of 1.5 GiB")
