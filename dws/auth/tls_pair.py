@@ -1,16 +1,14 @@
 """A TLS certificate chain with its private key: reading, validating and loading it into OpenSSL."""
 
-import binascii
-import os
-import re
 import ssl
 from pathlib import Path
 from typing import Final, Self, cast
 
 from msgspec import Struct
 
+from dws.auth.pem import der_of, pem_blocks, read_pem
 from dws.errors import ConfigError
-from dws.limits import MIB
+from dws.stores.memory_file import memory_file
 
 #: OpenSSL's error reasons for a private key that does not match the certificate.
 _KEY_MISMATCH: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
@@ -18,7 +16,13 @@ _KEY_MISMATCH: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFIC
 _UNSUPPORTED_KEYS: Final = {bytes.fromhex("06052b81040023"): "P-521", bytes.fromhex("06032b6571"): "Ed448"}
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python does not expose.
 _NO_CHECK_TIME: Final = 0x200000
-_FILE_MAX_BYTES: Final = MIB
+#: What OpenSSL's verification errors (X509_V_ERR_…) mean for a chain whose first certificate is valid.
+_CHAIN_FAULTS: Final = {
+    **dict.fromkeys((2, 18, 19, 20, 21), "an intermediate certificate is missing, or is for another issuer"),
+    7: "a signature is wrong, so a certificate is damaged or has another issuer",
+    9: "an issuer's certificate is not yet valid",
+    10: "an issuer's certificate has expired",
+}
 
 _Fields = tuple[tuple[str, str], ...]
 
@@ -46,26 +50,25 @@ class TlsPair:
     def __init__(
         self, chain: str, key: str, chain_source: str = "the chain", key_source: str = "the key"
     ) -> None:
-        self.chain = _pem_blocks(chain, "CERTIFICATE", chain_source)
-        self.key = _pem_blocks(key, "PRIVATE KEY", key_source)
-        if "ENCRYPTED" in self.key:
-            raise ConfigError(f"the private key in {key_source} is encrypted; remove its passphrase")
-        if kind := _unsupported_key_type(self.key):
-            raise ConfigError(f"unsupported key type {kind} in {key_source}; use P-256 or RSA")
-        self._count = self.chain.count("-----BEGIN")
+        self._certificates = list(dict.fromkeys(pem_blocks(chain, "CERTIFICATE", chain_source)))
+        self.chain = "".join(self._certificates)
+        self.key = pem_blocks(key, "PRIVATE KEY", key_source)[0]
+        for oid, kind in _UNSUPPORTED_KEYS.items():
+            if oid in der_of(self.key):
+                raise ConfigError(f"unsupported key type {kind} in {key_source}; use P-256 or RSA")
         self._chain_source = chain_source
         self._key_source = key_source
 
     @classmethod
     def read(cls, chain: Path, key: Path) -> Self:
-        return cls(_read(chain), _read(key), str(chain), str(key))
+        return cls(read_pem(chain), read_pem(key), str(chain), str(key))
 
     def context(self) -> ssl.SSLContext:
         """Return a server context that presents this certificate."""
         context = server_context()
         # Python loads keys only from files, and this key must not reach a disk.
-        with os.fdopen(os.memfd_create("tls"), "w", encoding="ascii", errors="replace") as file:
-            file.write(self.chain + self.key)
+        with memory_file("tls") as file:
+            file.write((self.chain + self.key).encode())
             file.flush()
             try:
                 context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
@@ -80,12 +83,28 @@ class TlsPair:
             raise ConfigError(f"{self._chain_source}: certificate is not yet valid")
         return details
 
+    def verify_chain(self) -> None:
+        """Raise unless the chain leads to one of this host's trusted roots, or to its own last certificate.
+
+        The second case admits private authorities, whose roots this host need not know.
+        """
+        client = _client_context()
+        client.load_default_certs()
+        client.load_verify_locations(cadata=self._certificates[-1])
+        try:
+            _handshake(self.context(), client)
+        except ssl.SSLCertVerificationError as error:
+            raise ConfigError(
+                f"clients would reject the chain in {self._chain_source}:"
+                f" {_CHAIN_FAULTS.get(error.verify_code, error.verify_message)}; use the certificate followed"
+                " by its authority's current intermediate certificates, as in certbot's fullchain.pem"
+            ) from None
+
     def details(self) -> CertificateDetails:
         """Return the first certificate's details. Python exposes them only after a handshake, run here."""
-        server, client = self.context(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        client.check_hostname = False
+        server, client = self.context(), _client_context()
         # Do not verify the issuer. Browsers decide whether they trust it.
-        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
+        client.verify_flags |= _NO_CHECK_TIME
         try:
             client.load_verify_locations(cadata=self.chain)
             info = _handshake(server, client).getpeercert() or {}
@@ -99,13 +118,14 @@ class TlsPair:
         return CertificateDetails(
             begins, ends, issuer.get("organizationName") or issuer.get("commonName", ""),
             tuple(name.lower() for kind, name in names if kind == "DNS"),
-            self._count == 1 and info["issuer"] != info["subject"],
+            len(self._certificates) == 1 and info["issuer"] != info["subject"],
         )  # fmt: skip
 
     def _unusable(self, error: OSError) -> ConfigError:
         chain, key = self._chain_source, self._key_source
         if isinstance(error, ssl.SSLError) and error.reason in _KEY_MISMATCH:
-            hint = "; the host's own certificate must come first in that file" if self._count > 1 else ""
+            has_several = len(self._certificates) > 1
+            hint = "; the host's own certificate must come first in that file" if has_several else ""
             return ConfigError(f"{key} does not match the certificate in {chain}{hint}")
         return ConfigError(f"{chain} and {key} cannot be used for HTTPS: {error}")
 
@@ -118,40 +138,12 @@ def server_context() -> ssl.SSLContext:
     return context
 
 
-def _read(path: Path) -> str:
-    try:
-        with path.open("rb") as file:
-            data = file.read(_FILE_MAX_BYTES + 1)
-    except PermissionError:
-        raise ConfigError(f"cannot read {path}, which HTTPS needs: permission denied") from None
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}, which HTTPS needs: {error.strerror}") from None
-    if len(data) > _FILE_MAX_BYTES:
-        raise ConfigError(f"{path} is too large for a PEM file (limit: {_FILE_MAX_BYTES:,} bytes)")
-    # Windows PowerShell saves redirected output as UTF-16.
-    return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "ascii", "replace")
-
-
-def _pem_blocks(text: str, kind: str, source: str) -> str:
-    """Return the PEM blocks whose label ends with `kind`, without any text, indentation or blank lines."""
-    pattern = rf"-----BEGIN [A-Z0-9 ]*{kind}-----(?:(?!-----)[\s -~])*-----END [A-Z0-9 ]*{kind}-----"
-    blocks = re.findall(pattern, text, re.ASCII)
-    if not blocks:
-        is_pem = "-----BEGIN" in text
-        hint = "check which file is which" if is_pem else "convert a DER or PKCS #12 file with openssl"
-        raise ConfigError(f"{source} contains no PEM {kind.lower()}, which HTTPS needs; {hint}")
-    if kind == "CERTIFICATE" and len(blocks) < len(re.findall(rf"BEGIN [A-Z0-9 ]*{kind}-", text)):
-        raise ConfigError(f"{source} cannot be used for HTTPS: one of its certificates is incomplete")
-    return "".join(f"{line.strip()}\n" for block in blocks for line in block.splitlines() if line.strip())
-
-
-def _unsupported_key_type(key: str) -> str:
-    """Return the algorithm name of a PEM private key if browsers do not support it, otherwise ""."""
-    try:
-        der = binascii.a2b_base64(key.partition("PRIVATE KEY-----")[2].partition("-----END")[0])
-    except binascii.Error:
-        return ""  # OpenSSL reports a corrupt key
-    return next((kind for oid, kind in _UNSUPPORTED_KEYS.items() if oid in der), "")
+def _client_context() -> ssl.SSLContext:
+    """Return a client context that trusts nothing yet, and accepts any trusted certificate as a root."""
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return client
 
 
 def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:

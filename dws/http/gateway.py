@@ -11,7 +11,6 @@ proxy: The gateway serves all pages itself, so browsers do not need to reach the
 import asyncio
 import logging
 import mmap
-import os
 import socket
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
@@ -52,6 +51,7 @@ from dws.messages import Because, Ping, Why, to_plain
 from dws.names import format_version
 from dws.runtime.endpoints import advertised, announce, withdraw
 from dws.runtime.processes import AccessLogSettings
+from dws.stores.memory_file import memory_file
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ORDERS, orders_of
@@ -342,7 +342,7 @@ def serve(settings: GatewaySettings) -> int:
         if settings.workers == 1:
             _run(settings, listeners[0], plain, GatewayStats(), listening)
             return 0
-        table = stack.enter_context(os.fdopen(os.memfd_create("redirects"), "wb"))
+        table = stack.enter_context(memory_file("redirects"))
         table.truncate(settings.workers * ROW_BYTES)
         return run_workers(ROLE, settings, listeners, listening, (table.fileno(),), plain)
 
