@@ -38,7 +38,7 @@ from dws.names import RELEASES_FOLDER
 from dws.releases import Digest, Release, SiteState, state_name
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
-from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT, Domain
@@ -178,7 +178,7 @@ class ReleaseStore:
     """
 
     def __init__(
-        self, client: ConfigCalls, site: str, known: Mapping[bytes, bytes] | None = None,
+        self, client: CertificateCalls, site: str, known: Mapping[bytes, bytes] | None = None,
         is_wanted: IsWanted = None, key_name: str | None = None,
     ) -> None:  # fmt: skip
         self._key_name = key_name
@@ -282,13 +282,18 @@ class ReleaseStore:
             return False  # a damaged release must not prevent the deploy that replaces it
 
     async def _domains(self) -> list[Domain]:
-        """Return the domains that serve the site, those with the longest prefix first."""
+        """Return the domains that serve the site, the best one for links first.
+
+        A domain without a valid certificate comes last, because it may still point at another host.
+        """
         # A domain for `/` does not open buckets, so it counts only for the site at the root.
         serving = [
             it for it in await self._client.domains()
             if it.prefix and f"{self._site}/".startswith(it.prefix) and (it.prefix != ROOT or not self._site)
         ]  # fmt: skip
-        return sorted(serving, key=lambda it: (-len(it.prefix), it.created_at))
+        infos = await self._client.certificates() if len(serving) > 1 else []
+        secure = {it.host for it in infos if it.certificate and time.time() < it.certificate.not_after}
+        return sorted(serving, key=lambda it: (it.host not in secure, -len(it.prefix), it.created_at))
 
     async def _remove_preview(self, step: RemovePreview) -> SiteState:
         release = (await self._state())[0].release(step.number)

@@ -80,6 +80,7 @@ FOR_CUSTOMER_B = {
     "GET site": SITE, "PATCH site": SITE | {"release": 1}, "GET site-changes": SITE | {"release": 1},
     "GET site-traffic": SITE, "POST deploys": SITE, "DELETE previews": SITE | {"release": 1},
     "POST domains": SITE | {"host": "evil.test"}, "DELETE domains": {"host": "bbb.test"},
+    "POST certificate-retries": {"host": "bbb.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
     "GET audit": {}, "GET doctor": {}, "GET events": {},
 }  # fmt: skip

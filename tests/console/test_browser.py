@@ -15,6 +15,7 @@ from selenium.webdriver.common.keys import Keys
 
 import dws
 from dws.limits import GIB, MIB
+from dws.tenancy.orders import Order
 from tests.chromium import start
 from tests.console.browser import Console
 from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
@@ -418,6 +419,19 @@ def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client, buc
         "domain rm",
         "domain add",
     ]
+
+
+def test_an_admin_retries_a_failed_certificate_order(console, cluster, client, bucket):
+    host = client.add_domain("umzüge.test", to=bucket).host
+    failed = Order(host, "account", True, error_kind="dns", error="no such record", retry_at=4e9)
+    client.put({failed.page: b""}, extras={failed.page: failed.extra})
+    console.sign_in(cluster.admin)
+    console.go("sites", site=bucket)
+    console.sees("no such record")
+    console.click("Retry umzüge.test")
+    console.sees("A gateway now orders a certificate")
+    assert [it.retry_at for it in client.certificates() if it.host == host] == [0]
+    client.remove_domain(host)
 
 
 def test_the_cluster_page_has_the_dashboard_and_the_findings(console, cluster, client):

@@ -24,6 +24,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/deploys": {"POST": deploys.deploy},
     "/api/previews": {"DELETE": deploys.remove_preview},
     "/api/domains": {"POST": sites.add_domain, "DELETE": sites.remove_domain},
+    "/api/certificate-retries": {"POST": sites.retry_certificate},
     "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
     "/api/audit": {"GET": access.audit_log},
     "/api/doctor": {"GET": cluster.doctor},

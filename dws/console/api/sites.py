@@ -13,7 +13,7 @@ from dws.releases import PREVIEW
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.records import Domain
-from dws.tenancy.validation import unicode_host
+from dws.tenancy.validation import checked_host, unicode_host
 
 _LISTED_CHANGES: Final = 500
 
@@ -106,6 +106,13 @@ async def remove_domain(call: Call) -> Document:
     return {"host": (await call.client.remove_domain(call.query(_Host).host, by=call.caller.author)).host}
 
 
+async def retry_certificate(call: Call) -> Document:
+    call.caller.check_admin()
+    host = checked_host((await call.body(_Host)).host)
+    await call.client.retry_certificate(host)
+    return {"host": host}
+
+
 def release_document(call: Call, release: ReleaseInfo, domains: list[Domain], may_deploy: bool) -> Document:
     """Describe a release. A preview's URL is a secret, so only those who may deploy get it."""
     path = release.preview_path if may_deploy else ""
@@ -135,7 +142,7 @@ def site_url(call: Call, domains: list[Domain], path: str) -> str | None:
 def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInfo | None) -> Document:
     certificate = info and {
         "state": info.state, "expires_at": info.certificate and info.certificate.not_after,
-        "reason": info.reason, "remedy": info.remedy,
+        "reason": info.reason, "remedy": info.remedy, "retry_at": info.retry_at or None,
     }  # fmt: skip
     url = None if domain.host.startswith("*.") else site_url(call, [domain], quote(site))
     return {

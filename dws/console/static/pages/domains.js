@@ -15,11 +15,19 @@ export function domainsCard(session, site) {
     url ? siteLink(host, url) : text(host),
     pill(certificate?.state ?? "none", TONES[certificate?.state]),
     certificate && [certificate.expires_at && `valid until ${date(certificate.expires_at)}`, sub(certificate.reason), sub(certificate.remedy)],
-    session.is_admin && actions(button("Remove", () => removeDialog(host, prefix), "quiet red", host)),
+    session.is_admin && actions(
+      certificate?.retry_at && button("Retry", () => retry(host), "quiet", host),
+      button("Remove", () => removeDialog(host, prefix), "quiet red", host)),
   ];
   return card("Domains", session.is_admin && button("Add domain", () => addDialog(site.site)),
     table(["Domain", "Certificate", "Details", BUTTONS], site.domains.map(row), "This site has no domain."),
     command(dws("cert", "ls")));
+}
+
+async function retry(host) {
+  await post("certificate-retries", {host});
+  refresh();
+  notify(`A gateway now orders a certificate for ${host}. Reload this page in a few seconds.`, {line: dws("cert", "retry", host)});
 }
 
 function addDialog(site) {
