@@ -27,6 +27,7 @@ _CERTIFICATE_TEXTS: Final = {
     CertificateState.NONE: ("has no certificate", "start a gateway with --acme; if one runs, read its log"),
     CertificateState.PENDING: ("its certificate is being ordered", "wait, and check with `dws cert ls`"),
     CertificateState.FAILED: ("has no certificate", ""),
+    CertificateState.VALID: ("its certificate needs attention", ""),
     CertificateState.EXPIRING: ("its certificate is overdue for renewal", ""),
     CertificateState.EXPIRED: ("its certificate has expired", ""),
 }
@@ -117,7 +118,7 @@ def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:
     if all(it.state is CertificateState.NONE for it in infos):
         return
     for info in infos:
-        if info.state is not CertificateState.VALID:
+        if info.state is not CertificateState.VALID or info.cause:
             summary, remedy = _CERTIFICATE_TEXTS[info.state]
             text = f"{summary}: {info.reason}" if info.reason else summary
             report = problem if info.state is CertificateState.EXPIRED else notice

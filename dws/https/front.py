@@ -22,6 +22,7 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.server import PlainPort, listen, run_http
 from dws.https.plain_http import RedirectApplication
 from dws.https.settings import NO_PORT, HttpsSettings
+from dws.https.visits import VisitReporter
 from dws.runtime.optional_dependencies import has_tokens
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.config_watch import ConfigWatch
@@ -79,6 +80,7 @@ class HttpsFront:
         self._is_first = is_first
         self._store: CertificateStore | None = None
         self._issuer: Issuer | None = None
+        self._visits: VisitReporter | None = None
         self._tasks: list[asyncio.Task[None]] = []
         # A cluster without keys stores no certificates. An installation that lacks the packages to decrypt
         # them still serves its certificate files.
@@ -113,7 +115,12 @@ class HttpsFront:
         )  # fmt: skip
 
     def _context_for(self, server_name: str) -> ssl.SSLContext | None:
-        return self._store.context_for(host_name(server_name)) if self._store else None
+        if self._store is None:
+            return None
+        host = host_name(server_name)
+        if self._visits is not None and not self._store.covers(host, time.time()):
+            self._visits.note(host)
+        return self._store.context_for(host)
 
     def start(self, client: AsyncClient, watch: ConfigWatch) -> None:
         """Begin the background work. Call this on the event loop, before any request."""
@@ -125,17 +132,19 @@ class HttpsFront:
         async def update() -> None:
             await store.update(await watch.current(), client)
 
-        self._tasks.append(asyncio.create_task(_repeat(update, "update the certificates")))
+        self._visits = VisitReporter(self._own_hosts, client, watch)
+        jobs = {"update the certificates": update, "retry the orders of visited names": self._visits.report}
         if self._settings.acme and self._is_first:
-            from dws.https import issuer
+            from dws.https import issuer, reviewer
 
             _log.info("ordering certificates from %s", self._settings.directory)
             self._issuer = issuer.Issuer(
-                self._name, self._settings, self._own_hosts, keyring.identity, client, watch
+                self._name, self._settings, self._own_hosts, keyring.identity, client, watch, store
             )
-            self._tasks.append(
-                asyncio.create_task(_repeat(self._issuer.start_due_orders, "order certificates"))
-            )
+            jobs["order certificates"] = self._issuer.start_due_orders
+            reviews = reviewer.Reviewer(self._name, self._settings, store, client)
+            jobs["check when to renew a certificate"] = reviews.review_next
+        self._tasks = [asyncio.create_task(_repeat(work, purpose)) for purpose, work in jobs.items()]
 
     def stop(self) -> None:
         """Cancel the background work. Another gateway continues an unfinished order."""

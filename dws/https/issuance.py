@@ -9,10 +9,11 @@ from enum import Enum, auto
 from random import Random
 from typing import Final
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.tenancy.orders import Order
+from dws.tenancy.orders import ACCOUNT_DEACTIVATED, Order
 from dws.tenancy.records import HostCertificate
 
 CLAIM_S: Final = 10.0
@@ -30,14 +31,28 @@ _BACKOFF_MAX_S: Final = 6 * 3600.0
 _RENEWAL_ATTEMPTS: Final = 10
 #: The longest rate limit of Let's Encrypt lasts a week. A longer Retry-After is taken for a mistake.
 _RETRY_AFTER_MAX_S: Final = 8 * 86_400.0
-_ERROR_MAX_CHARS: Final = 400
+#: How many replies in one step may come from a lagging replica of the authority's database: about 20 s.
+_STALE_REPLIES_MAX: Final = 8
+#: If the authority still does not know an order this long after it was placed, the order is lost.
+_LAG_MAX_S: Final = 900.0
+#: Let's Encrypt allows a burst of five rejections per name, and then one in this period.
+_REJECTION_REFILL_S: Final = 720.0
+#: Visitors may use up this much of that burst. The rest is left for `dws cert retry`.
+_VISIT_REJECTIONS_MAX: Final = 4
+_VISIT_BACKOFF_S: Final = 60.0
+_VISIT_BACKOFF_MAX_S: Final = 3600.0
+#: Let's Encrypt pauses a name after 1,152 rejections in a row, so visitors must not cause them forever.
+_VISIT_RETRIES_MAX: Final = 200
+#: With the other fields of an order, this fits into a page's metadata.
+_ERROR_MAX_BYTES: Final = 2000
+_KIND_MAX_BYTES: Final = 40
 
 
 class Stage(Enum):
     """What an order at the authority needs next."""
 
     CHALLENGE = auto()
-    """A request to validate the challenge."""
+    """A request to validate the challenge. Let's Encrypt also reports this stage while it validates."""
     WAITING = auto()
     """Time, because the authority is validating the challenge or signing the certificate."""
     READY = auto()
@@ -61,11 +76,16 @@ class OrderFailed(Exception):
     Args:
         kind: The ACME error type, such as `dns`, or one of dws's own.
         is_temporary: True if the order itself may still succeed, as after an outage or a rate limit.
+        may_be_stale: True if the reply may come from a database replica that lacks the latest write.
     """
 
-    def __init__(self, kind: str, text: str, is_temporary: bool = False, retry_after_s: float = 0.0) -> None:
-        super().__init__(text)
-        self.kind = kind
+    def __init__(
+        self, kind: str, text: str, is_temporary: bool = False, retry_after_s: float = 0.0,
+        may_be_stale: bool = False,
+    ) -> None:  # fmt: skip
+        super().__init__(_one_line(text, _ERROR_MAX_BYTES))
+        self.kind = _one_line(kind, _KIND_MAX_BYTES)
+        self.may_be_stale = may_be_stale
         self.is_temporary = is_temporary
         self.retry_after_s = retry_after_s
 
@@ -100,17 +120,34 @@ class Install(Struct, frozen=True):
     chain: str
 
 
-Effect = Save | Ask | Install
+class ReplaceAccount(Struct, frozen=True):
+    """Store a new key for the cluster's account, unless another attempt has already replaced the old one."""
+
+
+Effect = Save | Ask | Install | ReplaceAccount
 
 
 def needs_order(host: str, certificate: HostCertificate | None, now: float) -> bool:
-    """Return True if a host that has this certificate, or none, should get a new one.
-
-    Its authority does not matter. Otherwise one trial with a staging server would replace every certificate.
-    """
+    """Return True if a host that has this certificate, or none, should get a new one."""
     if certificate is None:
         return not host.startswith("*.")
     return bool(certificate.directory) and now >= certificate.renew_at
+
+
+def after_visit(order: Order, now: float) -> Order:
+    """Return an order with a shorter backoff, because a visitor has found no certificate for its name.
+
+    The visit suggests that the name's DNS record now points at the cluster. Anyone can fake a visit, so only
+    the first one ends the backoff at once, and together they stay within the limits of Let's Encrypt.
+    """
+    if now < order.claimed_until or order.visit_retries >= _VISIT_RETRIES_MAX:
+        return order
+    backoff_s = min(_VISIT_BACKOFF_S * (2**order.visit_retries - 1), _VISIT_BACKOFF_MAX_S)
+    allowed_at = order.rejections_until - (_VISIT_REJECTIONS_MAX - 1) * _REJECTION_REFILL_S
+    retry_at = max(now, order.failed_at + backoff_s, allowed_at, order.blocked_until)
+    if retry_at >= order.retry_at:
+        return order
+    return replace(order, retry_at=retry_at, visit_retries=order.visit_retries + 1)
 
 
 class Applicant(Struct, frozen=True):
@@ -149,13 +186,18 @@ class Issuance:
         self._rng = rng
         self._deadline = 0.0
         self._poll_s = _POLL_FIRST_S
+        self._stale_replies = 0
+        self._step = Step.FETCH
+        """The step of the pending `Ask`."""
+        self._accepted: set[Step] = set()
+        """The steps that the authority has accepted. None is repeated, whatever stage it reports later."""
 
     def start(self, sealed_key: bytes, for_domain: bool, now: float) -> list[Effect]:
         """Claim the order. `sealed_key` is a new private key, which is used unless an order is under way."""
         self._deadline = now + ATTEMPT_MAX_S
         order = replace(self._order, claimed_by=self._applicant.name, for_domain=for_domain)
         self._order = order if order.url else replace(order, sealed_key=sealed_key)
-        return [self._claim(now), Ask(Step.FETCH if order.url else Step.PLACE, self._order)]
+        return [self._claim(now), self._ask(Step.FETCH)]
 
     def on_tick(self, now: float) -> list[Save]:
         """Renew the claim once a third of it has passed. The pending `Ask` stays in force."""
@@ -164,47 +206,75 @@ class Issuance:
     def on_progress(self, progress: Progress, now: float) -> list[Effect]:
         if progress.stage is Stage.ISSUED:
             return [Install(self._order, progress.chain)]
+        if self._step is not Step.FETCH:
+            self._accepted.add(self._step)
+            self._poll_s, self._stale_replies = _POLL_FIRST_S, 0
         before = self._order
-        self._order = replace(before, url=progress.url, challenge=progress.challenge or before.challenge)
+        self._order = replace(
+            before, url=progress.url, challenge=progress.challenge or before.challenge,
+            placed_at=before.placed_at if before.url else now,
+        )  # fmt: skip
         # Every gateway must be able to answer the challenge before the authority is asked to check it.
         saves = self.on_tick(now) if self._order == before else [self._claim(now)]
-        after_s = 0.0
-        if progress.stage is Stage.WAITING:
-            after_s = max(self._poll_s, progress.retry_after_s)
-            self._poll_s = min(2 * self._poll_s, _POLL_MAX_S)
-        if now + after_s > self._deadline:
+        step = {Stage.CHALLENGE: Step.VALIDATE, Stage.READY: Step.FINALIZE}.get(progress.stage)
+        ask = self._ask(step) if step and step not in self._accepted else self._poll(progress.retry_after_s)
+        if now + ask.after_s > self._deadline:
             text = f"the authority did not issue the certificate within {ATTEMPT_MAX_S:.0f} s"
             return self.on_failure(OrderFailed("timeout", text, True, progress.retry_after_s), now)
-        step = {Stage.CHALLENGE: Step.VALIDATE, Stage.READY: Step.FINALIZE}.get(progress.stage, Step.FETCH)
-        return [*saves, Ask(step, self._order, after_s)]
+        return [*saves, ask]
 
     def on_failure(self, failure: OrderFailed, now: float) -> list[Effect]:
-        """Release the claim, and record the failure with the time of the next attempt."""
-        order = self._order
-        if not failure.is_temporary:
-            order = replace(order, url="", sealed_key=b"", challenge="")
+        """Ask again if the reply may be stale. Otherwise release the claim, and record the failure."""
+        if failure.may_be_stale and self._stale_replies < _STALE_REPLIES_MAX:
+            self._stale_replies += 1
+            if now + (ask := self._poll(failure.retry_after_s)).after_s <= self._deadline:
+                return [ask]
+        order, is_deactivated = self._order, failure.kind == ACCOUNT_DEACTIVATED
+        keeps_order = failure.is_temporary or (failure.may_be_stale and now < order.placed_at + _LAG_MAX_S)
+        if not keeps_order:
+            order = replace(
+                order, url="", sealed_key=b"", challenge="", placed_at=0.0,
+                rejections_until=max(order.rejections_until, now) + _REJECTION_REFILL_S,
+            )  # fmt: skip
+        first_s = _OUTAGE_BACKOFF_S if keeps_order or is_deactivated else _REJECTION_BACKOFF_S
         blocked_s = min(failure.retry_after_s, _RETRY_AFTER_MAX_S)
         self._order = replace(
             order, claimed_by="", claimed_until=0.0, failures=order.failures + 1, failed_at=now,
-            error_kind=_one_line(failure.kind, 40), error=_one_line(str(failure), _ERROR_MAX_CHARS),
-            retry_at=now + self._backoff_s(failure), blocked_until=now + blocked_s if blocked_s else 0.0,
+            error_kind=failure.kind, error=str(failure), retry_at=now + self._backoff_s(first_s),
+            blocked_until=now + blocked_s if blocked_s else 0.0,
         )  # fmt: skip
-        return [Save(self._order)]
+        return [ReplaceAccount(), Save(self._order)] if is_deactivated else [Save(self._order)]
+
+    def _ask(self, step: Step, after_s: float = 0.0) -> Ask:
+        """Return the request for `step`, or for placing the order if it has no URL yet."""
+        self._step = step if self._order.url else Step.PLACE
+        return Ask(self._step, self._order, after_s)
+
+    def _poll(self, retry_after_s: float) -> Ask:
+        after_s = max(self._poll_s, retry_after_s)
+        self._poll_s = min(2 * self._poll_s, _POLL_MAX_S)
+        return self._ask(Step.FETCH, after_s)
 
     def _claim(self, now: float) -> Save:
         self._order = replace(self._order, claimed_until=now + CLAIM_S)
         return Save(self._order)
 
-    def _backoff_s(self, failure: OrderFailed) -> float:
+    def _backoff_s(self, first_s: float) -> float:
         """Return a delay that doubles with each failure. Jitter spreads out the retries of many orders."""
-        first_s = _OUTAGE_BACKOFF_S if failure.is_temporary else _REJECTION_BACKOFF_S
         limit_s = _BACKOFF_MAX_S
         if (current := self._current) is not None:
             limit_s = min(limit_s, (current.not_after - current.renew_at) / _RENEWAL_ATTEMPTS)
         return min(first_s * 2.0 ** min(self._order.failures, 20), limit_s) * self._rng.uniform(1.0, 1.2)
 
 
-def _one_line(text: str, max_chars: int) -> str:
-    """Return text from the authority in a form that is safe for logs and fits into a page's metadata."""
-    printable = "".join(it if it.isprintable() else " " for it in text[:max_chars])
-    return " ".join(printable.split())
+def _one_line(text: str, max_bytes: int) -> str:
+    """Return text from the authority in a form that is safe for logs and takes at most `max_bytes` in JSON.
+
+    A longer text loses its middle, because the cause comes first and a link to the remedy comes last.
+    """
+    line = shortened = " ".join("".join(it if it.isprintable() else " " for it in text).split())
+    kept_chars = max_bytes // 2
+    while len(msgspec.json.encode(shortened)) > max_bytes:
+        kept_chars = kept_chars * 9 // 10
+        shortened = f"{line[:kept_chars]} … {line[-kept_chars:]}"
+    return shortened

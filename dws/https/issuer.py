@@ -3,16 +3,14 @@
 import asyncio
 import hashlib
 import logging
-import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection
-from concurrent.futures import Future
+from collections.abc import Collection
 from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
 from random import Random
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dws.auth.sealing import seal, unseal
 from dws.auth.tls_pair import TlsPair
@@ -26,10 +24,13 @@ from dws.https.issuance import (
     Issuance,
     OrderFailed,
     Progress,
+    ReplaceAccount,
     Save,
     needs_order,
 )
 from dws.https.settings import HttpsSettings
+from dws.https.store import CertificateStore
+from dws.https.threads import in_thread
 from dws.messages import ABSENT
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import install_certificate, read_orders, save_order
@@ -44,8 +45,6 @@ if TYPE_CHECKING:
     from dws.https.authority import Authority
 
 _log = logging.getLogger("dws.https")
-
-_Result = TypeVar("_Result")
 
 _CONCURRENT_ORDERS: Final = 4
 #: After an error in the cluster, such as a full disk, the gateway leaves the host name alone for this long.
@@ -64,16 +63,18 @@ class Issuer:
 
     def __init__(
         self, name: str, settings: HttpsSettings, own_hosts: Collection[str], identity: KeyPair,
-        client: AsyncClient, watch: ConfigWatch,
+        client: AsyncClient, watch: ConfigWatch, store: CertificateStore,
     ) -> None:  # fmt: skip
         # A backup of another cluster may bring an account whose key this cluster cannot decrypt.
         account = hashlib.sha256(settings.directory.encode() + identity.public).hexdigest()[:32]
         self._applicant = Applicant(name, account, time.time())
+        self._account_page = ACCOUNTS + account
         self._settings = settings
         self._own_hosts = own_hosts
         self._identity = identity
         self._client = client
         self._watch = watch
+        self._store = store
         self._rng = Random()
         self._running: dict[str, asyncio.Task[None]] = {}
 
@@ -107,15 +108,17 @@ class Issuer:
     async def _attempt(self, order: Order, version: int, current: HostCertificate | None) -> None:
         for_domain = order.host not in self._own_hosts
         try:
-            await _in_thread(partial(import_module, "dws.https.authority"))
+            await in_thread(partial(import_module, "dws.https.authority"))
             from dws.https.authority import Authority, new_private_key
 
-            settings, account_key = self._settings, await self._account_key(new_private_key())
+            account_key, account_version = await self._account_key()
             issuance = Issuance(self._applicant, order, current, self._rng)
             first = issuance.start(seal(new_private_key(), self._identity.public), for_domain, time.time())
-            authority = Authority(settings.directory, settings.acme, settings.acme_ca, account_key)
-            with closing(authority):
-                await self._carry_out(issuance, first, version, authority)
+            old_chain = ""
+            if current is not None and current.directory == self._settings.directory:
+                old_chain = self._store.chain_of(current)
+            with closing(Authority(self._settings, account_key, old_chain)) as authority:
+                await self._carry_out(issuance, first, version, authority, account_version)
         except Conflict:
             _log.debug("someone else has taken over the certificate order for %s", order.host)
         except Exception as error:
@@ -125,19 +128,25 @@ class Issuer:
         finally:
             del self._running[order.host]
 
-    async def _account_key(self, new_key: str) -> str:
-        """Return the private key of the cluster's account. If there is none yet, store `new_key` as that."""
-        page = ACCOUNTS + self._applicant.account
+    async def _account_key(self) -> tuple[str, int]:
+        """Return the private key of the cluster's account, and its page's version. Create it if necessary."""
+        page = self._account_page
         if await self._client.stat([page]) == [None]:
-            with suppress(Conflict):  # another order was faster, and its key is read below
-                await self._client.put(
-                    {page: seal(new_key, self._identity.public)}, conditions={page: ABSENT}
-                )
-        return unseal(await self._client.get(page), self._identity)
+            await self._store_new_account_key(ABSENT)
+        [stat] = await self._client.stat([page])
+        return unseal(await self._client.get(page), self._identity), stat.record.version if stat else ABSENT
+
+    async def _store_new_account_key(self, version: int) -> None:
+        from dws.https.authority import new_private_key
+
+        page, key = self._account_page, seal(new_private_key(), self._identity.public)
+        with suppress(Conflict):  # another order was faster, and its key serves all orders
+            await self._client.put({page: key}, conditions={page: version})
 
     async def _carry_out(
-        self, issuance: Issuance, first: list[Effect], version: int, authority: "Authority"
-    ) -> None:
+        self, issuance: Issuance, first: list[Effect], version: int, authority: "Authority",
+        account_version: int,
+    ) -> None:  # fmt: skip
         """Run an attempt's effects until there are none left. `version` is that of the order's page."""
         effects = deque(first)
         request: asyncio.Task[Progress] | None = None
@@ -153,6 +162,8 @@ class Issuer:
                             request = asyncio.create_task(self._ask(authority, ask))
                         case Install() as install:
                             await self._install(install, version)
+                        case ReplaceAccount():
+                            await self._store_new_account_key(account_version)
                         case None if request is not None and request.done():
                             finished, request = request, None
                             effects += issuance.on_progress(finished.result(), time.time())
@@ -168,7 +179,7 @@ class Issuer:
     async def _ask(self, authority: "Authority", ask: Ask) -> Progress:
         await asyncio.sleep(ask.after_s)
         order, key = ask.order, self._key_of(ask.order)
-        return await _in_thread(partial(authority.ask, ask.step, order.host, order.url, key))
+        return await in_thread(partial(authority.ask, ask.step, order.host, order.url, key))
 
     def _key_of(self, order: Order) -> str:
         try:
@@ -192,18 +203,3 @@ class Issuer:
             raise OrderFailed("badCertificate", str(error)) from None
         until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(certificate.not_after))
         _log.info("obtained a certificate for %s from %s, valid until %s", order.host, directory, until)
-
-
-async def _in_thread(call: Callable[[], _Result]) -> _Result:
-    """Run a blocking call in a daemon thread, so that a slow authority cannot delay the gateway's exit."""
-    future: Future[_Result] = Future()
-
-    def run() -> None:
-        if future.set_running_or_notify_cancel():
-            try:
-                future.set_result(call())
-            except Exception as error:
-                future.set_exception(error)
-
-    threading.Thread(target=run, name="acme", daemon=True).start()
-    return await asyncio.wrap_future(future)

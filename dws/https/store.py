@@ -8,6 +8,7 @@ that needs it, so the number of certificates hardly affects the start time.
 import asyncio
 import logging
 import ssl
+from collections.abc import Iterable
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
@@ -55,6 +56,21 @@ class CertificateStore:
         self._config: ClusterConfig | None = None
         """The configuration that the copy matches."""
         self._context_of = lru_cache(_LOADED_MAX)(self._load)
+        self.was_updated = False
+        """False while the copy is only what the file held."""
+
+    def certificates(self) -> Iterable[HostCertificate]:
+        return self._copy.certificates.values()
+
+    def chain_of(self, certificate: HostCertificate) -> str:
+        """Return the PEM chain in the copy for a certificate's host name, or "" if there is none yet."""
+        pair = self._copy.pairs.get(certificate.host)
+        return pair.chain if pair else ""
+
+    def covers(self, host: str, now: float) -> bool:
+        """Return True if a normalized host name has a certificate that has not expired."""
+        certificate = certificate_for(self._copy.certificates, host)
+        return certificate is not None and now < certificate.not_after
 
     def context_for(self, host: str) -> ssl.SSLContext | None:
         """Return the TLS context for a normalized host name, or None if it has no usable certificate."""
@@ -82,6 +98,7 @@ class CertificateStore:
         new = _Copy({host: old.certificates[host] for host in kept}, {host: old.pairs[host] for host in kept})
         changed = [it for it in wanted.values() if old.certificates.get(it.host) != it]
         errors = await _fetch(client, changed, new)
+        self.was_updated = True
         if new != old:
             self._copy = new
             self._context_of.cache_clear()

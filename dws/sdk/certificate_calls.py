@@ -54,7 +54,8 @@ class CertificateCalls(ConfigCalls):
             key: The path of a PEM file with the unencrypted private key.
 
         Raises:
-            ConfigError: The files are unusable, the certificate has expired, or it is not for `host`.
+            ConfigError: The files are unusable, the certificate has expired or is not for `host`, or clients
+                would reject its chain.
         """
         from dws.auth.tls_pair import TlsPair
 
@@ -73,6 +74,7 @@ class CertificateCalls(ConfigCalls):
         if host not in details.names and wildcard_for(host) not in details.names:
             names = ", ".join(map(ascii, details.names[:_NAMES_SHOWN])) or "no DNS name"
             raise ConfigError(f"the certificate in {chain} is not valid for {host}: it is for {names}")
+        await self._runner.offload(pair.verify_chain)
         domain, _ = await self._setting(records.DOMAINS + host, Domain)
         # A wildcard may also serve other names than the wildcard domain.
         for_domain = domain is not None and not domain.removed_at and not host.startswith("*.")
@@ -113,17 +115,14 @@ class CertificateCalls(ConfigCalls):
         Raises NotFound if the name has no certificate of its own, and Refused if that one was attached.
         """
         host = validation.checked_host(host)
-        page = records.CERTIFICATES + host
-        certificate, version = await self._setting(page, HostCertificate)
+        certificate, _ = await self._setting(records.CERTIFICATES + host, HostCertificate)
         if certificate is None or certificate.removed_at:
             raise NotConfigured(f"no certificate is stored for {host}")
         if not certificate.directory:
             raise Refused(f"the certificate for {host} was attached; replace it with `dws cert attach`")
         entry = AuditEntry(time.time(), by, "cert renew", host)
-        extras = {page: records.extra_of(replace(certificate, renewal_requested_at=entry.at))}
-        await put_audited(
-            self, {page: await self.get(page)}, entry, conditions={page: version}, extras=extras
-        )
+        requested = replace(certificate, renewal_requested_at=entry.at)
+        await update_certificate(self, certificate, requested, entry)
 
     async def retry_certificate(self, host: str) -> None:
         """End the backoff after a failed order, so that a gateway tries again now.
@@ -174,6 +173,20 @@ async def install_certificate(
     entry = AuditEntry(time.time(), by, action, order.host, details.issuer)
     await _store(client, certificate, content, Order(order.host), version, entry)
     return certificate
+
+
+async def update_certificate(
+    client: ClientCalls, old: HostCertificate, new: HostCertificate, entry: AuditEntry
+) -> None:
+    """Change a certificate's record, but not its chain or key. Raises Conflict unless the record is `old`."""
+    page = records.page_of(old)
+    [stat] = await client.stat([page])
+    if stat is None or records.setting_of(stat.record) != old:
+        raise Conflict(f"the certificate for {old.host} has just changed; try again")
+    await put_audited(
+        client, {page: await client.get(page)}, entry, conditions={page: stat.record.version},
+        extras={page: records.extra_of(new)},
+    )  # fmt: skip
 
 
 async def _store(

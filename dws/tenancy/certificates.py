@@ -8,11 +8,21 @@ from msgspec import Struct
 
 from dws.limits import CERTIFICATE_WARNING_S
 from dws.tenancy.config import ClusterConfig, wildcard_for
-from dws.tenancy.orders import Order
+from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, Order
 from dws.tenancy.records import HostCertificate
 
 #: The ACME error types that mean that the authority did not reach a gateway under the host name.
 _NOT_REACHED: Final = ("dns", "connection", "unauthorized", "incorrectResponse", "tls")
+#: The remedy for each other kind of failed order.
+_REMEDIES: Final = {
+    **dict.fromkeys(
+        ("unreachable", "badResponse"), "check the gateway's internet access, --acme-directory and --acme-ca"
+    ),
+    "caa": "allow the authority in the domain's CAA records",
+    "rateLimited": "follow the authority's instructions, if it gives any",
+    ACCOUNT_DEACTIVATED: "let the gateway register a new account",
+    ACCOUNT_REJECTED: "ask the authority why it refuses the cluster's account",
+}
 
 
 class CertificateState(StrEnum):
@@ -89,6 +99,10 @@ def _with_certificate(host: str, certificate: HostCertificate, order: Order, now
     elif now >= (certificate.renew_at + certificate.not_after) / 2:
         remedy = f"start a gateway with --acme, or if the name is no longer used: dws cert rm {host}"
         return CertificateInfo(host, state, certificate, "notRenewed", "no gateway has renewed it", remedy)
+    elif certificate.other_directory:
+        reason = f"it is from {certificate.directory}, but a gateway uses {certificate.other_directory}"
+        remedy = f"correct --acme-directory, or replace the certificate now: dws cert renew {host}"
+        return CertificateInfo(host, CertificateState.VALID, certificate, "otherAuthority", reason, remedy)
     return CertificateInfo(host, CertificateState.VALID, certificate)
 
 
@@ -111,11 +125,9 @@ def _without_certificate(order: Order, unusable: HostCertificate | None) -> Cert
 
 
 def _failed(order: Order, state: CertificateState, certificate: HostCertificate | None) -> CertificateInfo:
-    remedy = "correct the cause"
+    remedy = _REMEDIES.get(order.error_kind, "correct the cause")
     if order.error_kind in _NOT_REACHED:
         remedy = f"point all A and AAAA records of {order.host} at gateways, and open port 80 to the internet"
-    elif order.error_kind in ("unreachable", "badResponse"):
-        remedy = "check the gateway's internet access, --acme-directory and --acme-ca"
     remedy += f"; then wait for the next attempt, or run `dws cert retry {order.host}`"
     if not order.for_domain:
         remedy += f". If no gateway has this name any more, run `dws cert rm {order.host}`"

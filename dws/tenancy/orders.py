@@ -16,6 +16,9 @@ from dws.names import ACME_PREFIX
 
 ORDERS: Final = f"{ACME_PREFIX}orders/"
 ACCOUNTS: Final = f"{ACME_PREFIX}accounts/"
+#: The error kinds for an account that its holder has deactivated, and for any other refusal of the account.
+ACCOUNT_DEACTIVATED: Final = "accountDeactivated"
+ACCOUNT_REJECTED: Final = "accountRejected"
 _DOCUMENT: Final = "order"
 
 
@@ -34,6 +37,9 @@ class Order(Struct, frozen=True, omit_defaults=True):
         error_kind: The last failure's ACME error type, such as `dns`, or one of dws's own.
         retry_at: The end of the backoff after the last failure.
         blocked_until: The end of the delay that the authority demanded with Retry-After.
+        placed_at: When the order at `url` was placed.
+        rejections_until: When the authority's rate limit will have forgotten all rejected attempts.
+        visit_retries: How often a visitor has shortened the backoff.
     """
 
     host: str
@@ -50,6 +56,9 @@ class Order(Struct, frozen=True, omit_defaults=True):
     error: str = ""
     retry_at: float = 0.0
     blocked_until: float = 0.0
+    placed_at: float = 0.0
+    rejections_until: float = 0.0
+    visit_retries: int = 0
 
     @property
     def page(self) -> str:

@@ -267,7 +267,9 @@ class HostCertificate(Struct, frozen=True, omit_defaults=True):
         directory: The ACME directory that it came from, or "" if an operator attached it.
         for_domain: True if it is used only while `host` is one of the cluster's domains.
         lacks_chain: True if it came without its issuer's certificate, which most clients need.
-        renewal_requested_at: When an operator asked for an early renewal, or 0.
+        renewal_requested_at: When an early renewal was requested, or 0.
+        renewal_suggested_at: The time of renewal that follows from the authority's hint, or 0.
+        other_directory: The ACME directory that a gateway now orders from, if that is not `directory`.
     """
 
     host: str
@@ -280,11 +282,13 @@ class HostCertificate(Struct, frozen=True, omit_defaults=True):
     lacks_chain: bool = False
     renewal_requested_at: float = 0.0
     removed_at: float = 0.0
+    renewal_suggested_at: float = 0.0
+    other_directory: str = ""
 
     @property
     def renew_at(self) -> float:
-        """The time at which a third of the lifetime is left, unless an operator asked for it earlier."""
-        due_at = self.not_after - (self.not_after - self.not_before) / 3
+        """When a third of the lifetime is left, unless a hint or an earlier request says otherwise."""
+        due_at = self.renewal_suggested_at or self.not_after - (self.not_after - self.not_before) / 3
         return min(due_at, self.renewal_requested_at or due_at)
 
 

@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
+from loadgen.bench.self_signed import self_signed
 from tests.deploy.hosts import OUTSIDE, Host
-from tests.pebble import self_signed
 from tests.waiting import until
 
 #: The files that each host gets: the root of the authority's API, and the root of the issued certificates.

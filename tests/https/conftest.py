@@ -1,16 +1,24 @@
 from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from tests.https.boulder_model import BoulderModel
 from tests.https.gateways import Site, running_site
-from tests.pebble import Pebble, running_pebble
+from tests.pebble import Pebble, needs_pebble
+
+
+@pytest.fixture(params=[pytest.param(Pebble, marks=needs_pebble), BoulderModel])
+def start_authority(request, tmp_path):
+    with ExitStack() as stack:
+        yield partial(request.param, tmp_path / "authority", stack)
 
 
 @pytest.fixture
-def pebble(tmp_path: Path) -> Iterator[Pebble]:
-    with running_pebble(tmp_path / "pebble") as running:
-        yield running
+def authority(start_authority):
+    return start_authority()
 
 
 @pytest.fixture

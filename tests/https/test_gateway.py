@@ -18,8 +18,9 @@ from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.orders import ORDERS, Order
 from dws.tenancy.records import CERTIFICATES, HostCertificate, extra_of
 from loadgen.bench.self_signed import self_signed
+from tests.acme_server import free_port
 from tests.https.gateways import Site, running_site, secure_visit, visit
-from tests.pebble import free_port
+from tests.https.issuing import Issued
 from tests.waiting import until
 
 OWN = "gateway.example.net"
@@ -113,6 +114,22 @@ def test_a_wrong_order_of_files_or_certificates_is_named(front: Front, tmp_path:
         in front.site.dws("cert", "attach", "a.b.test", tmp_path / "reversed.pem", key).stderr
     )
     assert "which file is which" in front.site.dws("cert", "attach", "a.b.test", key, chain).stderr
+
+
+def test_a_chain_that_clients_reject_is_refused(front: Front, tmp_path: Path) -> None:
+    leaf = Issued("a.b.test", Issued("Issuer"))
+    (tmp_path / "all.pem").write_text(leaf.pem + Issued("Other").pem + leaf.key_pem)
+    result = front.site.dws("cert", "attach", "a.b.test", tmp_path / "all.pem")
+    assert (result.exit_code, "clients would reject the chain" in result.stderr) == (2, True)
+
+
+def test_a_preview_link_uses_a_domain_that_has_a_certificate(front: Front, tmp_path: Path) -> None:
+    for host in ("moving.test", "working.test"):
+        front.site.client.add_domain(host, to="/moving")
+    front.site.client.attach_certificate("working.test", *self_signed(tmp_path / "own", "working.test"))
+    (files := tmp_path / "files").mkdir()
+    (files / "index.html").write_text("hello")
+    assert "://working.test/" in front.site.dws("deploy", files, "--to", "/moving", "--preview").stdout
 
 
 def test_an_attached_certificate_cannot_be_renewed(front: Front) -> None:

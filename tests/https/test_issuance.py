@@ -6,6 +6,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from dws.extras import pack_extra
 from dws.https import issuance
 from dws.https.issuance import (
     ATTEMPT_MAX_S,
@@ -17,12 +18,14 @@ from dws.https.issuance import (
     Issuance,
     OrderFailed,
     Progress,
+    ReplaceAccount,
     Save,
     Stage,
     Step,
+    after_visit,
     needs_order,
 )
-from dws.tenancy.orders import Order
+from dws.tenancy.orders import ACCOUNT_DEACTIVATED, Order
 from dws.tenancy.records import HostCertificate
 
 HOST, DAY_S = "shop.example.org", 86_400
@@ -31,6 +34,7 @@ CLAIMED = Order(HOST, "account", True, "gateway", CLAIM_S, sealed_key=b"new")
 PLACED = replace(CLAIMED, url="url", challenge="token.print")
 ISSUED = HostCertificate(HOST, 0.0, 900.0, directory="https://ca")
 OUTAGE, REJECTION = OrderFailed("unreachable", "down", is_temporary=True), OrderFailed("dns", "no record")
+STALE = OrderFailed("malformed", "not found", may_be_stale=True)
 
 
 def started(order: Order, current: HostCertificate | None = None) -> tuple[Issuance, list[Effect]]:
@@ -79,9 +83,10 @@ def test_each_result_is_saved_before_the_next_step() -> None:
     for progress, expected in [
         (Progress("url", Stage.CHALLENGE, "token.print"), [Save(PLACED), Ask(Step.VALIDATE, PLACED)]),
         (Progress("url", Stage.WAITING), [Ask(Step.FETCH, PLACED, 0.25)]),
-        (Progress("url", Stage.WAITING), [Ask(Step.FETCH, PLACED, 0.5)]),
+        (Progress("url", Stage.CHALLENGE, "token.print"), [Ask(Step.FETCH, PLACED, 0.5)]),
         (Progress("url", Stage.READY), [Ask(Step.FINALIZE, PLACED)]),
         (Progress("url", Stage.WAITING, retry_after_s=30), [Ask(Step.FETCH, PLACED, 30)]),
+        (Progress("url", Stage.READY), [Ask(Step.FETCH, PLACED, 0.5)]),
         (Progress("url", Stage.ISSUED, chain="chain"), [Install(PLACED, "chain")]),
     ]:
         assert attempt.on_progress(progress, 0.0) == expected
@@ -131,6 +136,66 @@ def test_hostile_replies_fit_into_the_order() -> None:
     assert save.order.error.isprintable()
     assert len(save.order.extra["order"].encode()) < 3000
     assert save.order.blocked_until == 8 * DAY_S
+
+
+@pytest.mark.parametrize("character", ["a", '"', "\N{PILE OF POO}"])
+def test_the_longest_reason_keeps_its_end_and_fits_beside_the_longest_name(character: str) -> None:
+    order = replace(PLACED, host="h" * 253, url="u" * 300, sealed_key=bytes(300), challenge="c" * 100)
+    [save] = started(order)[0].on_failure(OrderFailed("k", character * 9999 + "link", True, 1.0), 1e9 / 3)
+    assert save.order.error.endswith("link") and pack_extra(save.order.extra)
+
+
+def test_a_step_that_met_a_stale_reply_is_repeated() -> None:
+    attempt, _ = started(Order(HOST))
+    assert attempt.on_failure(STALE, 0.0) == [Ask(Step.PLACE, CLAIMED, 0.25)]
+    for _ in range(2):
+        assert attempt.on_progress(Progress("url", Stage.READY), 0.0)[-1].step is Step.FINALIZE
+        assert [it.step for it in attempt.on_failure(STALE, 0.0)] == [Step.FETCH]
+
+
+@pytest.mark.parametrize(("age_s", "url"), [(60, "url"), (3600, "")])
+def test_an_order_that_stays_unknown_is_given_up_only_when_it_is_old(age_s: float, url: str) -> None:
+    attempt, _ = started(replace(PLACED, placed_at=-age_s))
+    *asks, [save] = (attempt.on_failure(STALE, 0.0) for _ in range(9))
+    assert {ask.step for [ask] in asks} == {Step.FETCH}
+    assert (save.order.url, save.order.error) == (url, "not found")
+
+
+def test_a_deactivated_account_is_replaced_before_the_next_attempt() -> None:
+    first, save = started(PLACED)[0].on_failure(OrderFailed(ACCOUNT_DEACTIVATED, "gone"), 0.0)
+    assert (first, save.order.url) == (ReplaceAccount(), "")
+    assert save.order.retry_at <= 6
+
+
+@pytest.mark.parametrize(
+    ("fields", "retry_at"),
+    [
+        ({}, 10),
+        ({"visit_retries": 1}, 60),
+        ({"visit_retries": 50}, 3600),
+        ({"visit_retries": 200}, 9999),
+        ({"rejections_until": 3600}, 1440),
+        ({"blocked_until": 500}, 500),
+        ({"claimed_until": 11}, 9999),
+        ({"retry_at": 0}, 0),
+    ],
+)
+def test_a_visit_shortens_each_backoff_once(fields: dict, retry_at: float) -> None:
+    order = after_visit(Order(HOST, **{"retry_at": 9999} | fields), 10.0)
+    assert order.retry_at == retry_at
+    assert after_visit(order, 10.5) == order
+
+
+@pytest.mark.parametrize("first_visit_at", [0, 200, 900, 2000, DAY_S])
+def test_endless_visits_stay_within_the_limits_of_lets_encrypt(first_visit_at: float) -> None:
+    order, now, hourly_budget = Order(HOST), 0.0, 5.0
+    while now < 180 * DAY_S:
+        hourly_budget -= 1
+        assert hourly_budget >= 0
+        [save] = started(order)[0].on_failure(REJECTION, now)
+        order = after_visit(save.order, max(now, first_visit_at))
+        hourly_budget, now = min(5, hourly_budget + (order.retry_at - now) / 720), order.retry_at
+    assert order.visit_retries < order.failures < 1152
 
 
 @dataclass
@@ -209,6 +274,8 @@ class World:
             self.refusals += 1
             self.blocked_until = self.now + (retry_after_s := self.rng.choice((0, 0, 3600)))
             raise OrderFailed("serverInternal", "down", True, retry_after_s)
+        if self.rng.random() < 0.1:
+            raise STALE.with_traceback(None)
         url = f"order-{len(self.stages)}" if ask.step is Step.PLACE else ask.order.url
         stage = self.stages.setdefault(url, Stage.CHALLENGE)
         if ask.step is Step.VALIDATE and stage is Stage.CHALLENGE:
@@ -218,7 +285,8 @@ class World:
             self.stages[url], self.signed[url] = Stage.ISSUED, ask.order.sealed_key
         if ask.step is not Step.PLACE and self.rng.random() < 0.5:
             return Progress(url, Stage.WAITING, retry_after_s=self.rng.choice((0, 1, 2 * CLAIM_S)))
-        return Progress(url, self.stages[url], f"{url}.print", url)
+        # A lagging replica still reports the stage before this request.
+        return Progress(url, self.rng.choice((stage, self.stages[url])), f"{url}.print", url)
 
     def run_until_replaced(self, fault_share: float = 0.0) -> None:
         old, give_up = self.certificate, self.now + self.lifetime_s

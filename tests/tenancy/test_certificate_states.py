@@ -35,6 +35,7 @@ def infos(settings: list[Setting], order: Order | None = None, day: float = 0) -
         (None, BEGUN, 0, "pending", "", "notice"),
         (None, FAILED, 0, "failed", "dns", "notice"),
         (ORDERED, None, 59, "valid", "", None),
+        (replace(ORDERED, other_directory="https://new"), None, 0, "valid", "otherAuthority", "notice"),
         (ORDERED, BEGUN, 61, "valid", "", None),
         (replace(ORDERED, renewal_requested_at=1), FAILED, 1, "expiring", "dns", "notice"),
         (ORDERED, FAILED, 61, "expiring", "dns", "notice"),
