@@ -76,7 +76,7 @@ class OrderFailed(Exception):
     Args:
         kind: The ACME error type, such as `dns`, or one of dws's own.
         is_temporary: True if the order itself may still succeed, as after an outage or a rate limit.
-        may_be_stale: True if the reply may come from a database replica that lacks the latest write.
+        may_be_stale: True if a lagging database replica or an old nonce may be the cause.
     """
 
     def __init__(

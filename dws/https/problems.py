@@ -48,7 +48,8 @@ def failure_of(step: Step | None, url: str, status: int, body: bytes, retry_afte
         return OrderFailed("badResponse", text, is_outage, retry_after_s, step is not None and not is_outage)
     kind = problem.kind
     if is_outage or kind in _TEMPORARY:
-        return OrderFailed(kind, problem.reason, True, retry_after_s)
+        # Nonces go stale in normal operation, and the library repeats such a request only once.
+        return OrderFailed(kind, problem.reason, True, retry_after_s, may_be_stale=kind == "badNonce")
     if kind == "unauthorized":
         # Only the text tells a deactivated account from one that the authority has banned.
         is_deactivated = all(word in problem.detail.lower() for word in ("account", "deactivated"))

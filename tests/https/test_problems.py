@@ -35,6 +35,11 @@ def test_an_error_is_stale_temporary_or_final(step, status, body, kind, meaning)
     assert (failure.may_be_stale, failure.is_temporary) == (meaning == "stale", meaning == "temporary")
 
 
+def test_a_rejected_nonce_is_retried_within_the_attempt_and_keeps_the_order():
+    failure = failure_of(Step.FINALIZE, "", 400, problem("badNonce"), 0)
+    assert failure.may_be_stale and failure.is_temporary
+
+
 def test_the_reason_includes_subproblems_and_the_link():
     body = problem("compound", subproblems=[{"type": "dns", "detail": "no record"}], instance="https://ca/a")
     reason = str(failure_of(Step.PLACE, "", 409, body, 0))
