@@ -3,8 +3,10 @@
 from functools import cached_property
 from urllib.parse import quote, urlsplit
 
+from dws.cli import output
 from dws.cli.session import Session
 from dws.deploy.domains import url_on_domain
+from dws.errors import DwsError
 from dws.tenancy.records import Domain
 
 
@@ -39,13 +41,25 @@ class SiteUrls:
             scheme, port = url.scheme, url.port
         else:
             is_https = self._uses_cluster_certificates or self._settings.get("serve.tls_cert")
-            scheme = "https" if is_https else "http"
+            scheme = "https" if is_https or domain.host in self._secure_hosts else "http"
             port = self._settings.get("serve.port")
         return url_on_domain(domain, path, scheme, port)
 
     @property
     def _uses_cluster_certificates(self) -> bool:
         return bool(self._settings.get("serve.acme") or self._settings.get("serve.https"))
+
+    @cached_property
+    def _secure_hosts(self) -> set[str]:
+        """The names that have a certificate, unless the settings name a port for plain HTTP."""
+        if self._settings.get("serve.port"):
+            return set()
+        try:
+            with self._session.client() as client:
+                return {info.host for info in client.certificates() if info.certificate}
+        except DwsError as error:  # the command itself has succeeded
+            output.warn(f"could not look up the site's certificates: {error}")
+            return set()
 
     @cached_property
     def _fallback(self) -> str:

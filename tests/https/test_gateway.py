@@ -129,7 +129,7 @@ def test_a_preview_link_uses_a_domain_that_has_a_certificate(front: Front, tmp_p
     front.site.client.attach_certificate("working.test", *self_signed(tmp_path / "own", "working.test"))
     (files := tmp_path / "files").mkdir()
     (files / "index.html").write_text("hello")
-    assert "://working.test/" in front.site.dws("deploy", files, "--to", "/moving", "--preview").stdout
+    assert "https://working.test/" in front.site.dws("deploy", files, "--to", "/moving", "--preview").stdout
 
 
 def test_an_attached_certificate_cannot_be_renewed(front: Front) -> None:
