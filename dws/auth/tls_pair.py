@@ -124,8 +124,9 @@ class TlsPair:
     def _unusable(self, error: OSError) -> ConfigError:
         chain, key = self._chain_source, self._key_source
         if isinstance(error, ssl.SSLError) and error.reason in _KEY_MISMATCH:
-            has_several = len(self._certificates) > 1
-            hint = "; the host's own certificate must come first in that file" if has_several else ""
+            hint = "; use the key that the certificate was ordered with"
+            if len(self._certificates) > 1:
+                hint += ". If this is that key, the host's own certificate must come first in its file"
             return ConfigError(f"{key} does not match the certificate in {chain}{hint}")
         return ConfigError(f"{chain} and {key} cannot be used for HTTPS: {error}")
 

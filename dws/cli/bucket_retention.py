@@ -256,7 +256,7 @@ def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
         notes = "".join([f" (rule {rule.id})"] * bool(rule.id) + [" (disabled)"] * (not rule.is_enabled))
         if problem := prefix_problem(rule.prefix):
             notes += f" (its prefix {rule.prefix!r} {problem})"
-        yield "lifecycle", f"/{info.name}/{rule.prefix}*: {', '.join(_actions(rule))}{notes}"
+        yield "lifecycle", f"/{info.name}/{rule.prefix}…: {', '.join(_actions(rule))}{notes}"
 
 
 def _rules_of(info: "BucketInfo") -> Sequence[LifecycleRule]:

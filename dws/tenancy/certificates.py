@@ -101,7 +101,7 @@ def _with_certificate(host: str, certificate: HostCertificate, order: Order, now
         return CertificateInfo(host, state, certificate, "notRenewed", "no gateway has renewed it", remedy)
     elif certificate.other_directory:
         reason = f"it is from {certificate.directory}, but a gateway uses {certificate.other_directory}"
-        remedy = f"correct --acme-directory, or replace the certificate now: dws cert renew {host}"
+        remedy = f"correct --acme-directory, or replace it now: dws cert renew {host} (or --all)"
         return CertificateInfo(host, CertificateState.VALID, certificate, "otherAuthority", reason, remedy)
     return CertificateInfo(host, CertificateState.VALID, certificate)
 

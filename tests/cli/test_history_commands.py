@@ -202,7 +202,7 @@ def test_lifecycle_flags_change_only_their_own_rule(sh: Shell, real: dws.Client)
     sh("bucket set cycle --versioning Enabled --expire-noncurrent 1m")
     logs = LifecycleRule(prefix="logs/", expire_s=86_400, abort_s=3_600)
     assert rules() == (from_s3, logs, LifecycleRule(noncurrent_s=60))
-    assert "/cycle/logs/*: expire pages after 1 day, abort" in sh("bucket show cycle").stdout
+    assert "/cycle/logs/…: expire pages after 1 day, abort" in sh("bucket show cycle").stdout
     sh("bucket set cycle --expire-noncurrent off")
     sh("bucket set cycle --prefix tmp --clear-lifecycle", 1)
     sh("bucket set cycle --prefix tmp/ --clear-lifecycle")
