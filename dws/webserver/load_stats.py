@@ -21,7 +21,7 @@ _HTTP_SILENT_S: Final = 1.5
 
 
 class HttpLag:
-    """The time that a request waits for a web server's HTTP process. It is 0 until that process reports."""
+    """The time that a request waits for a web server's HTTP process. It is 0 without such a process."""
 
     def __init__(self) -> None:
         self._lag_s = 0.0

@@ -402,6 +402,9 @@ class WebServer:
 
     def _http_up(self, event: HttpUp, now: float) -> Effects:
         self._http_lag = HttpLag()
+        if event.endpoint:
+            # The start counts as a report, so that a process that hangs before its first one is noticed.
+            self._http_lag.reported(0.0, now)
         return self._registration.http_up(event.endpoint, now)
 
     # -- time ------------------------------------------------------------------------------

@@ -885,7 +885,9 @@ def test_heartbeats_carry_the_lag_of_the_http_process_and_count_its_silence(benc
     assert lag_after(1.0) == 0.1, "a gateway's report says nothing about the lag"
     assert lag_after(2.0) == pytest.approx(1.5, abs=0.3)
     bench.happen(HttpUp(""))
-    assert lag_after(1.0) == 0
+    assert lag_after(3.0) == 0
+    bench.happen(HttpUp("http://web-1:80"))
+    assert lag_after(3.0) == pytest.approx(1.5, abs=0.3), "it hangs before its first report"
 
 
 def test_what_its_http_endpoint_served_counts_once() -> None:
