@@ -182,7 +182,8 @@ class Kills:
         return [name for name in self.cluster.webservers if name != primary]
 
     def _has_news(self, name: str) -> bool:
-        return self._files(name) > self._files_before[name]
+        # The server may also have deleted a surplus copy of an earlier page in the meantime.
+        return bool(self._files(name) - self._files_before[name])
 
     def _files(self, name: str) -> set[str]:
         return {path.name for path in (self.cluster.data(name) / "pages").glob("*/*")}
