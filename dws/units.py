@@ -68,7 +68,7 @@ def _duration_parts(text: str) -> list[tuple[float, float]]:
         raise ValueError("expected a value such as 50ms, 90s, 10m or 2h")
     for left, right in pairwise(units):
         if (right == "m" and _UNITS_S[left] == _YEAR_S) or (left == "m" and _UNITS_S[right] >= _DAY_S):
-            raise ValueError(f"the m is ambiguous; {MONTHS_ADVICE}")
+            raise ValueError(f"the unit 'm' is ambiguous; {MONTHS_ADVICE}")
     return [(parse_number(number, _UNITS_S[unit]), _UNITS_S[unit]) for number, unit in parts]
 
 

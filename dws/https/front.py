@@ -22,7 +22,7 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.server import PlainPort, listen, run_http
 from dws.https.plain_http import RedirectApplication
 from dws.https.settings import NO_PORT, HttpsSettings
-from dws.https.visits import VisitReporter
+from dws.https.visits import RetryTrigger
 from dws.runtime.optional_dependencies import has_tokens
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.config_watch import ConfigWatch
@@ -80,7 +80,7 @@ class HttpsFront:
         self._is_first = is_first
         self._store: CertificateStore | None = None
         self._issuer: Issuer | None = None
-        self._visits: VisitReporter | None = None
+        self._visits: RetryTrigger | None = None
         self._tasks: list[asyncio.Task[None]] = []
         # A cluster without keys stores no certificates. An installation that lacks the packages to decrypt
         # them still serves its certificate files.
@@ -132,7 +132,7 @@ class HttpsFront:
         async def update() -> None:
             await store.update(await watch.current(), client)
 
-        self._visits = VisitReporter(self._own_hosts, client, watch)
+        self._visits = RetryTrigger(self._own_hosts, client, watch)
         jobs = {"update the certificates": update, "retry the orders of visited names": self._visits.report}
         if self._settings.acme and self._is_first:
             from dws.https import issuer, reviewer

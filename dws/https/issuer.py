@@ -131,9 +131,10 @@ class Issuer:
     async def _account_key(self) -> tuple[str, int]:
         """Return the private key of the cluster's account, and its page's version. Create it if necessary."""
         page = self._account_page
-        if await self._client.stat([page]) == [None]:
-            await self._store_new_account_key(ABSENT)
         [stat] = await self._client.stat([page])
+        if stat is None:
+            await self._store_new_account_key(ABSENT)
+            [stat] = await self._client.stat([page])
         return unseal(await self._client.get(page), self._identity), stat.record.version if stat else ABSENT
 
     async def _store_new_account_key(self, version: int) -> None:

@@ -1,4 +1,4 @@
-"""The decisions about certificates that are not yet due, without I/O.
+"""The decisions about when to move a certificate's renewal, without I/O.
 
 A gateway reviews each ordered certificate from time to time. It checks that the certificate is from the
 configured authority, and asks that authority when to renew it (ACME Renewal Information, RFC 9773).

@@ -57,7 +57,7 @@ class CertificateStore:
         """The configuration that the copy matches."""
         self._context_of = lru_cache(_LOADED_MAX)(self._load)
         self.was_updated = False
-        """False while the copy is only what the file held."""
+        """True once the certificates have been read from the cluster, and not only from the file."""
 
     def certificates(self) -> Iterable[HostCertificate]:
         return self._copy.certificates.values()

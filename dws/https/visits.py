@@ -13,7 +13,7 @@ from dws.sdk.transport.config_watch import ConfigWatch
 _log = logging.getLogger("dws.https")
 
 
-class VisitReporter:
+class RetryTrigger:
     """Collects the visits in one process, which need not be the one that orders certificates.
 
     Use it only on the event loop's thread.

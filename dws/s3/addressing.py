@@ -89,7 +89,7 @@ def _fits_path_style(exchange: Exchange, target: Target) -> bool:
 
 
 def _is_known_bucket(name: str, permissions: Permissions) -> bool:
-    """Return True if a bucket of this name was removed, or the sender's access key is meant for one."""
+    """Return True if a bucket of this name was removed, or the sender's key has a grant for that name."""
     grant = permissions.grant
     prefixes = (*grant.write, *grant.read) if grant else ()
     return name in permissions.config.buckets or any(it.startswith(f"/{name}/") for it in prefixes)
