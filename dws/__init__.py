@@ -47,6 +47,8 @@ def __getattr__(name: str) -> "Any":
     kind = getattr(errors, name, None)
     if isinstance(kind, type) and issubclass(kind, errors.DwsError):
         return kind
+    if f"dws.{name}" in import_module("dws.moved").MOVED:
+        return import_module(f"dws.{name}")
     raise AttributeError(f"module 'dws' has no attribute {name!r}")
 
 
@@ -60,7 +62,10 @@ class _MovedModules:
 
         # This class does not inherit from Loader, because importlib.abc is slow to import.
         loader: Any = self
-        return ModuleSpec(name, loader, loader_state=MOVED[name].split()) if name in MOVED else None
+        if name not in MOVED:
+            return None
+        is_package = any(other.startswith(f"{name}.") for other in MOVED)
+        return ModuleSpec(name, loader, loader_state=MOVED[name].split(), is_package=is_package)
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Return None, so that Python creates the module object in the default way."""

@@ -3,6 +3,10 @@
 The import hook in `dws/__init__.py` keeps the old paths importable. The project itself does not use them.
 """
 
+#: Modules that kept their names, as (old package, new package): names.
+_REGROUPED = {
+}  # fmt: skip
+
 #: Several new modules are separated by spaces.
 MOVED = {
     "dws.balancer.appending": "dws.balancer.ha.log_writer",
@@ -247,6 +251,9 @@ MOVED = {
     "loadgen.reports.stalls": "loadgen.reports.analysis",
     "loadgen.scaling": "loadgen.reports.scaling",
     "loadgen.thresholds": "loadgen.reports.thresholds",
+}
+MOVED |= {
+    f"{old}.{it}": f"{new}.{it}" for (old, new), names in _REGROUPED.items() for it in names.split()
 }
 
 #: Released classes that were renamed, as new name: old name. The old module paths offer both names.

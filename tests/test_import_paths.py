@@ -102,7 +102,7 @@ def test_a_moved_name_is_the_same_object() -> None:
 def test_an_old_module_path_imports_and_hides_no_module(old_path: str) -> None:
     module = import_module(old_path)
     assert not hasattr(module, "__file__"), "a real module has taken this path"
-    assert [name for name in vars(module) if not name.startswith("_")]
+    assert hasattr(module, "__path__") or [name for name in vars(module) if not name.startswith("_")]
 
 
 def test_a_moved_program_runs_under_its_old_path(tmp_path: Path) -> None:
