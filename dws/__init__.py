@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from typing import Any
 
     from dws.deploy.site import Site as Site
-    from dws.messages import ObjectLock as ObjectLock
-    from dws.messages import Span as Span
+    from dws.protocol.messages import ObjectLock as ObjectLock
+    from dws.protocol.messages import Span as Span
     from dws.sdk.async_client import AsyncClient as AsyncClient
     from dws.sdk.async_client import connect_async as connect_async
     from dws.sdk.client import Client as Client
@@ -32,9 +32,9 @@ __version__ = "0.2.0"
 _EXPORTS = {
     "AsyncClient": "dws.sdk.async_client",
     "Client": "dws.sdk.client",
-    "ObjectLock": "dws.messages",
+    "ObjectLock": "dws.protocol.messages",
     "Site": "dws.deploy.site",
-    "Span": "dws.messages",
+    "Span": "dws.protocol.messages",
     "connect": "dws.sdk.client",
     "connect_async": "dws.sdk.async_client",
 }

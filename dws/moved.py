@@ -5,6 +5,11 @@ The import hook in `dws/__init__.py` keeps the old paths importable. The project
 
 #: Modules that kept their names, as (old package, new package): names.
 _REGROUPED = {
+    ("dws", "dws.protocol"): """
+        addresses config effects extras limits messages names page_reading places releases response_times
+        roles temporary_pages""",
+    ("dws", "dws.primitives"): "cache digest_set key_refusals units",
+    ("dws.cli", "dws.primitives"): "packed_list",
 }  # fmt: skip
 
 #: Several new modules are separated by spaces.
@@ -121,7 +126,7 @@ MOVED = {
     "dws.http.path_patterns": "dws.http.auth.path_patterns",
     "dws.http.permission": "dws.http.auth.permission",
     "dws.http.release_reader": "dws.http.sites.site_files",
-    "dws.http.replays": "dws.cache",
+    "dws.http.replays": "dws.primitives.cache",
     "dws.http.reports": "dws.http.monitoring.usage_reports",
     "dws.http.room": "dws.httpd.budget",
     "dws.http.rules": "dws.http.sites.rules",

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from dws import __version__
 from dws.cli.local_path import LocalPath
 from dws.errors import ConfigError
-from dws.places import parse_place
+from dws.protocol.places import parse_place
 from loadgen.cli_reports import COMMANDS, OutputError, read_report, to_file, writable
 from loadgen.credentials import masked, masked_command
 from loadgen.http_requests import requests_of

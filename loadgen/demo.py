@@ -25,11 +25,11 @@ from blake3 import blake3
 from msgspec import Struct
 
 import dws
-from dws.config import Config
 from dws.errors import DwsError
-from dws.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
-from dws.messages import ClusterStatus, PageStat
-from dws.names import name_error
+from dws.protocol.config import Config
+from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
+from dws.protocol.messages import ClusterStatus, PageStat
+from dws.protocol.names import name_error
 from dws.runtime.optional_dependencies import is_installed
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import Supervisor

@@ -13,7 +13,7 @@ from urllib.parse import quote, urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.addresses import ascii_host, origin_of
+from dws.protocol.addresses import ascii_host, origin_of
 from loadgen.credentials import split_credentials
 from loadgen.data_files import read_rows
 from loadgen.expectations import Expected, parse_expected

@@ -20,8 +20,8 @@ from urllib.parse import quote, urljoin, urlsplit
 
 from blake3 import blake3
 
-from dws.addresses import ascii_url
 from dws.errors import IntegrityError
+from dws.protocol.addresses import ascii_url
 from loadgen.http_access import ANONYMOUS, Access
 from loadgen.http_drops import CLOSED_ERRORS, may_retry
 from loadgen.measured import Drops

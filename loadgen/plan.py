@@ -16,7 +16,7 @@ from typing import Final, Literal, TypeVar, get_args
 
 from msgspec import Struct
 
-from dws.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES, LOCATE_MAX_NAMES
+from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES, LOCATE_MAX_NAMES
 
 Kind = Literal["download", "upload"]
 Request = Literal["download", "upload", "mixed"]

@@ -22,7 +22,7 @@ import zmq
 
 import dws
 from dws.errors import DwsError
-from dws.messages import NodeStatsAre, ServerStatus
+from dws.protocol.messages import NodeStatsAre, ServerStatus
 from loadgen.connecting import connect
 from loadgen.measured import BookEntry, Machine, NodeSample, NodeUse
 from loadgen.tcp_bytes import Carried, TcpBytes

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 import dws
 from dws.errors import ConfigError, DwsError
-from dws.limits import BATCH_MAX_BYTES, GET_MAX_BYTES, LOCATE_MAX_NAMES
-from dws.names import name_error
+from dws.protocol.limits import BATCH_MAX_BYTES, GET_MAX_BYTES, LOCATE_MAX_NAMES
+from dws.protocol.names import name_error
 from loadgen.clients import UNREACHABLE, Conversation, OnProgress, Process, RunError
 from loadgen.connecting import connect
 from loadgen.credentials import masked

@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 import dws
-from dws.config import Config
-from dws.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES
+from dws.protocol.config import Config
+from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen import runner

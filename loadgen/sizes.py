@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import click
 
-from dws.units import parse_duration, parse_number
-from dws.units import parse_size as parse_bytes
+from dws.primitives.units import parse_duration, parse_number
+from dws.primitives.units import parse_size as parse_bytes
 from loadgen.plan import PlanError
 
 _COUNTS: Final = {"": 1.0, "/S": 1.0, "K": 1e3, "K/S": 1e3, "M": 1e6}

@@ -4,8 +4,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dws.messages import AppStatus
-from dws.response_times import BUCKETS
+from dws.protocol.messages import AppStatus
+from dws.protocol.response_times import BUCKETS
 
 
 def app(state: str = "alive", **fields: Any) -> AppStatus:

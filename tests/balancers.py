@@ -5,8 +5,8 @@ from typing import Self
 
 import zmq
 
-from dws.limits import FRAME_MAX_BYTES
-from dws.messages import Error, Pong, Relay, decode_client_request, encode
+from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import Error, Pong, Relay, decode_client_request, encode
 from patterns.request_reply import Replier
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_socket

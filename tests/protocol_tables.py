@@ -1,4 +1,4 @@
-"""Fills the definitions of the protocol reference from dws/messages.py: `python tests/protocol_tables.py`.
+"""Fills the definitions of the protocol reference from dws/protocol/messages.py: `python tests/protocol_tables.py`.
 
 The first cell of a row names a message, a structure or a type; the rest of the page is left as it is.
 Annotations are read from the source, because aliases such as Version and Count are one object at run time.
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from dws import messages
+from dws.protocol import messages
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference/protocol.md"
 #: Messages by their tags, structures by their names.

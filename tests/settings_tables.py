@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from dws.cli.whole_cluster import run
-from dws.config import Config
+from dws.protocol.config import Config
 from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, DECLARATIONS, ROLES, Setting, as_text
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "settings.md"

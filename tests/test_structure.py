@@ -408,7 +408,7 @@ BAD = [
     ("purity", "dws/a.py", "def f(name):\n    return open(name)"),
     ("purity", "dws/a.py", "print('hello')"),
     ("layers", "patterns/a.py", "import dws"),
-    ("layers", "patterns/zeromq/a.py", "from dws.messages import Locate"),
+    ("layers", "patterns/zeromq/a.py", "from dws.protocol.messages import Locate"),
     ("layers", "patterns/demos/a.py", "def f():\n    import loadgen.plan"),
     ("layers", "patterns/a.py", FOR_TYPES + "import dws"),
     ("layers", "patterns/a.py", "import msgspec"),

@@ -7,7 +7,7 @@ others are commands: what happens. Below `----` is what the machine does about i
     ----
     balancer -> client: Outcome visible, version 1.1, stored 2, copies 2
 
-Who says what is told in the names of dws/messages.py and of the machine's effects, without defaults, ids,
+Who says what is told in the names of dws/protocol/messages.py and of the machine's effects, without defaults, ids,
 digests and numbers that guard against mix-ups. The commands are in test_transcripts.py beside the files. To
 have the outputs of a new file written, or those of all after a change on purpose:
 
@@ -25,8 +25,8 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import fields
 
-from dws.messages import Change
-from dws.names import format_version, parse_version
+from dws.protocol.messages import Change
+from dws.protocol.names import format_version, parse_version
 from dws.stores.interface import Blob
 
 WRITE = bool(os.environ.get("DWS_WRITE_TRANSCRIPTS"))

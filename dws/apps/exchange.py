@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final
 
-from dws.limits import KIB
-from dws.messages import AppRequest
+from dws.protocol.limits import KIB
+from dws.protocol.messages import AppRequest
 
 #: The buffer limit for a request body, and for a response. When it is reached, the faster side waits.
 ROOM_BYTES: Final = 512 * KIB

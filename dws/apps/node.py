@@ -26,14 +26,17 @@ import msgspec
 import zmq
 from msgspec import Struct
 
-from dws import __version__, messages
+from dws import __version__
 from dws.apps.exchange import AppExchange
 from dws.apps.running import Executor
 from dws.auth.keyring import NODES
 from dws.auth.socket_security import SocketSecurity
 from dws.errors import BadRequest
-from dws.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
-from dws.messages import (
+from dws.nodes.bad_frames import refuse
+from dws.nodes.balancer_links import BalancerLinks
+from dws.protocol import messages
+from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
+from dws.protocol.messages import (
     AppBeat,
     AppBody,
     AppGo,
@@ -51,8 +54,6 @@ from dws.messages import (
     Error,
     encode,
 )
-from dws.nodes.bad_frames import refuse
-from dws.nodes.balancer_links import BalancerLinks
 from dws.runtime.endpoints import advertised, bind, endpoints_of
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.address import Address

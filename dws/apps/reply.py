@@ -13,7 +13,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dws.apps.exchange import AppExchange, ClientDisconnected, Headers
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 
 _log = logging.getLogger("dws.app")
 

@@ -12,7 +12,7 @@ from typing import Final
 from websockets.frames import DATA_OPCODES, Close, CloseCode, Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from dws.limits import KIB, MIB
+from dws.protocol.limits import KIB, MIB
 
 #: The limit on one message from the client. A larger one closes the connection with code 1009.
 MESSAGE_MAX_BYTES: Final = 16 * MIB

@@ -17,7 +17,6 @@ from types import TracebackType
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote_to_bytes
 
-from dws.addresses import split_netloc
 from dws.apps.exchange import ROOM_BYTES, AppExchange, ClientDisconnected
 from dws.apps.reply import (
     CLIENT_TIMEOUT_S,
@@ -27,8 +26,9 @@ from dws.apps.reply import (
     checked_headers,
     cut,
 )
-from dws.limits import KIB
-from dws.messages import AppRequest
+from dws.protocol.addresses import split_netloc
+from dws.protocol.limits import KIB
+from dws.protocol.messages import AppRequest
 from patterns.address import bracketed
 
 _log = logging.getLogger("dws.app")

@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.auth.sealing import unseal
 from dws.errors import IntegrityError
-from dws.limits import CONFIG_MAX_PAGES
+from dws.protocol.limits import CONFIG_MAX_PAGES
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, BadToken
 from patterns.zeromq.curve import KeyPair

@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from dws.addresses import host_port, split_list
 from dws.auth.keys import ClientKey
 from dws.errors import NotAllowed
+from dws.protocol.addresses import host_port, split_list
 from patterns.zeromq.handshake import Handshake, look
 
 _log = logging.getLogger("dws.keys")

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from dws.auth.keys import ClientKey, ClusterKeys, RotatingKey, Secret
 from dws.errors import ConfigError, NotAllowed
-from dws.key_refusals import KeyRefusals, Reason
-from dws.messages import Error
-from dws.roles import ADMIN, ALLOWED, NODE, ROLES, TAKES, admin_only_change
+from dws.primitives.key_refusals import KeyRefusals, Reason
+from dws.protocol.messages import Error
+from dws.protocol.roles import ADMIN, ALLOWED, NODE, ROLES, TAKES, admin_only_change
 from patterns.zeromq.curve import KeyPair, Secure, listen
 
 _log = logging.getLogger("dws.keys")

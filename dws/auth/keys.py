@@ -23,7 +23,7 @@ from blake3 import blake3
 from zmq.utils import z85
 
 from dws.errors import ConfigError
-from dws.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
+from dws.protocol.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
 from dws.stores.atomic_files import write_atomic
 from patterns.zeromq.curve import KeyPair, dial
 from patterns.zeromq.rotation import Rotating

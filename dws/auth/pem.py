@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.errors import ConfigError
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 
 _FILE_MAX_BYTES: Final = MIB
 _LINE_CHARS: Final = 64

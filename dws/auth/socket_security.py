@@ -8,9 +8,9 @@ from typing import Final
 
 import zmq
 
-from dws.addresses import is_loopback
 from dws.auth.keyring import keyring_of
-from dws.key_refusals import GROUP, Reason
+from dws.primitives.key_refusals import GROUP, Reason
+from dws.protocol.addresses import is_loopback
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.handshake import ForeignKeyMonitor
 from patterns.zeromq.reactor import Reactor

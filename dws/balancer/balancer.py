@@ -61,10 +61,10 @@ from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.report_validation import NO_ORDER, WRONG_BUCKET, ReportValidator
 from dws.balancer.status import StatusReporter
-from dws.config import Config
-from dws.effects import Answer, Effects, Log
 from dws.errors import DwsError, Refused, TryAgain
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Log
+from dws.protocol.messages import (
     ALIVE,
     CONTESTED,
     DEAD,

@@ -6,7 +6,7 @@ batch. A server that stops responding is skipped after a timeout, and its data s
 At least one server must be read.
 
 The rebuild warns of what it cannot recover. Removed pages may reappear, a failed or superseded write that was
-not yet garbage collected may become visible, and expiry times are lost (dws/temporary_pages.py).
+not yet garbage collected may become visible, and expiry times are lost (dws/protocol/temporary_pages.py).
 """
 
 from collections import Counter
@@ -21,13 +21,13 @@ from msgspec.structs import replace
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, ClientAsked, Event, ServerAsked, Tick, Unanswered
 from dws.balancer.history.rebuilding import rebuilt_history, with_history_from
-from dws.config import Config
-from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import TryAgain, WrongCluster
-from dws.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP, TIME_MAX
-from dws.messages import Error, Hello, Locate, Manifest, ManifestPage, Record
-from dws.names import TENANCY_PREFIXES
-from dws.places import full_place
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Log, Purpose
+from dws.protocol.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP, TIME_MAX
+from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage, Record
+from dws.protocol.names import TENANCY_PREFIXES
+from dws.protocol.places import full_place
 from dws.stores.interface import KnownServer, StoredRevision
 
 _TICK_S: Final = 0.1

@@ -15,16 +15,16 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws import messages
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, ServerAsked, Unanswered
 from dws.balancer.ha.standby import Standby
 from dws.balancer.members.apps import AppRegistry
 from dws.balancer.rebuild import Rebuild
-from dws.effects import Answer, Effect
 from dws.errors import BadRequest, Refused, TryAgain
-from dws.limits import LEASE_MAX_S, MIB
-from dws.messages import (
+from dws.protocol import messages
+from dws.protocol.effects import Answer, Effect
+from dws.protocol.limits import LEASE_MAX_S, MIB
+from dws.protocol.messages import (
     AppBeat,
     AppHello,
     Apps,

@@ -23,8 +23,8 @@ from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair
 from dws.balancer.requests.batches import Batches
 from dws.balancer.requests.lookup import Lookup
-from dws.config import Config
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.messages import (
     AppStatus,
     BalancerStatus,
     Because,

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from dws.diagnostics.findings import Finding, notice
-from dws.messages import ClusterStatus
-from dws.names import RESERVATIONS_PREFIX, reserved_app_prefix
+from dws.protocol.messages import ClusterStatus
+from dws.protocol.names import RESERVATIONS_PREFIX, reserved_app_prefix
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -28,10 +28,10 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.deploy.missing_blobs import SiteBlobs, check_backup
 from dws.errors import DwsError, IntegrityError, NotFound, Refused
-from dws.limits import BATCH_MAX_PAGES
-from dws.messages import ObjectLock, Record
-from dws.names import CONFIG_PREFIX, TENANCY_PREFIXES, format_version, parse_version
-from dws.releases import LOCKS, blob_name, read_state
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import ObjectLock, Record
+from dws.protocol.names import CONFIG_PREFIX, TENANCY_PREFIXES, format_version, parse_version
+from dws.protocol.releases import LOCKS, blob_name, read_state
 from dws.stores.backup_archive import BackupEntry, BackupFooter, BackupLock, WritableArchive, writable
 from dws.stores.backup_baseline import baseline_for, describe_loss
 from dws.tenancy.history import folder_of

@@ -9,8 +9,8 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from dws.cli import output
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import PageVersion, View
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import PageVersion, View
 from dws.stores.backup_archive import BackupFooter
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import BUCKETS

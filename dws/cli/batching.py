@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from dws.errors import NotFound
-from dws.limits import FETCH_MAX_PAGES, KIB, MIB
+from dws.protocol.limits import FETCH_MAX_PAGES, KIB, MIB
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client, Progress

@@ -13,12 +13,12 @@ from dws.cli import output, pages, prompts
 from dws.cli.moments import moment_text
 from dws.cli.times import retention_seconds
 from dws.errors import BadRequest, Refused
-from dws.messages import COMPLIANCE, LOCK_MODES
+from dws.primitives.units import MONTHS_ADVICE, years_in
+from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.lifecycle_prefixes import check_prefix, prefix_problem
 from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockSettings
-from dws.units import MONTHS_ADVICE, years_in
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

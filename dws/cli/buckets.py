@@ -7,11 +7,11 @@ import click
 from dws.cli import bucket_retention, exits, output, prompts
 from dws.cli.bucket_retention import RetentionFlags
 from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.primitives.units import parse_size
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import top_folder
 from dws.tenancy.records import Bucket, LockSettings
 from dws.tenancy.validation import checked_bucket
-from dws.units import parse_size
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -16,7 +16,7 @@ from dws.diagnostics.doctor import is_emptied
 from dws.diagnostics.doctor_balancers import relay_text
 from dws.errors import ConfigError, DwsError, NotFound
 from dws.http.content.urls import candidates
-from dws.messages import (
+from dws.protocol.messages import (
     AWAY,
     DEAD,
     AppStatus,
@@ -29,8 +29,8 @@ from dws.messages import (
     ServerStatus,
     to_plain,
 )
-from dws.names import check_name, format_version
-from dws.places import is_configured
+from dws.protocol.names import check_name, format_version
+from dws.protocol.places import is_configured
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import IO, Final
 
 from dws.errors import ConfigError
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 
 _FILE_MAX_BYTES: Final = 64 * KIB
 #: Field names, in lower case and without separators, as AWS, rclone, s3cmd and MinIO spell them.

@@ -21,7 +21,7 @@ from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError
 from dws.http.sites import checks as site_checks
-from dws.messages import DEAD, ClusterStatus, ServerStatus, to_plain
+from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

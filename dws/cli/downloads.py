@@ -17,14 +17,14 @@ import click
 from dws.cli import exits, output, released, times, trees
 from dws.cli.batching import get_batch, grouped_by_size
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.packed_list import PackedList
 from dws.cli.pages import pages_within
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
-from dws.digest_set import DigestSet
 from dws.errors import NotFound
-from dws.limits import KIB
-from dws.names import format_version, page_key
+from dws.primitives.digest_set import DigestSet
+from dws.primitives.packed_list import PackedList
+from dws.protocol.limits import KIB
+from dws.protocol.names import format_version, page_key
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -17,7 +17,7 @@ import click
 from dws.cli import output
 from dws.diagnostics.findings import Finding
 from dws.http.sites import checks as site_checks
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 from dws.sdk.file_scan import PlannedFile
 
 #: The --exclude patterns that --no-hidden stands for.

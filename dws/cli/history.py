@@ -12,7 +12,7 @@ from dws.cli.moments import moment_text
 from dws.cli.purge import purge_versions
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import NotFound
-from dws.names import format_version, is_in_releases
+from dws.protocol.names import format_version, is_in_releases
 from dws.sdk.history_calls import HistoryEvent
 
 _DEFAULT_LIMIT: Final = 100

@@ -6,7 +6,7 @@ from typing import Final
 
 from dws.cli.moments import moment_text
 from dws.cli.session import Session
-from dws.messages import ObjectLock
+from dws.protocol.messages import ObjectLock
 
 #: The number of names that a preview lists. The others are only counted.
 NAMES_SHOWN: Final = 10

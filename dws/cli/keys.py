@@ -11,7 +11,7 @@ from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
-from dws.roles import CLIENT_ROLES
+from dws.protocol.roles import CLIENT_ROLES
 
 _OVERLAP_MAX_S: Final = 366 * 86_400
 

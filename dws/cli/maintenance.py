@@ -18,7 +18,7 @@ from dws.cli.times import seconds_up_to
 from dws.diagnostics.app_summary import summarize_apps
 from dws.diagnostics.doctor import is_emptied
 from dws.errors import Refused, TimedOut, Unreachable
-from dws.messages import DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
+from dws.protocol.messages import DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
 
 _POLL_INTERVAL_S: Final = 0.5
 _PAUSE_MAX_S: Final = 86_400

@@ -15,8 +15,8 @@ from dws.cli import output, pages, released
 from dws.cli.session import Session
 from dws.cli.undo_notes import UndoNote, prepare_note
 from dws.errors import DwsError
-from dws.messages import Record
-from dws.names import RESERVATIONS_PREFIX, TENANCY_PREFIXES
+from dws.protocol.messages import Record
+from dws.protocol.names import RESERVATIONS_PREFIX, TENANCY_PREFIXES
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.ignore_patterns import IgnorePatterns
 

@@ -8,7 +8,7 @@ import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import Final
 
-from dws.units import is_plain_number, parse_period
+from dws.primitives.units import is_plain_number, parse_period
 
 _TICK: Final = timedelta(microseconds=1)
 _EXAMPLES: Final = "10m, '2h ago', 18:00, 'yesterday 18:00' or '2026-12-24 18:00 UTC'"

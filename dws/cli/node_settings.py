@@ -7,8 +7,8 @@ import click
 from msgspec import Struct
 
 from dws.cli.session import Session, setting_options
-from dws.config import PROXY
 from dws.errors import ConfigError
+from dws.protocol.config import PROXY
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import (
     CLUSTER,

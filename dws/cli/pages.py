@@ -11,12 +11,12 @@ from dws.cli import exits, output, times, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import NotFound, Refused
-from dws.limits import LOCATE_MAX_NAMES
-from dws.names import format_version, is_in_releases
-from dws.places import is_configured
+from dws.protocol.limits import LOCATE_MAX_NAMES
+from dws.protocol.names import format_version, is_in_releases
+from dws.protocol.places import is_configured
 
 if TYPE_CHECKING:
-    from dws.messages import Holder, PageStat, Record
+    from dws.protocol.messages import Holder, PageStat, Record
     from dws.sdk.client import Client
 
 

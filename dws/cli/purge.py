@@ -9,8 +9,8 @@ from dws.cli.history_text import first_lines, lock_json, lock_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import Conflict, NotFound
-from dws.messages import GOVERNANCE, PageVersion
-from dws.names import format_version, is_in_releases
+from dws.protocol.messages import GOVERNANCE, PageVersion
+from dws.protocol.names import format_version, is_in_releases
 from dws.sdk.history_calls import PurgeResult
 
 if TYPE_CHECKING:

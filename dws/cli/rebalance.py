@@ -14,7 +14,7 @@ from dws.cli.cluster import rebalance_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import TimedOut, Unreachable
-from dws.messages import ClusterStatus, RebalanceStatus, to_plain
+from dws.protocol.messages import ClusterStatus, RebalanceStatus, to_plain
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -12,11 +12,19 @@ from typing import TYPE_CHECKING, Final
 from dws.cli import output
 from dws.errors import BadName, DwsError, NotFound
 from dws.http.content.release_affinity import Visitor, releases_for
-from dws.names import RELEASES_FOLDER, is_in_releases, name_error, site_of
-from dws.releases import Release, SiteState, blob_name, read_manifest, read_part, read_state, state_name
+from dws.protocol.names import RELEASES_FOLDER, is_in_releases, name_error, site_of
+from dws.protocol.releases import (
+    Release,
+    SiteState,
+    blob_name,
+    read_manifest,
+    read_part,
+    read_state,
+    state_name,
+)
 
 if TYPE_CHECKING:
-    from dws.messages import Record
+    from dws.protocol.messages import Record
     from dws.sdk.client import Client
 
 #: Maximum number of parent folders that a command checks for releases. The shortest paths are preferred.

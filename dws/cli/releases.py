@@ -18,8 +18,8 @@ from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.errors import DwsError
 from dws.http.sites import checks as site_checks
-from dws.names import checked_site
-from dws.releases import GRACE_MAX_S, KEEP_MAX, SiteState
+from dws.protocol.names import checked_site
+from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.tenancy.records import Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60

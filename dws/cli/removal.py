@@ -6,11 +6,11 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from dws.cli import output, released
-from dws.cli.packed_list import PackedList
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
-from dws.limits import BATCH_MAX_PAGES
-from dws.names import is_in_releases, page_key
+from dws.primitives.packed_list import PackedList
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.names import is_in_releases, page_key
 from dws.sdk.write_order import protects_pages
 
 if TYPE_CHECKING:

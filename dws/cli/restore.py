@@ -42,12 +42,12 @@ from dws.cli.restore_versions import SavedPage, initial_lock, is_same, saved_pag
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.deploy.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
-from dws.extras import TAGS, pack_extra
-from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
-from dws.messages import ABSENT, Record, Span
-from dws.names import TENANCY_PREFIXES, epoch_of, is_below, site_of
-from dws.releases import pack_state, read_state
-from dws.roles import WRITE
+from dws.protocol.extras import TAGS, pack_extra
+from dws.protocol.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
+from dws.protocol.messages import ABSENT, Record, Span
+from dws.protocol.names import TENANCY_PREFIXES, epoch_of, is_below, site_of
+from dws.protocol.releases import pack_state, read_state
+from dws.protocol.roles import WRITE
 from dws.sdk.write_order import storing_stages
 from dws.stores.backup_archive import Archive, BackupEntry, BackupFooter
 from dws.stores.backup_baseline import describe_loss

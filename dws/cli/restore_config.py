@@ -15,15 +15,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.cli import output
-from dws.cli.packed_list import PackedList
 from dws.cli.restore_plan import DAMAGED, EXPIRED, KEPT, REFUSED, SAME, STORE, PlannedRestore, WarnOnce
 from dws.cli.session import Session
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
-from dws.extras import pack_extra
 from dws.http.auth.basic_auth import headers_files_for
-from dws.messages import ABSENT, Record
-from dws.names import (
+from dws.primitives.packed_list import PackedList
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import ABSENT, Record
+from dws.protocol.names import (
     AUDIT_PREFIX,
     CONFIG_PREFIX,
     RELEASES_FOLDER,
@@ -32,7 +32,7 @@ from dws.names import (
     UNLISTED_PREFIXES,
     is_in_releases,
 )
-from dws.roles import WRITE
+from dws.protocol.roles import WRITE
 from dws.sdk.audited import OLD_BALANCER, put_audited
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete

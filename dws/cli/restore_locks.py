@@ -40,9 +40,9 @@ from dws.cli.restore_versions import (
     retention_of,
     saved_lock,
 )
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import COMPLIANCE, GOVERNANCE, Action, PageVersion, Step
-from dws.names import epoch_of
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import COMPLIANCE, GOVERNANCE, Action, PageVersion, Step
+from dws.protocol.names import epoch_of
 from dws.stores.backup_archive import Archive, BackupEntry
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import LockSettings

@@ -3,8 +3,8 @@
 from msgspec import Struct
 
 from dws.cli import output
-from dws.messages import ABSENT
-from dws.releases import SiteState
+from dws.protocol.messages import ABSENT
+from dws.protocol.releases import SiteState
 from dws.stores.backup_archive import BackupEntry
 
 STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", "expired"

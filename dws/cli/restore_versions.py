@@ -13,8 +13,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.messages import ABSENT, COMPLIANCE, GOVERNANCE, ObjectLock, PageVersion, Record
-from dws.names import parse_version
+from dws.protocol.messages import ABSENT, COMPLIANCE, GOVERNANCE, ObjectLock, PageVersion, Record
+from dws.protocol.names import parse_version
 from dws.stores.backup_archive import BackupEntry
 
 NO_LOCK: Final = ObjectLock()

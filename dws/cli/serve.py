@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
-from dws.addresses import host_error, is_loopback, is_wildcard
 from dws.cli.https_settings import gateway_port, https_settings
 from dws.cli.local_path import LocalPath
 from dws.cli.node_settings import Values, build, check_http_files, node_options, resolve
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
 from dws.https.settings import HttpsSettings
-from dws.names import normalize_prefix
+from dws.primitives.units import parse_duration
+from dws.protocol.addresses import host_error, is_loopback, is_wildcard
+from dws.protocol.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
 from dws.runtime.optional_dependencies import has_s3, has_tokens, how_to_install, is_installed
 from dws.supervisor.options import check_announced, check_private
-from dws.units import parse_duration
 
 if TYPE_CHECKING:
     from dws.nodes.recording import RecordSettings

@@ -12,12 +12,12 @@ from typing import Any, Final, Self, get_origin
 
 import msgspec
 
-from dws.config import Config
 from dws.errors import ConfigError
+from dws.primitives.units import parse_duration, parse_size
+from dws.protocol.config import Config
 from dws.settings.declarations import DECLARED, ROLES, Setting, as_text, config_setting
 from dws.settings.parsers import parse_bool
 from dws.settings.paths import parse_path
-from dws.units import parse_duration, parse_size
 
 FILE_NAME: Final = "dws.toml"
 FILE_VARIABLE: Final = "DWS_CONFIG"

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 from dws.diagnostics import doctor_tenancy as rules
 from dws.diagnostics.findings import Finding, notice
 from dws.errors import DwsError
-from dws.messages import ClusterStatus
-from dws.names import CONFIG_PREFIX, RESERVED_PREFIX, S3_BUCKETS
-from dws.releases import state_name
+from dws.protocol.messages import ClusterStatus
+from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX, S3_BUCKETS
+from dws.protocol.releases import state_name
 from dws.tenancy.config import ClusterConfig
 
 if TYPE_CHECKING:

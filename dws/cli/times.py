@@ -8,9 +8,9 @@ from typing import Final
 import click
 
 from dws.cli.moments import parse_moment
-from dws.limits import KEEP_MAX_S
-from dws.names import parse_version
-from dws.units import check_no_months, leap_days_s, parse_duration, parse_period
+from dws.primitives.units import check_no_months, leap_days_s, parse_duration, parse_period
+from dws.protocol.limits import KEEP_MAX_S
+from dws.protocol.names import parse_version
 
 EXAMPLES: Final = "such as 10m or '2026-12-24 18:00'"
 _MONTH_S: Final = 28 * 86_400

@@ -10,8 +10,8 @@ from dws.cli import output
 from dws.cli.session import Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
-from dws.names import normalize_prefix
-from dws.releases import DEPLOY
+from dws.protocol.names import normalize_prefix
+from dws.protocol.releases import DEPLOY
 from dws.tenancy.records import Grant
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from dws.cli import output, trace_text
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.diagnostics.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
-from dws.messages import to_plain
-from dws.names import check_name
+from dws.protocol.messages import to_plain
+from dws.protocol.names import check_name
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from dws import messages
 from dws.cli import output
 from dws.diagnostics.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
-from dws.limits import MIB
-from dws.names import format_version
+from dws.protocol import messages
+from dws.protocol.limits import MIB
+from dws.protocol.names import format_version
 
 _ARROWS: Final = {SENT: "→", REPLY: "←", LATE: "←", EXPIRED: "✗", NOT_SENT: "✗"}
 _NAMES_SHOWN: Final = 3

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from dws.cli.output import printable, warn
-from dws.digest_set import DigestSet
 from dws.errors import BadName, DwsError
-from dws.names import TENANCY_PREFIXES, check_name, page_key
+from dws.primitives.digest_set import DigestSet
+from dws.protocol.names import TENANCY_PREFIXES, check_name, page_key
 
 #: A page name, and its path relative to the target directory.
 Target = tuple[str, str]

@@ -10,7 +10,7 @@ from dws.cli.history_text import command_text, first_lines, undo_command
 from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.names import format_version, is_in_releases, site_of
+from dws.protocol.names import format_version, is_in_releases, site_of
 from dws.sdk.history_calls import UndoResult
 from dws.sdk.undo_plan import UndoChange, UndoKind
 

@@ -11,7 +11,7 @@ from dws.cli import output
 from dws.cli.history_text import undo_command
 from dws.cli.session import Session
 from dws.errors import DwsError, NotAllowed
-from dws.names import is_below
+from dws.protocol.names import is_below
 from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
 from dws.tenancy.records import ENABLED
 

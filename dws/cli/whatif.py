@@ -11,7 +11,7 @@ from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 from dws.cli.times import seconds
-from dws.units import parse_size
+from dws.primitives.units import parse_size
 
 if TYPE_CHECKING:
     from dws.sim.demand import RequestSchedule

@@ -12,9 +12,9 @@ This module does no I/O. Its user sends each request to `asked`, encoded by `wra
 from collections.abc import Sequence
 from typing import Any, Final
 
-from dws.addresses import endpoint_error
 from dws.client.operation import Directory
-from dws.messages import Error, Ping, Pong, Relay, encode
+from dws.protocol.addresses import endpoint_error
+from dws.protocol.messages import Error, Ping, Pong, Relay, encode
 
 #: How long the current balancer may be silent before the other balancers are probed.
 SILENT_S: Final = 0.3

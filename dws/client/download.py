@@ -14,8 +14,8 @@ from msgspec import Struct
 from dws.client.locations import HOLDERS, VERSION, LookupStart, PageLocation
 from dws.client.operation import Directory, Operation, Send, timed_out
 from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable, from_code
-from dws.limits import CHUNK_BYTES
-from dws.messages import (
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.messages import (
     NO_ROOM,
     Doubt,
     Error,
@@ -26,8 +26,8 @@ from dws.messages import (
     Located,
     ReadData,
 )
-from dws.names import format_version
-from dws.page_reading import PageReading, WrongBytes
+from dws.protocol.names import format_version
+from dws.protocol.page_reading import PageReading, WrongBytes
 from patterns.line import LATE_S, Share
 
 _FETCH_PAGES: Final = 500

@@ -18,8 +18,8 @@ from typing import Final
 
 from dws.client.lookup import Lookup
 from dws.errors import BadRequest, DwsError, NotAllowed
-from dws.limits import LEASE_MAX_S
-from dws.messages import Error, Held, Hold, Mark
+from dws.protocol.limits import LEASE_MAX_S
+from dws.protocol.messages import Error, Held, Hold, Mark
 
 #: A later reply could only grant a lease that has already expired.
 HOLD_TIMEOUT_S: Final = LEASE_MAX_S

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from dws.client.download import Page
 from dws.errors import Unavailable
-from dws.messages import Later, Located, Mark, Record
+from dws.protocol.messages import Later, Located, Mark, Record
 
 
 class NotInSync(Unavailable):

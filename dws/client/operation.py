@@ -13,9 +13,9 @@ from msgspec import Struct
 from dws.client.locations import Locations
 from dws.client.replica_weights import ReplicaWeights
 from dws.errors import DwsError, TimedOut, Unreachable, from_code
-from dws.limits import DIRECT_MAX_BYTES
-from dws.messages import Because, Error, List, Listing, Located, ServerRef, Stat, Stated, Why
-from dws.places import nearness
+from dws.protocol.limits import DIRECT_MAX_BYTES
+from dws.protocol.messages import Because, Error, List, Listing, Located, ServerRef, Stat, Stated, Why
+from dws.protocol.places import nearness
 from patterns.line import Line
 
 #: A request to the balancer is resent if there is no reply for this long.

@@ -7,8 +7,8 @@ from blake3 import blake3
 from msgspec import Struct
 
 from dws.client.spans import SpanOutbox, SpanSource
-from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES
-from dws.messages import ANY, CommitPage, ObjectLock, StagePart
+from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES
+from dws.protocol.messages import ANY, CommitPage, ObjectLock, StagePart
 from patterns.line import Share
 
 

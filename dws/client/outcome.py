@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Operation, Send
 from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, Stale, TimedOut, from_code
-from dws.messages import Abort, Await, Error, Outcome, Ping, Pong
+from dws.protocol.messages import Abort, Await, Error, Outcome, Ping, Pong
 
 AWAIT_TIMEOUT_S: Final = 1.0
 _RETRY_S: Final = 0.05

@@ -7,8 +7,8 @@ from typing import Any
 
 from dws.client.download import LocatePages, Page, Replaced, report_corruption
 from dws.client.operation import Directory, Send
-from dws.messages import DigestList, ReadData
-from dws.page_reading import PageReading, WrongBytes
+from dws.protocol.messages import DigestList, ReadData
+from dws.protocol.page_reading import PageReading, WrongBytes
 from patterns.line import LATE_S, Share
 from patterns.pieces import Chunk
 

@@ -7,7 +7,7 @@ runs still need few round trips, and the unused data is bounded by that fraction
 
 from typing import Final
 
-from dws.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES
 
 #: After a jump, the length of the current sequential run is divided by this to give the read-ahead.
 _RUN_DIVISOR: Final = 4

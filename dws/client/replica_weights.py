@@ -17,8 +17,8 @@ from typing import Final
 from msgspec import Struct
 
 from dws.client.locations import rotate_replicas
-from dws.limits import DELAY_NOISE_S
-from dws.messages import ReadLoads
+from dws.protocol.limits import DELAY_NOISE_S
+from dws.protocol.messages import ReadLoads
 
 #: How long estimates are used. The balancer sends new ones five times a second.
 ESTIMATES_AGE_S: Final = 2.0

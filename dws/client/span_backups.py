@@ -12,8 +12,8 @@ from msgspec import Struct
 
 from dws.client.spans import SpanOutbox, SpanSource
 from dws.errors import TryAgain
-from dws.limits import SPANS_LEVEL
-from dws.messages import Assembled, Error, ServerRef
+from dws.protocol.limits import SPANS_LEVEL
+from dws.protocol.messages import Assembled, Error, ServerRef
 
 #: A backup is left out after this long without progress.
 _STALLED_S: Final = 5.0

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
-from dws.limits import ASSEMBLE_MAX_PARTS, INLINE_MAX_BYTES
-from dws.messages import Assembled, AssemblePart, Span
-from dws.temporary_pages import MULTIPART_PARTS
+from dws.protocol.limits import ASSEMBLE_MAX_PARTS, INLINE_MAX_BYTES
+from dws.protocol.messages import Assembled, AssemblePart, Span
+from dws.protocol.temporary_pages import MULTIPART_PARTS
 
 #: The most parts of a multipart upload that the balancer is told about, to find the servers that hold them.
 _SAMPLE_PARTS: Final = 100

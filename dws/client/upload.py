@@ -12,8 +12,8 @@ from dws.client.outcome import AWAIT_TIMEOUT_S, BatchOperation
 from dws.client.span_backups import SpanBackups
 from dws.client.spans import SpanOutbox, SpanSource
 from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, Unreachable, from_code
-from dws.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, EXTRA_LEVEL, HISTORY_LEVEL, KIB, SPANS_LEVEL
-from dws.messages import (
+from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, EXTRA_LEVEL, HISTORY_LEVEL, KIB, SPANS_LEVEL
+from dws.protocol.messages import (
     ANY,
     Assemble,
     Assembled,

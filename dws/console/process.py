@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.addresses import is_loopback
 from dws.auth.keyring import keyring_of
 from dws.console.api.call import Services
 from dws.console.application import Console
@@ -33,6 +32,7 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.server import listen
 from dws.https.front import HttpsFront, redirect_listeners
 from dws.https.settings import HttpsSettings
+from dws.protocol.addresses import is_loopback
 from dws.runtime.endpoints import announce, withdraw
 from dws.runtime.processes import AccessLogSettings
 from dws.sdk.async_client import AsyncClient

@@ -10,12 +10,12 @@ from typing import Final, NamedTuple
 
 from blake3 import blake3
 
-from dws import releases
 from dws.errors import NotFound, OverBound, SourceChanged
-from dws.limits import LOCATE_MAX_NAMES
-from dws.messages import ABSENT, PageStat, Record, Span
-from dws.names import RELEASES_FOLDER, check_path, site_name_error
-from dws.releases import File, Release, blob_name
+from dws.protocol import releases
+from dws.protocol.limits import LOCATE_MAX_NAMES
+from dws.protocol.messages import ABSENT, PageStat, Record, Span
+from dws.protocol.names import RELEASES_FOLDER, check_path, site_name_error
+from dws.protocol.releases import File, Release, blob_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.sources import SizedStream
 

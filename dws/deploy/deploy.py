@@ -39,9 +39,9 @@ from dws.errors import (
     TryAgain,
     Unreachable,
 )
-from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES, KIB
-from dws.names import check_path
-from dws.releases import File, SiteState, check_count, pack_manifest
+from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES, KIB
+from dws.protocol.names import check_path
+from dws.protocol.releases import File, SiteState, check_count, pack_manifest
 from dws.sdk.calls import IsWanted
 from dws.sdk.client import Client, calls_of
 from dws.sdk.file_scan import PlannedFile

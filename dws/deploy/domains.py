@@ -7,7 +7,7 @@ from typing import Final
 from urllib.parse import quote
 
 from dws.errors import BadName, Conflict, NotAllowed, NotFound
-from dws.names import CONFIG_PREFIX
+from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import put_audited
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete

@@ -14,11 +14,11 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
-from dws.addresses import ascii_url
 from dws.deploy.store import Step, StepResult
 from dws.errors import BadRequest, ConfigError, DwsError, GatewayUnreachable, NotAllowed, Refused, from_code
-from dws.limits import MIB
-from dws.releases import DEPLOY
+from dws.protocol.addresses import ascii_url
+from dws.protocol.limits import MIB
+from dws.protocol.releases import DEPLOY
 
 #: The response header that carries the code of a DwsError.
 ERROR_FIELD: Final = "dws-error"

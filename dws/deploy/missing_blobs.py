@@ -10,8 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.errors import IntegrityError, NotFound, Refused
-from dws.names import RELEASES_FOLDER
-from dws.releases import SiteState, blob_name, missing_blobs, read_state, state_name
+from dws.protocol.names import RELEASES_FOLDER
+from dws.protocol.releases import SiteState, blob_name, missing_blobs, read_state, state_name
 from dws.stores.backup_archive import Archive, BackupEntry
 
 if TYPE_CHECKING:

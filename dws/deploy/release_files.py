@@ -7,9 +7,9 @@ from msgspec import Struct
 
 from dws.deploy.blobs import ReleaseBlobs, ordinary_pages
 from dws.errors import ConfigError
-from dws.limits import CHUNK_BYTES
-from dws.names import check_path
-from dws.releases import Release, blob_name
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.names import check_path
+from dws.protocol.releases import Release, blob_name
 from dws.sdk.calls import ClientCalls
 
 #: The number of small files that are fetched with one request.

@@ -25,8 +25,8 @@ from dws.deploy.store import (
     checked_preview_name,
 )
 from dws.errors import BadRequest, ConfigError, DwsError, Refused
-from dws.names import checked_site
-from dws.releases import Release, SiteState, preview_path
+from dws.protocol.names import checked_site
+from dws.protocol.releases import Release, SiteState, preview_path
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.file_scan import PlannedFile, scan_tree

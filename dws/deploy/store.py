@@ -19,7 +19,6 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from dws import releases
 from dws.deploy.blobs import ReleaseBlobs, ordinary_pages
 from dws.errors import (
     BadName,
@@ -32,10 +31,11 @@ from dws.errors import (
     TryAgain,
     Unavailable,
 )
-from dws.limits import BATCH_MAX_PAGES, MIB
-from dws.messages import ABSENT, Record
-from dws.names import RELEASES_FOLDER
-from dws.releases import Digest, Release, SiteState, state_name
+from dws.protocol import releases
+from dws.protocol.limits import BATCH_MAX_PAGES, MIB
+from dws.protocol.messages import ABSENT, Record
+from dws.protocol.names import RELEASES_FOLDER
+from dws.protocol.releases import Digest, Release, SiteState, state_name
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
 from dws.sdk.certificate_calls import CertificateCalls

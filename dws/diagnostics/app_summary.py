@@ -5,8 +5,8 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from dws.messages import DEAD, DRAINED, AppStatus
-from dws.response_times import quantile, sum_histograms
+from dws.protocol.messages import DEAD, DRAINED, AppStatus
+from dws.protocol.response_times import quantile, sum_histograms
 
 
 class AppSummary(Struct):

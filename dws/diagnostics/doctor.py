@@ -7,13 +7,13 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from dws.addresses import host_port, is_loopback, split_list
 from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor_balancers import FOREIGN_SERVERS, balancer_findings
 from dws.diagnostics.doctor_keys import COPY_KEYS, key_findings, may_be_locked_out
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice, problem
-from dws.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S
-from dws.messages import (
+from dws.protocol.addresses import host_port, is_loopback, split_list
+from dws.protocol.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S
+from dws.protocol.messages import (
     ALIVE,
     CONTESTED,
     DEAD,
@@ -24,7 +24,7 @@ from dws.messages import (
     ServerStatus,
     SilentPair,
 )
-from dws.places import is_configured
+from dws.protocol.places import is_configured
 
 __all__ = ["Finding", "Observations", "ServerProbe", "examine", "is_emptied"]
 

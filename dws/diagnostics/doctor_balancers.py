@@ -6,7 +6,7 @@ from typing import Final
 
 from dws.diagnostics.findings import Finding, Observations, notice, problem
 from dws.errors import Refused
-from dws.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
+from dws.protocol.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
 
 #: A follower that lags the leader by more log entries than this is reported: it must catch up before it can
 #: lead.

@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from dws.messages import ClusterStatus
+from dws.protocol.messages import ClusterStatus
 
 
 class Finding(Struct):

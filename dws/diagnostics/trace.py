@@ -11,9 +11,9 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import split_list
 from dws.errors import TryAgain
-from dws.messages import (
+from dws.protocol.addresses import split_list
+from dws.protocol.messages import (
     NO_ROOM,
     Await,
     ClientRequest,

@@ -12,14 +12,14 @@ from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
 
-from dws.addresses import split_list
 from dws.apps.cluster import shared_client
 from dws.filesystem import urls
 from dws.filesystem.os_errors import os_error, os_errors
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
-from dws.messages import ABSENT, Record, Span
-from dws.names import RESERVED_PREFIX
+from dws.protocol.addresses import split_list
+from dws.protocol.messages import ABSENT, Record, Span
+from dws.protocol.names import RESERVED_PREFIX
 from dws.sdk.arguments import LocalPath
 from dws.sdk.client import Client
 from dws.sdk.results import PutResult

@@ -12,7 +12,7 @@ from fsspec.caching import MMapCache
 from dws.apps.cluster import shared_client
 from dws.client.download import Page
 from dws.filesystem.os_errors import os_error
-from dws.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk.client import calls_of
 from dws.sdk.page_reader import OpenPage, RawPage
 from patterns.pieces import Chunk

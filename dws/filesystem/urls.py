@@ -7,7 +7,7 @@ from typing import Final
 from fsspec.core import get_fs_token_paths
 from fsspec.utils import stringify_path
 
-from dws.addresses import split_list
+from dws.protocol.addresses import split_list
 from dws.sdk.arguments import LocalPath
 
 #: The first part of a URL names a balancer only if it has a port. Otherwise, it is a top-level folder.

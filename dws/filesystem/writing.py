@@ -12,8 +12,8 @@ from typing import IO, TYPE_CHECKING, Any, Final
 from fsspec.compression import compr
 from fsspec.transaction import Transaction
 
-from dws.limits import CHUNK_BYTES
-from dws.messages import Record
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.messages import Record
 from dws.sdk.page_writer import PageWriter
 from dws.sdk.results import PutResult
 

@@ -20,7 +20,6 @@ import msgspec
 
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.auth.keyring import Keyring
-from dws.cache import Cache
 from dws.http.app_proxy.reservations import AppReservations
 from dws.http.app_proxy.router import AppRouter
 from dws.http.auth.key_use import KeyUseLog
@@ -47,8 +46,9 @@ from dws.httpd.request_fields import host_of
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
 from dws.https.plain_http import CHALLENGES, answer_challenge
-from dws.limits import CACHE_BYTES
-from dws.releases import DEPLOY
+from dws.primitives.cache import Cache
+from dws.protocol.limits import CACHE_BYTES
+from dws.protocol.releases import DEPLOY
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.leader_rpc import LeaderCalls

@@ -19,9 +19,9 @@ from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import NO_STORE, TEXT_HEADERS
-from dws.limits import MIB
-from dws.names import checked_site
-from dws.releases import DEPLOY
+from dws.protocol.limits import MIB
+from dws.protocol.names import checked_site
+from dws.protocol.releases import DEPLOY
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.sources import SizedStream
 

@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.addresses import PORT_MAX
 from dws.auth.keyring import keyring_of
 from dws.http.application import Application
 from dws.http.auth.csrf import own_hosts
@@ -26,8 +25,9 @@ from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.server import listeners_for, run_http
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.workers import Worker, run_workers
-from dws.limits import CACHE_BYTES, DELAY_MAX_S
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
+from dws.protocol.addresses import PORT_MAX
+from dws.protocol.limits import CACHE_BYTES, DELAY_MAX_S
 from dws.runtime.endpoints import advertised, announce, withdraw
 from dws.stores.atomic_files import write_atomic
 from dws.stores.page_reader import PageReader, SharedPageReader

@@ -23,9 +23,7 @@ from urllib.parse import parse_qs, urlsplit
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import host_name
 from dws.auth.keyring import Keyring, keyring_of
-from dws.config import REDIRECT
 from dws.errors import DwsError
 from dws.http.application import Application
 from dws.http.auth.csrf import own_hosts
@@ -46,9 +44,11 @@ from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.workers import Worker, run_workers
 from dws.https.front import HttpsFront, redirect_listeners
 from dws.https.settings import HTTPS_PORT, HttpsSettings
-from dws.limits import CACHE_BYTES, NAME_MAX_BYTES
-from dws.messages import Because, Ping, Why, to_plain
-from dws.names import format_version
+from dws.protocol.addresses import host_name
+from dws.protocol.config import REDIRECT
+from dws.protocol.limits import CACHE_BYTES, NAME_MAX_BYTES
+from dws.protocol.messages import Because, Ping, Why, to_plain
+from dws.protocol.names import format_version
 from dws.runtime.endpoints import advertised, announce, withdraw
 from dws.runtime.processes import AccessLogSettings
 from dws.stores.memory_file import memory_file

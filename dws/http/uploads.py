@@ -44,9 +44,9 @@ from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader, too_large
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.request_fields import HeaderFields
-from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
-from dws.messages import ABSENT, ANY, Record
-from dws.names import is_content_type, site_name_error
+from dws.protocol.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
+from dws.protocol.messages import ABSENT, ANY, Record
+from dws.protocol.names import is_content_type, site_name_error
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.content_types import content_type
 from dws.sdk.sources import SizedStream

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.httpd.exchange import Exchange
 from dws.httpd.writer import ClientGone
-from dws.limits import MIB, PAGE_MAX_BYTES
+from dws.protocol.limits import MIB, PAGE_MAX_BYTES
 
 _DRAIN_BYTES: Final = 16 * MIB
 

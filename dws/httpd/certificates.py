@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError
-from dws.limits import CERTIFICATE_WARNING_S
+from dws.protocol.limits import CERTIFICATE_WARNING_S
 from patterns.address import Address
 
 _Stamp = tuple[tuple[int, int, int], ...]

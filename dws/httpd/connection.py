@@ -18,7 +18,7 @@ from dws.httpd.headers import HttpProtocolError
 from dws.httpd.parser import RequestParser
 from dws.httpd.tls import Tls
 from dws.httpd.writer import PIECE_BYTES, ResponseWriter
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 from patterns.address import bracketed
 
 _log = logging.getLogger("dws.http.connection")

@@ -14,7 +14,7 @@ import httptools
 from dws.httpd.exchange import Channel, Exchange
 from dws.httpd.headers import HttpProtocolError
 from dws.httpd.request_fields import NO_FIELDS, RawFields, checked_fields, origin_form
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 
 #: The size limit for the request line and headers together. A larger request gets 431.
 HEAD_MAX_BYTES: Final = 64 * KIB

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.addresses import host_name
 from dws.httpd.headers import HttpProtocolError
+from dws.protocol.addresses import host_name
 
 _HOST: Final = re.compile(rb"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?")
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)

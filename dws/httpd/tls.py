@@ -8,7 +8,7 @@ import ssl
 from contextlib import suppress
 from typing import Final
 
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 
 _RECORD_BYTES: Final = 16 * KIB
 

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from dws.httpd.headers import Headers
 from dws.httpd.tls import Tls
-from dws.limits import KIB, MIB
+from dws.protocol.limits import KIB, MIB
 
 #: The maximum number of bytes copied at once, for encryption or to combine small writes.
 PIECE_BYTES: Final = 64 * KIB

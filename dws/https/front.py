@@ -13,7 +13,6 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
-from dws.addresses import host_name
 from dws.auth.keyring import Keyring
 from dws.errors import DwsError, Refused
 from dws.httpd.access_log import AccessLog
@@ -23,6 +22,7 @@ from dws.httpd.server import PlainPort, listen, run_http
 from dws.https.plain_http import RedirectApplication
 from dws.https.settings import NO_PORT, HttpsSettings
 from dws.https.visits import RetryTrigger
+from dws.protocol.addresses import host_name
 from dws.runtime.optional_dependencies import has_tokens
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.config_watch import ConfigWatch

@@ -31,7 +31,7 @@ from dws.https.issuance import (
 from dws.https.settings import HttpsSettings
 from dws.https.store import CertificateStore
 from dws.https.threads import in_thread
-from dws.messages import ABSENT
+from dws.protocol.messages import ABSENT
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import install_certificate, read_orders, save_order
 from dws.sdk.transport.config_watch import ConfigWatch

@@ -4,12 +4,12 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from dws.addresses import origin_of
 from dws.errors import BadName, DwsError
 from dws.httpd.access_log import AccessLog
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS, Headers
 from dws.httpd.request_fields import host_of
+from dws.protocol.addresses import origin_of
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import read_orders
 from dws.tenancy.validation import checked_host, could_be_domain

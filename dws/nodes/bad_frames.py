@@ -1,7 +1,7 @@
 """Error replies to frames that are malformed, or meant for another cluster or protocol version."""
 
 from dws.errors import BadRequest, WrongCluster, WrongVersion
-from dws.messages import Error, encode
+from dws.protocol.messages import Error, encode
 from patterns.request_reply import HEADER_BYTES, REPLY, VERSION, request_id_of
 from patterns.zeromq.service import Service
 

@@ -30,16 +30,16 @@ from dws.balancer.core.events import (
 from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
-from dws.config import Config
-from dws.effects import Answer, Log
-from dws.limits import FRAME_MAX_BYTES
-from dws.messages import (
-    encode,
-)
 from dws.nodes.bad_frames import refuse
 from dws.nodes.decision_log import DecisionLog, Handle, Used
 from dws.nodes.map_writer import MapWriter
 from dws.nodes.process_stats import ProcessStats
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Log
+from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import (
+    encode,
+)
 from dws.runtime.endpoints import (
     SERVERS_OFFSET,
     announce,

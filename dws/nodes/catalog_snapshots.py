@@ -14,10 +14,10 @@ from typing import Final
 
 import zmq
 
-from dws import messages
 from dws.errors import BadRequest, DwsError, Stale, TimedOut, TryAgain, from_code
-from dws.limits import CHUNK_BYTES, FRAME_MAX_BYTES
-from dws.messages import CatalogData, Error, ReadCatalog, encode
+from dws.protocol import messages
+from dws.protocol.limits import CHUNK_BYTES, FRAME_MAX_BYTES
+from dws.protocol.messages import CatalogData, Error, ReadCatalog, encode
 from dws.stores.shared_catalog_store import COPY_NAME, SharedLmdbCatalogStore
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls

@@ -6,7 +6,7 @@ from typing import Any, Final, Protocol
 import zmq
 
 from dws.balancer.core.events import Persisted
-from dws.messages import Error
+from dws.protocol.messages import Error
 from dws.stores.interface import Decision
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.writer import Writer

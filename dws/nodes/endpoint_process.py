@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.limits import CACHE_BYTES
+from dws.protocol.limits import CACHE_BYTES
 from dws.runtime.child_command import child_command
 from dws.runtime.processes import AccessLogSettings, Backoff, node_environment, restart_text
 

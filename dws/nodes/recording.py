@@ -21,10 +21,10 @@ from msgspec import Struct
 
 import dws
 from dws.balancer.balancer import Balancer
-from dws.config import Config
 from dws.errors import ConfigError
-from dws.limits import GIB, MIB
 from dws.nodes.source_digest import source_digest
+from dws.protocol.config import Config
+from dws.protocol.limits import GIB, MIB
 from dws.recording.frames import VERSION, BalancerStart, WebServerStart
 from dws.recording.recorder import Recorder
 from dws.stores.interface import CatalogStore

@@ -20,10 +20,10 @@ from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Trans
 from dws.balancer.core.events import DecisionsApplied, Persisted
 from dws.balancer.ha.election import FOLLOWING, LANES, LEADING, LOG_LANE, LeaderElection
 from dws.balancer.ha.operator_notices import NO_MAJORITY, OperatorNotices
-from dws.effects import Effects, Log
 from dws.errors import DwsError, Unreachable
-from dws.messages import BalancerStatus, Error
 from dws.nodes.decision_log import QUEUE_DECISIONS, Handle, Used
+from dws.protocol.effects import Effects, Log
+from dws.protocol.messages import BalancerStatus, Error
 from dws.stores.interface import Decision, LogStep
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.shared_log import SharedStore, Transacted

@@ -11,8 +11,8 @@ import patterns
 _DIGEST_BYTES = 8
 #: The files that determine the behaviour of the balancer's and the web server's state machines.
 _OF_DWS = (
-    "*.py", "balancer/**/*.py", "webserver/*.py", "tenancy/*.py", "stores/interface.py",
-    "stores/shared_log.py",
+    "*.py", "protocol/*.py", "primitives/*.py", "balancer/**/*.py", "webserver/*.py", "tenancy/*.py",
+    "stores/interface.py", "stores/shared_log.py",
 )  # fmt: skip
 _OF_PATTERNS = ("*.py",)
 

@@ -19,18 +19,18 @@ from typing import TYPE_CHECKING, Any, get_args
 import zmq
 from msgspec import Struct
 
-from dws import messages
 from dws.auth.keyring import ALL, NODES
 from dws.auth.socket_security import SocketSecurity
-from dws.config import Config
-from dws.effects import Answer, Effects, Log
 from dws.errors import BadRequest, Full, TryAgain
-from dws.limits import FRAME_MAX_BYTES
-from dws.messages import Dropped, Error, Fetch, Read, encode
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
 from dws.nodes.process_stats import ProcessStats
+from dws.protocol import messages
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Log
+from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import Dropped, Error, Fetch, Read, encode
 from dws.runtime.endpoints import (
     BEATS_OFFSET,
     advertised,

@@ -24,12 +24,12 @@ from blake3 import blake3
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from dws import messages
 from dws.balancer.balancer import Balancer
 from dws.balancer.core import events as balancer_events
-from dws.config import Config
-from dws.effects import Effect, Effects
-from dws.messages import Because, ClusterStatus, NodeStatsAre, Record
+from dws.protocol import messages
+from dws.protocol.config import Config
+from dws.protocol.effects import Effect, Effects
+from dws.protocol.messages import Because, ClusterStatus, NodeStatsAre, Record
 from dws.stores.interface import CatalogHead, CatalogStore, PageStore, StoredRevision
 from dws.webserver import events as webserver_events
 from dws.webserver.registration import Endpoints

@@ -8,8 +8,8 @@ import msgspec
 from msgspec import Raw, Struct
 
 from dws.balancer.balancer import Balancer
-from dws.effects import Effects
-from dws.messages import Locate, Located, Record
+from dws.protocol.effects import Effects
+from dws.protocol.messages import Locate, Located, Record
 from dws.recording.frames import (
     FAILURE_REPORT,
     FRAME_MAX_BYTES,

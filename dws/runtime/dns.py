@@ -14,8 +14,8 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from dws.addresses import split_list
 from dws.errors import Unreachable
+from dws.protocol.addresses import split_list
 from patterns.address import Address, is_ip, is_ipv6
 from patterns.zeromq.resolver import addresses_of
 

@@ -9,8 +9,8 @@ from typing import Final
 
 import zmq
 
-from dws.addresses import endpoint_error, endpoints_error, is_wildcard, split_list
 from dws.errors import ConfigError, Refused
+from dws.protocol.addresses import endpoint_error, endpoints_error, is_wildcard, split_list
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import make_directory
 from patterns.address import Address, is_ipv6, plain_host

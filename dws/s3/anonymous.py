@@ -6,15 +6,15 @@ These are the `_headers` and `_redirects` files, the pages that have a password,
 from sys import getsizeof
 from typing import Final, NamedTuple
 
-from dws.cache import Cache, Section
 from dws.client.lookup import Lookup
 from dws.http.auth.basic_auth import auth_rule_for
 from dws.http.content.release_affinity import NEW_VISITOR
 from dws.http.content.urls import is_rules_file
 from dws.http.sites.site_files import SiteFiles
 from dws.http.sites.site_view import SiteView
-from dws.limits import KIB
-from dws.names import name_error, reservation_name
+from dws.primitives.cache import Cache, Section
+from dws.protocol.limits import KIB
+from dws.protocol.names import name_error, reservation_name
 from dws.s3.errors import S3Error
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 from urllib.parse import quote
 
-from dws.limits import LIST_MAX_ENTRIES
+from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.s3.errors import S3Error
 
 PARTS_MAX: Final = 10_000

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dws.http.content.conditional import http_date
-from dws.messages import Record
+from dws.protocol.messages import Record
 from dws.s3.arguments import limit_of, parse_uint
 from dws.s3.checksums import checksum_xml
 from dws.s3.conditions import evaluate_read

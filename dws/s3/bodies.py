@@ -12,7 +12,7 @@ from dws.errors import TryAgain
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
-from dws.limits import CHUNK_BYTES, KIB, MIB, PAGE_MAX_BYTES
+from dws.protocol.limits import CHUNK_BYTES, KIB, MIB, PAGE_MAX_BYTES
 from dws.s3.checksums import BodyCheck
 from dws.s3.errors import S3Error
 from dws.sdk.sources import SizedStream

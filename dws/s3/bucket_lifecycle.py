@@ -3,7 +3,7 @@
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from dws.limits import TIME_MAX
+from dws.protocol.limits import TIME_MAX
 from dws.s3.bucket_settings import change_settings, read_settings
 from dws.s3.errors import S3Error
 from dws.s3.periods import DAY_S, days_in, format_time, parse_days, parse_time

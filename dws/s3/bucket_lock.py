@@ -3,7 +3,8 @@
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from dws.messages import COMPLIANCE
+from dws.primitives.years import YEARS_MAX
+from dws.protocol.messages import COMPLIANCE
 from dws.s3.bucket_settings import change_settings, read_settings
 from dws.s3.errors import S3Error
 from dws.s3.locks import MODES
@@ -14,7 +15,6 @@ from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, children, choice, element, fields, malformed, parse_document, required
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import ENABLED, Bucket, LockSettings
-from dws.years import YEARS_MAX
 
 _DOCUMENT: Final = "ObjectLockConfiguration"
 

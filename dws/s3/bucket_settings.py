@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Conflict, NotAllowed, NotFound, Refused
-from dws.messages import ABSENT
+from dws.protocol.messages import ABSENT
 from dws.s3.errors import S3Error
 from dws.s3.request import S3Request
 from dws.s3.storage import Storage, no_such_bucket

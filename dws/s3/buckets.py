@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import quote
 
 from dws.errors import Conflict, Refused
-from dws.messages import View
+from dws.protocol.messages import View
 from dws.s3.acls import asks_for_public
 from dws.s3.arguments import parse_token, parse_uint, token_after
 from dws.s3.bucket_settings import change_settings, retry_conflicts

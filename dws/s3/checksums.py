@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from awscrt import checksums
 
-from dws.limits import PAGE_MAX_BYTES
+from dws.protocol.limits import PAGE_MAX_BYTES
 from dws.s3 import xml
 from dws.s3.chunks import ChunkDecoder
 from dws.s3.errors import S3Error

@@ -8,7 +8,7 @@ import re
 from hashlib import sha256
 from typing import Final
 
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 from dws.s3.errors import S3Error
 from dws.s3.signatures import SignatureChain
 

@@ -13,7 +13,7 @@ from dws.http.content.conditional import (
     parse_http_date,
 )
 from dws.httpd.request_fields import known_fields
-from dws.messages import ABSENT, Record
+from dws.protocol.messages import ABSENT, Record
 from dws.s3.arguments import parse_uint
 from dws.s3.errors import S3Error
 from dws.s3.metadata import etag_of

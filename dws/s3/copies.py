@@ -8,7 +8,7 @@ from urllib.parse import unquote, unquote_to_bytes
 
 from dws.client.download import Replaced
 from dws.errors import SourceChanged
-from dws.messages import ANY, ObjectLock, Record, Span
+from dws.protocol.messages import ANY, ObjectLock, Record, Span
 from dws.s3.checksums import asked_checksum, checksum_xml, new_hash, typed_checksums
 from dws.s3.conditions import check_source
 from dws.s3.errors import S3Error

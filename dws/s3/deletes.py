@@ -11,8 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import Conflict, Locked, OverBound
-from dws.limits import BATCH_MAX_PAGES
-from dws.messages import ANY, NULL_VERSION, Action, Step
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import ANY, NULL_VERSION, Action, Step
 from dws.s3.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.s3.errors import S3Error, s3_error
 from dws.s3.locks import bypasses_governance, locked_error

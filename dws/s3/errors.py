@@ -8,7 +8,7 @@ from html import escape
 from typing import Final
 
 from dws import errors
-from dws.limits import TEXT_MAX
+from dws.protocol.limits import TEXT_MAX
 
 _CODES: Final = {
     400: """AccessControlListNotSupported AuthorizationHeaderMalformed AuthorizationQueryParametersError

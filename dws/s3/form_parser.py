@@ -11,10 +11,10 @@ from typing import Final
 
 from multipart import MultipartError, MultipartSegment, PushMultipartParser, parse_options_header
 
-from dws.extras import TAGS
 from dws.httpd.exchange import Exchange
 from dws.httpd.request_fields import HeaderFields
-from dws.limits import KIB, PAGE_MAX_BYTES
+from dws.protocol.extras import TAGS
+from dws.protocol.limits import KIB, PAGE_MAX_BYTES
 from dws.s3 import tags
 from dws.s3.errors import S3Error
 from dws.s3.targets import MOVABLE_HEADERS, Target, header_value

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Final
 
-from dws.limits import PAGE_MAX_BYTES
+from dws.protocol.limits import PAGE_MAX_BYTES
 from dws.s3.errors import S3Error
 from dws.s3.json_documents import parse_object
 

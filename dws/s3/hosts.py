@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import Final
 
-from dws.addresses import host_name
+from dws.protocol.addresses import host_name
 from dws.s3.errors import S3Error
 from dws.s3.request import S3Request
 from dws.s3.storage import Storage

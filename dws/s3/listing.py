@@ -2,9 +2,9 @@
 
 from typing import Final, NamedTuple
 
-from dws.limits import NAME_MAX_BYTES
-from dws.messages import Listing, Record
-from dws.names import RELEASES_FOLDER, is_in_releases
+from dws.protocol.limits import NAME_MAX_BYTES
+from dws.protocol.messages import Listing, Record
+from dws.protocol.names import RELEASES_FOLDER, is_in_releases
 from dws.s3.arguments import key_encoder, limit_of, parse_token, token_after
 from dws.s3.errors import S3Error
 from dws.s3.metadata import etag_of

@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from dws.messages import LOCK_MODES, ObjectLock
+from dws.protocol.messages import LOCK_MODES, ObjectLock
 from dws.s3.errors import S3Error
 from dws.s3.periods import format_time, parse_time
 from dws.s3.request import S3Request

@@ -10,13 +10,13 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.extras import TAGS
 from dws.http.content.stored_headers import DECLARED_TYPE, STORED_HEADERS
 from dws.httpd.headers import is_header
 from dws.httpd.request_fields import HeaderFields
-from dws.limits import CONTENT_TYPE_MAX
-from dws.messages import Record
-from dws.names import is_content_type
+from dws.protocol.extras import TAGS
+from dws.protocol.limits import CONTENT_TYPE_MAX
+from dws.protocol.messages import Record
+from dws.protocol.names import is_content_type
 from dws.s3.checksums import CHECKSUM_NAMES, typed_checksums
 from dws.s3.errors import S3Error
 from dws.s3.storage_classes import STORAGE_CLASS, sent_class

@@ -18,7 +18,7 @@ import msgspec
 from blake3 import blake3
 
 from dws.errors import Conflict, SourceChanged
-from dws.messages import ObjectLock, Record
+from dws.protocol.messages import ObjectLock, Record
 from dws.s3.arguments import PARTS_MAX, key_encoder, limit_of, parse_part_number, parse_uint
 from dws.s3.checksums import CHECKSUM_PREFIX, asked_checksum, checksum_xml, typed_checksums
 from dws.s3.copies import checksums_for, copy, requested_span, source_of, whole

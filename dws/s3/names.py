@@ -7,10 +7,10 @@ which sorts first in its folder. Internal pages are stored under HIDDEN_PREFIX, 
 
 from typing import Final
 
-from dws.limits import NAME_MAX_BYTES
-from dws.names import S3_BUCKETS, site_name_error
+from dws.protocol.limits import NAME_MAX_BYTES
+from dws.protocol.names import S3_BUCKETS, site_name_error
+from dws.protocol.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
 from dws.s3.errors import S3Error
-from dws.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
 from dws.tenancy.validation import NEW_BUCKET_RULE, is_bucket, is_dns_bucket
 
 BUCKETS: Final = S3_BUCKETS

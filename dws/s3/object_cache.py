@@ -11,12 +11,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.cache import Cache, Section
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage, Lookup
 from dws.http.content.conditional import http_date, page_type
-from dws.limits import KIB
-from dws.messages import Record, Revision, View
+from dws.primitives.cache import Cache, Section
+from dws.protocol.limits import KIB
+from dws.protocol.messages import Record, Revision, View
 from dws.s3.locks import lock_headers
 from dws.s3.metadata import etag_of, stored_metadata
 from dws.s3.storage_classes import restore_headers

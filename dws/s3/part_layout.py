@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from dws.extras import pack_extra
-from dws.limits import EXTRA_MAX_BYTES, SPANS_MAX
-from dws.messages import Record
+from dws.protocol.extras import pack_extra
+from dws.protocol.limits import EXTRA_MAX_BYTES, SPANS_MAX
+from dws.protocol.messages import Record
 
 PART_SIZES: Final = "part-sizes"
 PART_CHECKSUMS: Final = "part-checksums"

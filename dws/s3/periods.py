@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from dws.limits import TIME_MAX
+from dws.protocol.limits import TIME_MAX
 from dws.s3.arguments import parse_uint
 from dws.s3.errors import S3Error
 from dws.tenancy.bucket_history import PERIOD_MAX_S

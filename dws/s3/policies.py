@@ -4,7 +4,7 @@ import json
 import re
 from typing import Final
 
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 from dws.s3.bucket_settings import read_settings
 from dws.s3.errors import S3Error
 from dws.s3.json_documents import parse_object

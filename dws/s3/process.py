@@ -14,7 +14,6 @@ from typing import Final
 from msgspec import Struct
 
 from dws.auth.keyring import keyring_of
-from dws.cache import Cache
 from dws.errors import ConfigError, DwsError
 from dws.http.auth.csrf import own_hosts
 from dws.http.auth.key_use import KeyUseLog
@@ -29,8 +28,9 @@ from dws.httpd.server import listeners_for
 from dws.httpd.workers import Worker, run_workers
 from dws.https.front import HttpsFront, redirect_listeners
 from dws.https.settings import HttpsSettings
-from dws.limits import CACHE_BYTES
-from dws.messages import Ping
+from dws.primitives.cache import Cache
+from dws.protocol.limits import CACHE_BYTES
+from dws.protocol.messages import Ping
 from dws.runtime.endpoints import announce, withdraw
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.runtime.processes import AccessLogSettings

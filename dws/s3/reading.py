@@ -14,7 +14,7 @@ from dws.errors import TryAgain, Unreachable
 from dws.http.content.conditional import ConditionResult, Headers, content_range, http_date
 from dws.http.static.bodies import PAGE_MAX, Bodies, TooManyStreams
 from dws.httpd.writer import send_stream
-from dws.messages import NULL_VERSION, Record, Span
+from dws.protocol.messages import NULL_VERSION, Record, Span
 from dws.s3.anonymous import AnonymousReads
 from dws.s3.arguments import parse_part_number
 from dws.s3.checksums import CHECKSUM_TYPE

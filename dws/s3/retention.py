@@ -5,7 +5,7 @@ whether the access key is an admin key.
 """
 
 from dws.errors import Locked, NotFound
-from dws.messages import Action, ObjectLock, Step
+from dws.protocol.messages import Action, ObjectLock, Step
 from dws.s3.errors import S3Error
 from dws.s3.locks import (
     HOLD_STATES,

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from dws.errors import TryAgain, Unreachable
 from dws.http.content.conditional import http_date
-from dws.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
+from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
 from dws.s3.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.s3.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.s3.errors import S3Error

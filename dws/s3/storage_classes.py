@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from dws.messages import Record
+from dws.protocol.messages import Record
 from dws.s3.errors import S3Error
 
 STORAGE_CLASS: Final = "x-amz-storage-class"

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from dws.errors import NotFound
-from dws.messages import Action, Step
+from dws.protocol.messages import Action, Step
 from dws.s3.bucket_settings import read_settings, store_settings
 from dws.s3.errors import S3Error
 from dws.s3.metadata import stored_metadata

@@ -6,8 +6,8 @@ from typing import Final
 from urllib.parse import parse_qsl
 from xml.etree.ElementTree import Element
 
-from dws.extras import TAGS
-from dws.messages import Record
+from dws.protocol.extras import TAGS
+from dws.protocol.messages import Record
 from dws.s3.errors import S3Error
 from dws.s3.xml import children, element, fields, malformed, parse_document, required
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from awscrt import checksums
 
-from dws.messages import Record
+from dws.protocol.messages import Record
 from dws.s3.arguments import parse_uint
 from dws.s3.checksums import (
     CHECKSUM_ALGORITHM,

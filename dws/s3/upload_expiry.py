@@ -7,8 +7,8 @@ shorten it, and takes effect when a client next uses or lists the upload.
 import time
 
 from dws.http.content.conditional import http_date
-from dws.messages import Record
-from dws.temporary_pages import MULTIPART_KEEP_S
+from dws.protocol.messages import Record
+from dws.protocol.temporary_pages import MULTIPART_KEEP_S
 from dws.tenancy.records import Bucket, LifecycleRule
 
 

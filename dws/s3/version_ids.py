@@ -6,8 +6,8 @@ enabled. Inside the gateway, `null` is NULL_VERSION, and LATEST stands for a req
 
 from typing import Final
 
-from dws.messages import NULL_VERSION, Revision
-from dws.names import format_version, parse_version
+from dws.protocol.messages import NULL_VERSION, Revision
+from dws.protocol.names import format_version, parse_version
 from dws.s3.errors import S3Error
 
 LATEST: Final = 0

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from dws.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
-from dws.messages import PageVersion, Revision, View
-from dws.names import is_in_releases
+from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
+from dws.protocol.messages import PageVersion, Revision, View
+from dws.protocol.names import is_in_releases
 from dws.s3.arguments import key_encoder
 from dws.s3.errors import S3Error
 from dws.s3.listing import (

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from dws.addresses import host_name
+from dws.protocol.addresses import host_name
 
 #: These work without a setting, because such names never leave the client's host.
 _LOCAL_DOMAINS: Final = ("localhost", "s3.localhost")

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
-from dws.limits import KIB, MIB
+from dws.protocol.limits import KIB, MIB
 from dws.s3.errors import S3Error
 
 DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'

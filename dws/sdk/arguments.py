@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, Final, SupportsIndex
 from dws.auth.keys import ClientKey
 from dws.client.page_stream import SelectRange
 from dws.errors import BadRequest, ConfigError, OverBound
-from dws.limits import (
+from dws.protocol.limits import (
     BATCH_MAX_PAGES,
     KEEP_MAX_S,
     LIST_MAX_ENTRIES,
@@ -20,9 +20,9 @@ from dws.limits import (
     SPANS_MAX,
     TIME_MAX,
 )
-from dws.messages import ObjectLock, Span
-from dws.names import check_name
-from dws.places import parse_place
+from dws.protocol.messages import ObjectLock, Span
+from dws.protocol.names import check_name
+from dws.protocol.places import parse_place
 from dws.sdk.sources import SizedStream
 
 LocalPath = str | PathLike[str]
@@ -107,7 +107,7 @@ def check_batch(pages: Mapping[str, object]) -> None:
 
 def check_version(version: object) -> None:
     if type(version) is not int:
-        advice = "; convert text with dws.names.parse_version" if isinstance(version, str) else ""
+        advice = "; convert text with dws.protocol.names.parse_version" if isinstance(version, str) else ""
         raise TypeError(f"version: expected an int, not {_kind(version)}{advice}")
     if not 0 <= version < 1 << 64:
         raise BadRequest(f"version: expected a page version, or 0 for the current one, got {version}")

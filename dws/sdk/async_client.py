@@ -12,7 +12,7 @@ import zmq
 
 from dws.auth.keys import ClientKey
 from dws.client.download import Page
-from dws.messages import Record
+from dws.protocol.messages import Record
 from dws.sdk.arguments import checked_key, checked_place
 from dws.sdk.history_calls import HistoryCalls
 from dws.sdk.transfers import ChunkReader

@@ -10,10 +10,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.errors import BadName, Refused
-from dws.messages import ABSENT
-from dws.names import RESERVED_PREFIX
+from dws.protocol.messages import ABSENT
+from dws.protocol.names import RESERVED_PREFIX
+from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
-from dws.temporary_pages import AUDIT_KEEP_S
 from dws.tenancy.audit import AuditEntry
 
 OLD_BALANCER: Final = (

@@ -15,7 +15,6 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from dws import messages
 from dws.client.batching.coalescer import can_share
 from dws.client.download import Page, ReadPages
 from dws.client.operation import SimpleRequest
@@ -23,7 +22,8 @@ from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange
 from dws.client.upload import BatchResult, RemovePages
 from dws.errors import BadRequest, NotFound, OverBound, Refused
-from dws.limits import (
+from dws.protocol import messages
+from dws.protocol.limits import (
     BATCH_MAX_PAGES,
     CHUNK_BYTES,
     GET_MAX_BYTES,
@@ -32,7 +32,7 @@ from dws.limits import (
     LOCATE_MAX_NAMES,
     MIB,
 )
-from dws.messages import (
+from dws.protocol.messages import (
     ANY,
     Drain,
     Forget,
@@ -46,7 +46,7 @@ from dws.messages import (
     Status,
     Why,
 )
-from dws.names import check_name, check_sendable
+from dws.protocol.names import check_name, check_sendable
 from dws.sdk.arguments import (
     LocalPath,
     check_batch,

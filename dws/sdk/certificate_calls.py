@@ -9,9 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.errors import ConfigError, Conflict, NotConfigured, Refused
-from dws.limits import KIB
-from dws.messages import ABSENT
-from dws.names import CONFIG_PREFIX
+from dws.protocol.limits import KIB
+from dws.protocol.messages import ABSENT
+from dws.protocol.names import CONFIG_PREFIX
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls

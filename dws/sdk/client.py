@@ -8,8 +8,8 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypedDict, Unpack, over
 
 import zmq
 
-from dws import messages
 from dws.auth.keys import ClientKey
+from dws.protocol import messages
 from dws.sdk.arguments import (
     checked_key,
     checked_place,

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from dws.client.download import ReadPages
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, NotConfigured, Refused
-from dws.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
-from dws.messages import ABSENT, FolderUsage, Record, Usage, Versions, View
-from dws.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
+from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
+from dws.protocol.messages import ABSENT, FolderUsage, Record, Usage, Versions, View
+from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, put_audited
 from dws.sdk.version_calls import VersionCalls

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dws.errors import BadName, DwsError
-from dws.limits import GIB, PAGE_MAX_BYTES
-from dws.names import TENANCY_PREFIXES, check_name, name_error
+from dws.protocol.limits import GIB, PAGE_MAX_BYTES
+from dws.protocol.names import TENANCY_PREFIXES, check_name, name_error
 from dws.sdk.ignore_patterns import IgnorePatterns
 
 

@@ -17,9 +17,9 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import BadRequest, Conflict, Full, NotFound, OverBound, Refused, TooFewServers
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import Action, LivePeriod, PageVersion, Record, Step, VersionList, Versions, View
-from dws.names import check_name, format_version
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import Action, LivePeriod, PageVersion, Record, Step, VersionList, Versions, View
+from dws.protocol.names import check_name, format_version
 from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_time
 from dws.sdk.audited import put_audited
 from dws.sdk.results import OnProgress, Progress

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from dws.client.download import Page, replaced
 from dws.client.read_ahead import ReadAhead
 from dws.errors import NotFound
-from dws.limits import CHUNK_BYTES, KIB
+from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.sdk.calls import ClientCalls
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.thread_runner import complete

@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from types import TracebackType
 
-from dws.extras import pack_extra
-from dws.names import check_name
+from dws.protocol.extras import pack_extra
+from dws.protocol.names import check_name
 from dws.sdk.arguments import check_copies, check_expiry, check_is_name, check_version
 from dws.sdk.results import PutResult
 

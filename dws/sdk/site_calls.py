@@ -11,10 +11,17 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import DwsError, IntegrityError, Refused
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import DEAD, SUSPECT, Listing
-from dws.names import RELEASES_FOLDER, RESERVED_PREFIX, checked_site, is_in_releases, name_error, site_of
-from dws.releases import Release, SiteState, read_state, state_name
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import DEAD, SUSPECT, Listing
+from dws.protocol.names import (
+    RELEASES_FOLDER,
+    RESERVED_PREFIX,
+    checked_site,
+    is_in_releases,
+    name_error,
+    site_of,
+)
+from dws.protocol.releases import Release, SiteState, read_state, state_name
 from dws.sdk.certificate_calls import CertificateCalls
 from dws.tenancy.config import top_folder
 

@@ -23,9 +23,9 @@ from dws.client.page_stream import SelectRange, StreamPage
 from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
 from dws.errors import OverBound
-from dws.extras import pack_extra
-from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
-from dws.messages import Span
+from dws.protocol.extras import pack_extra
+from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
+from dws.protocol.messages import Span
 from dws.sdk.results import OnProgress, Progress
 from dws.sdk.sources import BufferedSource, BytesSource, Fetch, SizedStream, checked_chunk, fetch_from
 from dws.sdk.transport.dispatcher import Dispatcher

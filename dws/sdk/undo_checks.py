@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from dws.errors import Refused
-from dws.messages import View
-from dws.names import is_in_releases, site_of
-from dws.releases import blob_name, missing_blobs, read_manifest, read_state, state_name
+from dws.protocol.messages import View
+from dws.protocol.names import is_in_releases, site_of
+from dws.protocol.releases import blob_name, missing_blobs, read_manifest, read_state, state_name
 from dws.sdk.undo_plan import UndoChange
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.history import folder_of, history_of

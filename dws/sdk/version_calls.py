@@ -10,9 +10,18 @@ from msgspec.structs import replace
 
 from dws.client.upload import RevisePages
 from dws.errors import BadRequest, OverBound, Refused
-from dws.limits import BATCH_MAX_PAGES, LIST_MAX_ENTRIES
-from dws.messages import NULL_VERSION, Action, ObjectLock, PageVersion, Step, VersionList, Versions, View
-from dws.names import check_name
+from dws.protocol.limits import BATCH_MAX_PAGES, LIST_MAX_ENTRIES
+from dws.protocol.messages import (
+    NULL_VERSION,
+    Action,
+    ObjectLock,
+    PageVersion,
+    Step,
+    VersionList,
+    Versions,
+    View,
+)
+from dws.protocol.names import check_name
 from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_lock, checked_time
 from dws.sdk.calls import ClientCalls, IsWanted, IsWantedGuard
 

@@ -9,7 +9,7 @@ for an app, because that page hides the app's data from visitors.
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
-from dws.names import RESERVATIONS_PREFIX
+from dws.protocol.names import RESERVATIONS_PREFIX
 
 _Page = TypeVar("_Page")
 

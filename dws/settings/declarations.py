@@ -3,17 +3,17 @@
 A declaration yields the setting's flag, environment variable, dws.toml key, help text and row in
 docs/reference/settings.md. `dws serve ROLE` has a flag for each setting that names the role, and stores the
 value in the field of that name in the node's settings structure. `dws cluster run` forwards the settings that
-also name CLUSTER. The fields of `Config` declare themselves (dws/config.py); only their short flags are here.
+also name CLUSTER. The fields of `Config` declare themselves (dws/protocol/config.py); only their short flags are here.
 """
 
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from dws.addresses import EXAMPLE
-from dws.places import parse_place
+from dws.primitives.units import parse_size
+from dws.protocol.addresses import EXAMPLE
+from dws.protocol.places import parse_place
 from dws.settings import parsers
 from dws.settings.paths import parse_path, parse_path_text
-from dws.units import parse_size
 
 #: The roles of `dws serve`. In dws.toml, a table such as `[serve.gateway]` overrides `[serve]`.
 ROLES: Final = ("balancer", "webserver", "gateway", "app", "s3", "console")

@@ -5,10 +5,10 @@ from ipaddress import ip_network
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from dws.addresses import ascii_host, ascii_url, endpoints_error, host_name, origin_of, split_list
 from dws.errors import ConfigError
-from dws.limits import CACHE_MIN_BYTES, GIB, MIB
-from dws.units import parse_duration, parse_size
+from dws.primitives.units import parse_duration, parse_size
+from dws.protocol.addresses import ascii_host, ascii_url, endpoints_error, host_name, origin_of, split_list
+from dws.protocol.limits import CACHE_MIN_BYTES, GIB, MIB
 from patterns.address import Address, bracketed
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ def workers_for(cores: int, memory_bytes: int) -> int:
 
 
 def parse_mode(text: str) -> str:
-    from dws.config import MODES, PROXY, REDIRECT
+    from dws.protocol.config import MODES, PROXY, REDIRECT
 
     mode = text.strip().lower()
     if mode not in MODES:
@@ -218,7 +218,7 @@ def _host(text: str) -> str:
 
 
 def _prefix(text: str) -> str:
-    from dws.names import site_name_error
+    from dws.protocol.names import site_name_error
 
     segments = text.strip().removeprefix("./").strip("/")
     prefix = f"/{segments}" if segments else ""

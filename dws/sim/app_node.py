@@ -6,7 +6,7 @@ Requests to apps do not pass through a balancer, so they are not simulated.
 from typing import Any, Final
 
 from dws.balancer.members.apps import AppRegistry
-from dws.messages import AppBeat, AppHello, Apps, AppWelcome, decode_server_reply, encode
+from dws.protocol.messages import AppBeat, AppHello, Apps, AppWelcome, decode_server_reply, encode
 from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, Node, NodeEnvironment
 from patterns.address import Address
 from patterns.heartbeat import Beater

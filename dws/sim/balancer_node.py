@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any
 
-from dws import messages
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
 from dws.balancer.core.events import (
@@ -19,9 +18,10 @@ from dws.balancer.core.events import (
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.request_router import Forward, Machine, RequestRouter, SendReply
-from dws.effects import Answer, Log
 from dws.errors import Full
-from dws.messages import Located, Outcome, encode
+from dws.protocol import messages
+from dws.protocol.effects import Answer, Log
+from dws.protocol.messages import Located, Outcome, encode
 from dws.sim.nodes import (
     BALANCER_HOST,
     BEATS_PORT,

@@ -3,7 +3,7 @@
 from random import Random
 from typing import Final
 
-from dws.messages import LOCK_MODES
+from dws.protocol.messages import LOCK_MODES
 from dws.tenancy.records import ENABLED, Bucket, LifecycleRule, LockSettings
 
 #: The folders of the workload's pages, in turn. The last one has no history.

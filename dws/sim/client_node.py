@@ -4,10 +4,10 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
 
-from dws import messages
 from dws.client.balancers import PING_S, PROBE_S, SILENT_S, LeaderTracker
 from dws.client.operation import Directory, Operation, Send
-from dws.messages import Error, Ping, Relay, encode
+from dws.protocol import messages
+from dws.protocol.messages import Error, Ping, Relay, encode
 from dws.sim.nodes import CLIENTS_PORT, Calls, Node, NodeEnvironment
 from patterns.address import Address
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from dws.balancer.core.effects import Rebuilt
 from dws.balancer.ha.log import CLUSTER, LOG, decode_entry, decode_log_identity, next_step
 from dws.balancer.rebuild import Rebuild
-from dws.names import format_version
+from dws.protocol.names import format_version
 from dws.sim.app_node import SimAppNode
 from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.buckets import buckets_for

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from dws.balancer.core.effects import Rebuilt
 from dws.errors import Full, Stale
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS
-from dws.messages import Change, Dropped, Record
-from dws.names import bucket_of, page_key, record_hash
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS
+from dws.protocol.messages import Change, Dropped, Record
+from dws.protocol.names import bucket_of, page_key, record_hash
 from dws.stores.interface import (
     GOOD,
     NOT_THERE,

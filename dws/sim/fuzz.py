@@ -16,7 +16,7 @@ from dws.balancer.balancer import Balancer
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import name_in
 from dws.balancer.rebuild import Rebuild
-from dws.names import epoch_of
+from dws.protocol.names import epoch_of
 from dws.sim.app_node import is_up_to_date
 from dws.sim.observer import DONE, BrokenInvariant, SimObserver
 from dws.sim.options import Options

@@ -3,11 +3,11 @@
 from random import Random
 from typing import Any, Final
 
-from dws.cache import ENTRY_BYTES, Cache, Section
 from dws.client.lease import HOLD_TIMEOUT_S, Lease
 from dws.client.lookup import Lookup, pages_of
 from dws.client.operation import Directory, Operation, Send, SimpleRequest
-from dws.messages import Hold, Locate, Located
+from dws.primitives.cache import ENTRY_BYTES, Cache, Section
+from dws.protocol.messages import Hold, Locate, Located
 from dws.sim.client_node import ClientNode
 
 _CACHE_BYTES: Final = 1000 * ENTRY_BYTES

@@ -17,9 +17,9 @@ import msgspec
 from msgspec import Raw, Struct
 
 from dws.balancer.balancer import Balancer
-from dws.effects import Effects
 from dws.errors import ConfigError
-from dws.messages import Locate
+from dws.protocol.effects import Effects
+from dws.protocol.messages import Locate
 from dws.recording.frames import (
     BALANCER_EVENTS,
     FAILURE_REPORT,

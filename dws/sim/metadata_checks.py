@@ -9,7 +9,7 @@ from typing import Final
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.metadata.entries import is_kept, name_in
-from dws.messages import Located
+from dws.protocol.messages import Located
 from dws.sim.cluster import changed_pages
 from dws.sim.rules import require
 from dws.sim.world import World

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import msgspec
 
-from dws.limits import COUNTER_BITS
-from dws.names import epoch_of, format_version
+from dws.protocol.limits import COUNTER_BITS
+from dws.protocol.names import epoch_of, format_version
 from dws.sim.world import World
 from patterns import heartbeat, jobs, request_reply
 from patterns.sim.network import Frames, Way

@@ -10,7 +10,7 @@ from random import Random
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from dws.balancer.core.effects import Rebuilt
-from dws.config import Config
+from dws.protocol.config import Config
 from dws.sim.disks import CatalogDisk
 from dws.sim.observer import SimObserver
 from dws.sim.shared_store import SharedStoreInMemory

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from dws.messages import Copy, Drop, ObjectLock, Step
+from dws.protocol.messages import Copy, Drop, ObjectLock, Step
 from dws.stores.interface import Decision, OpResult, PageStoreOp
 
 

@@ -8,9 +8,9 @@ from msgspec import Struct
 from msgspec.structs import asdict, fields, replace
 
 from dws.balancer.members.policy import POLICIES
-from dws.config import Config
 from dws.errors import ConfigError
-from dws.limits import BALANCERS_MAX, LEASE_MAX_S, SERVERS_MAX
+from dws.protocol.config import Config
+from dws.protocol.limits import BALANCERS_MAX, LEASE_MAX_S, SERVERS_MAX
 
 CRASH, PAUSE, ABANDON = "crash", "pause", "abandon"
 BREAK, CUT, CUT_ONE_WAY = "break", "cut", "cut-one-way"

@@ -12,7 +12,7 @@ import msgspec
 from blake3 import blake3
 
 from dws.balancer.balancer import Balancer
-from dws.messages import (
+from dws.protocol.messages import (
     Applied,
     Copy,
     Drop,
@@ -27,7 +27,7 @@ from dws.messages import (
     decode_job,
     decode_page_request,
 )
-from dws.names import epoch_of
+from dws.protocol.names import epoch_of
 from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.history import check as check_history
 from dws.sim.history_recorder import to_operation, without_pages

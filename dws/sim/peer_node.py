@@ -10,8 +10,8 @@ from dws.balancer.core.events import DecisionsApplied, Persisted
 from dws.balancer.ha.election import FOLLOWING, LEADING, LeaderElection, LogSettings
 from dws.balancer.ha.log import FollowerStatus
 from dws.balancer.ha.standby import Standby
-from dws.effects import Effects, Log
 from dws.errors import Full
+from dws.protocol.effects import Effects, Log
 from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.nodes import DiskWriter, NodeEnvironment
 from dws.sim.shared_catalog_disk import SharedCatalogDisk

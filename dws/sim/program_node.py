@@ -9,7 +9,7 @@ from dws.client.batching.coalescer import Coalescer
 from dws.client.batching.shared_put import SharedPut
 from dws.client.operation import Operation, Send
 from dws.errors import DwsError
-from dws.messages import Reserve
+from dws.protocol.messages import Reserve
 from dws.sim.client_node import ClientNode
 from dws.sim.nodes import NodeEnvironment
 

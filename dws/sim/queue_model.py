@@ -16,8 +16,8 @@ from typing import Final
 
 from dws.balancer.balancer import TICK_S
 from dws.balancer.members.load import LoadTracker
-from dws.config import Config
-from dws.messages import Beat
+from dws.protocol.config import Config
+from dws.protocol.messages import Beat
 from dws.webserver.load_stats import LoadStats
 from patterns.sim.clock import Clock
 

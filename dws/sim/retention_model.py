@@ -9,8 +9,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.messages import GOVERNANCE, Action, ObjectLock
-from dws.names import format_version
+from dws.protocol.messages import GOVERNANCE, Action, ObjectLock
+from dws.protocol.names import format_version
 from dws.sim.buckets import bucket_of
 from dws.sim.observer import ClientCall
 from dws.sim.rules import require

@@ -11,7 +11,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.replica_map.entries import decode_entry, decode_rows
 from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replica_map.saving import MapSaver, SaveSettings
-from dws.messages import encode
+from dws.protocol.messages import encode
 from dws.stores.interface import CatalogEntry, CatalogHead
 
 #: These limits are so low that the map is rewritten every few seconds, in many steps.

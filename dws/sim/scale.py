@@ -14,11 +14,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.balancer.balancer import Balancer
-from dws.config import Config
 from dws.errors import ConfigError
-from dws.limits import RECORD_FORMAT
-from dws.messages import Record
-from dws.names import make_version
+from dws.protocol.config import Config
+from dws.protocol.limits import RECORD_FORMAT
+from dws.protocol.messages import Record
+from dws.protocol.names import make_version
 from dws.sim.disks import DiskPage
 from dws.sim.fuzz import NoConvergence, resume_drained
 from dws.sim.observer import SimObserver

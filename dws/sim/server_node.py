@@ -4,10 +4,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dws import messages
-from dws.effects import Answer, Log
 from dws.errors import TryAgain
-from dws.messages import Error, Fetch, Read, encode
+from dws.protocol import messages
+from dws.protocol.effects import Answer, Log
+from dws.protocol.messages import Error, Fetch, Read, encode
 from dws.sim.disks import PageDisk
 from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, DiskWriter, Node, NodeEnvironment, SimService
 from dws.stores.interface import OpResult

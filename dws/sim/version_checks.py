@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.rebuild import Rebuild
-from dws.names import format_version
+from dws.protocol.names import format_version
 from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.buckets import bucket_of
 from dws.sim.cluster import current_after

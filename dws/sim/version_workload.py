@@ -11,9 +11,9 @@ from dws.client.operation import Operation, SimpleRequest
 from dws.client.outbox import PutItem
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch, RevisePages
-from dws.extras import pack_extra
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import ANY, LOCK_MODES, Action, ObjectLock, Step, Versions, View
+from dws.protocol.extras import pack_extra
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import ANY, LOCK_MODES, Action, ObjectLock, Step, Versions, View
 from dws.sim.buckets import bucket_of, page_names
 from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster

@@ -14,9 +14,9 @@ from msgspec import Struct
 
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.policy import POLICIES, Policy
-from dws.config import Config
 from dws.errors import ConfigError
-from dws.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES, SERVERS_MAX
+from dws.protocol.config import Config
+from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES, SERVERS_MAX
 from dws.sim import layout
 from dws.sim.demand import (
     PAGES_MAX,

@@ -17,8 +17,9 @@ from dws.client.page_stream import StreamPage
 from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch, RemovePages
 from dws.errors import Conflict, NotFound, OutcomeUnknown
-from dws.limits import KIB, MIB
-from dws.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Span, Stat, Status
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Span, Stat, Status
+from dws.protocol.temporary_pages import MULTIPART_PARTS
 from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
 from dws.sim.holder_node import LeaseHolderNode, Visit
@@ -37,7 +38,6 @@ from dws.sim.observer import (
     ClientCall,
 )  # fmt: skip
 from dws.stores.interface import Decision
-from dws.temporary_pages import MULTIPART_PARTS
 
 _KINDS: Final = (PUT, REMOVE, GET, STREAM, ASK)
 _WEIGHTS: Final = (8, 2, 5, 2, 1)

@@ -27,10 +27,10 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.digest_set import DigestSet
 from dws.errors import ConfigError, DwsError, IntegrityError
-from dws.limits import MIB
-from dws.messages import ObjectLock
+from dws.primitives.digest_set import DigestSet
+from dws.protocol.limits import MIB
+from dws.protocol.messages import ObjectLock
 
 FORMAT: Final = 1
 #: The format of a backup that has locks. Older releases refuse it, because they would restore without them.

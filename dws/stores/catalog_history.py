@@ -11,8 +11,8 @@ import lmdb
 import msgspec
 from msgspec.structs import replace
 
-from dws.messages import Revision, decode_record, encode
-from dws.names import page_key
+from dws.protocol.messages import Revision, decode_record, encode
+from dws.protocol.names import page_key
 from dws.stores.catalog_tables import CatalogTables, mark_history, number_key
 from dws.stores.interface import Decision, StoredRevision
 

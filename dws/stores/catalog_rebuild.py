@@ -15,7 +15,8 @@ import lmdb
 from msgspec.structs import replace
 
 from dws.errors import Full
-from dws.messages import Record
+from dws.protocol.messages import Record
+from dws.protocol.temporary_pages import expiry_after_rebuild
 from dws.stores.catalog_history import put_history
 from dws.stores.catalog_tables import (
     MAP_BYTES,
@@ -32,7 +33,6 @@ from dws.stores.catalog_tables import (
 from dws.stores.interface import KnownServer, StoredRevision
 from dws.stores.replica_map_file import ReplicaMapFile
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
-from dws.temporary_pages import expiry_after_rebuild
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
 _RECORDS_PER_TRANSACTION: Final = 10_000  # records in one transaction

@@ -18,9 +18,9 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import Full, Refused, Stale
-from dws.limits import KIB
-from dws.messages import decode_record, encode
-from dws.names import page_key
+from dws.protocol.limits import KIB
+from dws.protocol.messages import decode_record, encode
+from dws.protocol.names import page_key
 from dws.stores.catalog_history import apply_history, load_history
 from dws.stores.catalog_rebuild import clear_rebuilding
 from dws.stores.catalog_tables import (

@@ -28,9 +28,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import Refused
-from dws.limits import EPOCH_BITS, GIB
-from dws.messages import Record, encode
-from dws.names import page_key
+from dws.protocol.limits import EPOCH_BITS, GIB
+from dws.protocol.messages import Record, encode
+from dws.protocol.names import page_key
 from dws.stores.interface import CatalogHead, KnownServer
 from dws.stores.store_directory import READ_SINCE, open_environment, wrong_format
 

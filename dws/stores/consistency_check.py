@@ -30,9 +30,9 @@ from msgspec import Struct
 
 import dws
 from dws.errors import DwsError, Refused
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
-from dws.messages import Record, decode_change, decode_record
-from dws.names import MASK_64, bucket_of, record_hash
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
+from dws.protocol.messages import Record, decode_change, decode_record
+from dws.protocol.names import MASK_64, bucket_of, record_hash
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.page_files import PageFiles
 from dws.stores.page_layout import has_size

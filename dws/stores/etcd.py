@@ -32,8 +32,8 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import PORT_MAX, host_error
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
+from dws.protocol.addresses import PORT_MAX, host_error
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from patterns.address import Address, ipv6_error, is_ipv6, plain_host
 from patterns.zeromq.resolver import addresses_of

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.messages import Change, Dropped, Record, Revision, Span
+from dws.protocol.messages import Change, Dropped, Record, Revision, Span
 
 
 class Identity(Struct, frozen=True):

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.stores.checked_records import checked_record, read_checked
 from dws.stores.store_directory import sync_directory, sync_file
 

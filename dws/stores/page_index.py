@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 import lmdb
 
-from dws.limits import INLINE_MAX_BYTES, MIB
-from dws.messages import Record, decode_record
-from dws.names import MASK_64, bucket_of, record_hash
+from dws.protocol.limits import INLINE_MAX_BYTES, MIB
+from dws.protocol.messages import Record, decode_record
+from dws.protocol.names import MASK_64, bucket_of, record_hash
 from dws.stores.page_tables import PageTables, StoreState, change_key, inline_key, page_key_of
 from dws.stores.segments import unpack_extent
 

@@ -9,8 +9,8 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from dws.limits import INLINE_MAX_BYTES
-from dws.messages import Change, decode_change, encode
+from dws.protocol.limits import INLINE_MAX_BYTES
+from dws.protocol.messages import Change, decode_change, encode
 from dws.stores.page_index import Edits
 from dws.stores.page_tables import inline_key, record_key
 from dws.stores.segments import Frame, pack_extent

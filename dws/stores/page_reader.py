@@ -18,8 +18,8 @@ import lmdb
 from blake3 import blake3
 
 from dws.errors import OverBound, Refused
-from dws.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, MIB
-from dws.messages import Change, Dropped, Record, decode_change, decode_record
+from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, MIB
+from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
 from dws.stores.disk_reads import DirectReadCheck, DiskProbe, DiskReads, evict_from_cache
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.page_files import PageFiles

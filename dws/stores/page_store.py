@@ -21,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.errors import Refused
-from dws.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
-from dws.messages import Span, decode_record
+from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
+from dws.protocol.messages import Span, decode_record
 from dws.stores.compaction import Compactor
 from dws.stores.interface import (
     GOOD,

@@ -26,8 +26,8 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import Refused
-from dws.limits import MANIFEST_BUCKETS
-from dws.names import bucket_of, page_key
+from dws.protocol.limits import MANIFEST_BUCKETS
+from dws.protocol.names import bucket_of, page_key
 from dws.stores.interface import Identity
 from dws.stores.store_directory import READ_SINCE, wrong_format
 

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
-from dws.messages import Change, Dropped, Record, encode
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
+from dws.protocol.messages import Change, Dropped, Record, encode
 from dws.stores.compaction import Compactor
 from dws.stores.interface import (
     UNREADABLE,

@@ -16,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dws.messages import Record
-from dws.names import format_version
+from dws.protocol.messages import Record
+from dws.protocol.names import format_version
 from dws.stores.interface import Damaged
 from dws.stores.page_layout import delete, files_of
 from dws.stores.store_directory import make_directory, sync_directory, sync_file

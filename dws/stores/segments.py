@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from blake3 import blake3
 
-from dws.limits import KIB, MIB
+from dws.protocol.limits import KIB, MIB
 from dws.stores.disk_reads import evict_from_cache
 from dws.stores.store_directory import SyncFailed, make_directory, sync_directory, sync_file
 

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from dws.errors import Refused
-from dws.messages import encode
+from dws.protocol.messages import encode
 from dws.stores.catalog_rebuild import install_catalog
 from dws.stores.catalog_store import DecisionGroup, LmdbCatalogStore
 from dws.stores.catalog_tables import (

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.stores.page_layout import FileSlice, delete, fragment_name
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
 from dws.stores.writeback import start_writeback

@@ -8,9 +8,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import host_error, is_wildcard
-from dws.config import REDIRECT, Config
 from dws.errors import ConfigError, DwsError
+from dws.protocol.addresses import host_error, is_wildcard
+from dws.protocol.config import REDIRECT, Config
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for, uses_cluster_certificates

@@ -29,10 +29,10 @@ from typing import IO, TYPE_CHECKING, Any, Final, Self
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import is_loopback
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
-from dws.messages import ALIVE, DRAINING, ServerStatus
+from dws.protocol.addresses import is_loopback
+from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, restart_text
 from dws.sdk.file_scan import PlannedFile, scan_tree
 from dws.sdk.write_order import storing_stages

@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.messages import Record
-from dws.names import AUDIT_PREFIX
+from dws.protocol.messages import Record
+from dws.protocol.names import AUDIT_PREFIX
 
 #: Three fields of this length fit in a page's user metadata, even at four bytes per character.
 _FIELD_MAX_CHARS: Final = 320

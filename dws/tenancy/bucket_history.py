@@ -11,8 +11,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Refused
-from dws.limits import NAME_MAX_BYTES, TIME_MAX
-from dws.messages import LOCK_MODES
+from dws.primitives.years import YEARS_MAX, longest_years_s
+from dws.protocol.limits import NAME_MAX_BYTES, TIME_MAX
+from dws.protocol.messages import LOCK_MODES
 from dws.tenancy.history import DEFAULT_HISTORY_S, history_of
 from dws.tenancy.lifecycle_prefixes import check_prefix
 from dws.tenancy.records import (
@@ -25,7 +26,6 @@ from dws.tenancy.records import (
     LockSettings,
     check_bucket_size,
 )
-from dws.years import YEARS_MAX, longest_years_s
 
 PERIOD_MAX_S: Final = longest_years_s(YEARS_MAX)
 _RULE_ID_MAX: Final = 255

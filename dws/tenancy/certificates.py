@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.limits import CERTIFICATE_WARNING_S
+from dws.protocol.limits import CERTIFICATE_WARNING_S
 from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, Order
 from dws.tenancy.records import HostCertificate

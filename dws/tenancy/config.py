@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from dws.messages import Record
-from dws.names import is_below
+from dws.protocol.messages import Record
+from dws.protocol.names import is_below
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, HostCertificate, checksum_of, setting_of
 
 _DEFAULTS: Final = Bucket(ROOT)

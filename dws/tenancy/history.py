@@ -6,8 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.names import RELEASES_FOLDER, RESERVED_PREFIX
-from dws.releases import LOCKS
+from dws.protocol.names import RELEASES_FOLDER, RESERVED_PREFIX
+from dws.protocol.releases import LOCKS
 from dws.tenancy.records import ENABLED, FOREVER, ROOT, Bucket, LifecycleRule, LockSettings
 
 #: The history of a new bucket.

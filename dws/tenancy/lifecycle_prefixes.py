@@ -1,7 +1,7 @@
 """The check for lifecycle prefixes that would not match the pages that their author means."""
 
 from dws.errors import BadRequest
-from dws.names import site_name_error
+from dws.protocol.names import site_name_error
 
 
 def prefix_problem(prefix: str) -> str | None:

@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.messages import Record
-from dws.names import ACME_PREFIX
+from dws.protocol.messages import Record
+from dws.protocol.names import ACME_PREFIX
 
 ORDERS: Final = f"{ACME_PREFIX}orders/"
 ACCOUNTS: Final = f"{ACME_PREFIX}accounts/"

@@ -14,11 +14,11 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from dws.errors import BadRequest
-from dws.limits import EXTRA_MAX_BYTES
-from dws.messages import Record
-from dws.names import CONFIG_PREFIX, is_below, page_key, record_hash
-from dws.releases import DEPLOY
-from dws.years import longest_years_s, years_after
+from dws.primitives.years import longest_years_s, years_after
+from dws.protocol.limits import EXTRA_MAX_BYTES
+from dws.protocol.messages import Record
+from dws.protocol.names import CONFIG_PREFIX, is_below, page_key, record_hash
+from dws.protocol.releases import DEPLOY
 
 #: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
 ROOT: Final = "/"

@@ -10,9 +10,9 @@ from urllib.parse import quote, urlsplit
 
 import idna
 
-from dws.addresses import idna_name
 from dws.errors import BadName, BadRequest
-from dws.names import normalize_prefix, site_name_error
+from dws.protocol.addresses import idna_name
+from dws.protocol.names import normalize_prefix, site_name_error
 from dws.tenancy.records import ROOT
 from patterns.address import bracketed
 

@@ -20,8 +20,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dws.config import Config
-from dws.effects import Answer, Effects, Purpose
 from dws.errors import (
     BadRequest,
     DwsError,
@@ -32,8 +30,10 @@ from dws.errors import (
     Unreachable,
     from_code,
 )
-from dws.limits import CHUNK_BYTES
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Purpose
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.messages import (
     Assemble,
     Assembled,
     AssemblePart,
@@ -49,8 +49,8 @@ from dws.messages import (
     decode_balancer_reply,
     encode,
 )
-from dws.names import format_version
-from dws.roles import NODE
+from dws.protocol.names import format_version
+from dws.protocol.roles import NODE
 from dws.stores.interface import OpResult, PageStore
 from dws.webserver.effects import Report, Write, discard
 from dws.webserver.linking import Linking, linking_to

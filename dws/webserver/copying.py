@@ -13,11 +13,11 @@ from typing import Any, Final, TypeVar
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.effects import Effects, Purpose
 from dws.errors import IntegrityError
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
-from dws.messages import Copy, DigestList, Digests, Error, Fetch, Fetched, Read, ReadData, Record
-from dws.page_reading import PageReading, WrongBytes
+from dws.protocol.effects import Effects, Purpose
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
+from dws.protocol.messages import Copy, DigestList, Digests, Error, Fetch, Fetched, Read, ReadData, Record
+from dws.protocol.page_reading import PageReading, WrongBytes
 from dws.stores.interface import Blob, OpResult, WriteStaged
 from dws.webserver.effects import AskPeer, Write, discard
 from dws.webserver.linking import Linking

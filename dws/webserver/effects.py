@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from dws.effects import Effect, Effects, Purpose
-from dws.messages import Beat
+from dws.protocol.effects import Effect, Effects, Purpose
+from dws.protocol.messages import Beat
 from dws.stores.interface import DiscardStaged, PageStoreOp, Part
 
 

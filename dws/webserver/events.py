@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from dws import messages
+from dws.protocol import messages
 from dws.stores.interface import OpResult
 from dws.webserver.effects import AskPeer, Report
 

@@ -6,11 +6,11 @@ from typing import Final, assert_never
 
 from msgspec import Struct
 
-from dws.config import Config
-from dws.effects import Answer, Effects, Purpose
 from dws.errors import OverBound, TryAgain
-from dws.limits import VERIFY_MAX_BYTES
-from dws.messages import Error, Record, Verified, Verify
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Purpose
+from dws.protocol.limits import VERIFY_MAX_BYTES
+from dws.protocol.messages import Error, Record, Verified, Verify
 from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, PageStore
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.readback import Job, Key, Pieces, Readback, Scrubber, parts_of

@@ -5,9 +5,9 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from dws.config import Config
-from dws.effects import Effects, Log, Purpose
-from dws.messages import Copy, CopyFailed
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects, Log, Purpose
+from dws.protocol.messages import Copy, CopyFailed
 from dws.stores.interface import OpResult, PageStore, StoreBatch
 from dws.webserver.copying import ChunkWrite, CopyError, Copying, CopyLink, Question
 from dws.webserver.effects import Report, Write, discard

@@ -9,9 +9,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.effects import Purpose
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES
-from dws.messages import Record
+from dws.protocol.effects import Purpose
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
+from dws.protocol.messages import Record
 from dws.stores.interface import LinkStaged, PageStore, Part
 from dws.webserver.effects import Write
 

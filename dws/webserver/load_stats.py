@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from dws.limits import DELAY_MAX_S, RESPONSE_BOUNDS_S
-from dws.messages import SITES_MAX, Visits
+from dws.protocol.limits import DELAY_MAX_S, RESPONSE_BOUNDS_S
+from dws.protocol.messages import SITES_MAX, Visits
 
 #: The maximum number of pages tracked per period. Visits to further pages count only in the totals.
 _PAGES_MAX: Final = 200_000

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.config import Config
-from dws.limits import CHUNK_BYTES, KIB, MANIFEST_BUCKETS, MIB
-from dws.messages import Record
+from dws.protocol.config import Config
+from dws.protocol.limits import CHUNK_BYTES, KIB, MANIFEST_BUCKETS, MIB
+from dws.protocol.messages import Record
 from dws.stores.interface import GOOD, PageStore, Part
 
 #: The size of one request to the checker thread: a few milliseconds of work. The rest waits for its turn.

@@ -14,10 +14,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws import __version__
-from dws.effects import Effects, Log, Purpose
 from dws.errors import BehindCatalog, TryAgain, WrongCluster
-from dws.limits import LEVEL
-from dws.messages import Applied, Change, Error, Hello, Stored, Welcome
+from dws.protocol.effects import Effects, Log, Purpose
+from dws.protocol.limits import LEVEL
+from dws.protocol.messages import Applied, Change, Error, Hello, Stored, Welcome
 from dws.stores.interface import OpResult, PageStore, Remember
 from dws.webserver.effects import Report, Write
 from patterns.snapshot import Feed

@@ -14,13 +14,13 @@ from typing import Any, Final
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.effects import Effects, Purpose
 from dws.errors import IntegrityError, Unreachable
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES
-from dws.messages import AssemblePart, DigestList, Digests, Doubt, Read, ReadData, ServerRef, Span
-from dws.page_reading import PageReading, WrongBytes
+from dws.protocol.effects import Effects, Purpose
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
+from dws.protocol.messages import AssemblePart, DigestList, Digests, Doubt, Read, ReadData, ServerRef, Span
+from dws.protocol.page_reading import PageReading, WrongBytes
+from dws.protocol.temporary_pages import MULTIPART_PARTS
 from dws.stores.interface import PageStore
-from dws.temporary_pages import MULTIPART_PARTS
 from dws.webserver.effects import AskPeer
 from patterns.line import Line, Share
 

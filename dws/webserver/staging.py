@@ -14,12 +14,12 @@ from typing import Any, Final
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.config import Config
-from dws.effects import Answer, Effects, Purpose
 from dws.errors import BadRequest, DwsError, IntegrityError, NotHeld, OverBound, Stale, TryAgain
-from dws.extras import is_extra
-from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, INLINE_MAX_BYTES, PAGE_MAX_BYTES, RECORD_FORMAT
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Purpose
+from dws.protocol.extras import is_extra
+from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, INLINE_MAX_BYTES, PAGE_MAX_BYTES, RECORD_FORMAT
+from dws.protocol.messages import (
     Assemble,
     Commit,
     CommitPage,
@@ -32,7 +32,7 @@ from dws.messages import (
     Unstage,
     Unstaged,
 )
-from dws.names import check_name, epoch_of, is_content_type
+from dws.protocol.names import check_name, epoch_of, is_content_type
 from dws.stores.interface import Blob, OpResult, PageStore, StoreBatch, WriteStaged
 from dws.webserver.effects import Write, discard
 from dws.webserver.linking import Linking

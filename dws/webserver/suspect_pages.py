@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.effects import Effects, Log, Purpose
-from dws.limits import CHUNK_BYTES
-from dws.names import format_version
+from dws.protocol.effects import Effects, Log, Purpose
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.names import format_version
 from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, Damaged, OpResult, PageStore, Part, SetAside
 from dws.webserver.effects import Write
 from dws.webserver.readback import Job, Key, Pieces, parts_of

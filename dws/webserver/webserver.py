@@ -8,11 +8,11 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, assert_never
 
-from dws.config import Config
-from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import NotHeld, OverBound, Stale
-from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES, MANIFEST_REPLY_RECORDS, REACH_S
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Log, Purpose
+from dws.protocol.limits import CHUNK_BYTES, FETCH_MAX_BYTES, MANIFEST_REPLY_RECORDS, REACH_S
+from dws.protocol.messages import (
     NO_ROOM,
     NOT_HELD,
     Assemble,
@@ -48,7 +48,7 @@ from dws.messages import (
     Visits,
     Welcome,
 )
-from dws.names import sums_digest
+from dws.protocol.names import sums_digest
 from dws.stores.interface import DropRecords, OpResult, PageStore
 from dws.webserver.assembling import Assemblies, SourcesLookup, SpanLink, SpanWrite
 from dws.webserver.copying import ChunkWrite, CopyLink, Question

@@ -18,13 +18,13 @@ from typing import Any, Final
 import zmq
 from blake3 import blake3
 
-from dws import messages
 from dws.client.download import ReadPages
 from dws.client.operation import Operation
 from dws.client.outbox import PutItem
 from dws.client.upload import PutBatch
 from dws.errors import DwsError
-from dws.messages import Locate, Located, encode
+from dws.protocol import messages
+from dws.protocol.messages import Locate, Located, encode
 from dws.sdk.sources import BytesSource
 from dws.sdk.transport.thread_runner import Runner
 from loadgen.bench.jobs import Done, Down, Lookups, Puts, Reads, Up

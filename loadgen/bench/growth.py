@@ -10,8 +10,8 @@ from typing import Final
 
 import psutil
 
-from dws.config import Config
 from dws.errors import DwsError
+from dws.protocol.config import Config
 from dws.stores.replica_map_file import ReplicaMapFile
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor

@@ -16,7 +16,7 @@ from statistics import median
 from typing import Final, TypeVar
 
 import dws
-from dws.limits import BATCH_MAX_PAGES, KIB
+from dws.protocol.limits import BATCH_MAX_PAGES, KIB
 from dws.tenancy.history import DEFAULT_HISTORY_S
 from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed

@@ -7,7 +7,7 @@ recognizing a part that it already has, and a part in the wrong position is dete
 import random
 from typing import Final
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 
 #: The default part size of aws-cli and boto3.
 PART_BYTES: Final = 8 * MIB

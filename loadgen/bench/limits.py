@@ -17,7 +17,7 @@ from typing import Final
 import lmdb
 import zmq
 
-from dws.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES
 from loadgen.bench.jobs import Appends, Chunks, Commits, Done, Echoes
 from loadgen.histogram import Histogram
 from patterns.zeromq.curve import KeyPair, Secure, dial

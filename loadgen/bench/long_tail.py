@@ -10,7 +10,7 @@ from urllib.parse import quote
 from uuid import uuid4
 from xml.etree import ElementTree
 
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 from loadgen.bench import table
 from loadgen.bench.bucket import Bucket
 from loadgen.bench.comparison import CONNECTIONS, Processes, Sender, compare

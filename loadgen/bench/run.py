@@ -16,7 +16,7 @@ from typing import Final
 import psutil
 from msgspec import Struct
 
-from dws.limits import GIB, KIB, MIB
+from dws.protocol.limits import GIB, KIB, MIB
 from loadgen.bench.driving import DriverFailed, Measured, drive
 from loadgen.bench.figures import BUSY_SHARE, Machine, Result, Series
 from loadgen.bench.jobs import Job

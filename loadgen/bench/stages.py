@@ -22,9 +22,9 @@ from urllib.parse import quote, urlsplit
 from msgspec.structs import replace
 
 import dws
-from dws.config import PROXY, Config
 from dws.errors import DwsError, TimedOut
-from dws.names import format_version
+from dws.protocol.config import PROXY, Config
+from dws.protocol.names import format_version
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import GATEWAY, WEBSERVER, Supervisor

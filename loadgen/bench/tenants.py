@@ -12,7 +12,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import Final
 
-from dws.limits import GIB
+from dws.protocol.limits import GIB
 from dws.supervisor.options import KEYS_FILE
 from loadgen.bench import table
 from loadgen.bench.comparison import CONNECTIONS, Sender, compare

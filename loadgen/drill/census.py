@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from dws.limits import CHUNK_BYTES, LOCATE_MAX_NAMES
-from dws.messages import ClusterStatus
+from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES
+from dws.protocol.messages import ClusterStatus
 from loadgen.connecting import connect
 from loadgen.drill.readback import Reader
 from patterns.zeromq import interrupts

@@ -15,9 +15,9 @@ import click
 
 from dws.cli.local_path import LocalPath
 from dws.cli.settings import Settings
-from dws.config import Config
 from dws.errors import ConfigError, DwsError
-from dws.limits import CHUNK_BYTES, GET_MAX_BYTES
+from dws.protocol.config import Config
+from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
 from dws.supervisor.options import BALANCERS_MOST
 from loadgen.cli_reports import OutputError, writable, write
 from loadgen.drill.bodies import HEAD_BYTES
@@ -147,7 +147,7 @@ Exit codes:
     "pairs",
     metavar="KEY=VALUE",
     multiple=True,
-    help="Set a field of dws.config.Config, such as dead_s=4. Can be repeated.",
+    help="Set a field of dws.protocol.config.Config, such as dead_s=4. Can be repeated.",
 )
 @click.option("--keys", is_flag=True, help="Run the cluster with keys (authentication and encryption).")
 @click.option(

@@ -24,8 +24,8 @@ from typing import Any, Final, Self
 
 import psutil
 
-from dws.config import Config
 from dws.errors import DwsError, TimedOut
+from dws.protocol.config import Config
 from dws.runtime.endpoints import endpoints_of
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor import etcd_members

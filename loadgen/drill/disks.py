@@ -15,7 +15,7 @@ from typing import Final, Self
 
 import lmdb
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from patterns.zeromq import interrupts
 
 _MAP_BYTES: Final = 1 << 36

@@ -17,9 +17,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.config import Config
 from dws.errors import DwsError
-from dws.limits import MIB
+from dws.protocol.config import Config
+from dws.protocol.limits import MIB
 from dws.supervisor.etcd_members import check_installed
 from loadgen.connecting import own_cluster
 from loadgen.drill.cluster import DrillCluster, settings_text

@@ -14,8 +14,8 @@ import sys
 from contextlib import ExitStack
 from typing import ClassVar, Final
 
-from dws.limits import GIB, LOCATE_MAX_NAMES, MIB
-from dws.messages import ALIVE, DEAD, ClusterStatus
+from dws.protocol.limits import GIB, LOCATE_MAX_NAMES, MIB
+from dws.protocol.messages import ALIVE, DEAD, ClusterStatus
 from loadgen.connecting import connect
 from loadgen.drill.bodies import body
 from loadgen.drill.cluster import BALANCER, WEBSERVER, DrillCluster

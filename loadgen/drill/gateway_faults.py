@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from dws.limits import LEASE_MAX_S
+from dws.protocol.limits import LEASE_MAX_S
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
 from loadgen.drill.hosts_cluster import GATEWAY

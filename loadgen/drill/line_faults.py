@@ -19,8 +19,8 @@ from http.client import HTTPConnection, HTTPException
 from typing import Final
 from urllib.parse import urlsplit
 
-from dws.limits import GET_MAX_BYTES
-from dws.messages import ALIVE, DEAD
+from dws.protocol.limits import GET_MAX_BYTES
+from dws.protocol.messages import ALIVE, DEAD
 from loadgen.connecting import connect
 from loadgen.drill.cluster import WEBSERVER, DrillCluster
 from loadgen.drill.far import Far

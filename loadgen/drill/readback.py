@@ -16,8 +16,8 @@ from blake3 import blake3
 from dws.client.download import LocatePages, Page
 from dws.client.operation import Directory, Operation, Send
 from dws.errors import DwsError
-from dws.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
-from dws.messages import Fetch, Fetched, Read, ReadData
+from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
+from dws.protocol.messages import Fetch, Fetched, Read, ReadData
 from dws.sdk.transport.thread_runner import Runner
 from dws.sim import history
 from loadgen.connecting import connect, key_source

@@ -14,7 +14,7 @@ from typing import ClassVar, Final
 import msgspec
 
 from dws.errors import NotFound
-from dws.messages import DEAD, JOINING, ClusterStatus
+from dws.protocol.messages import DEAD, JOINING, ClusterStatus
 from loadgen.drill import census
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from loadgen.drill.transfers import Transfer, transfers_text
 from loadgen.reports.text import counted, table
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from dws.limits import MIB
-from dws.messages import ALIVE, DEAD, ClusterStatus
+from dws.protocol.limits import MIB
+from dws.protocol.messages import ALIVE, DEAD, ClusterStatus
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.report import Copies, Goal, Round
 from loadgen.drill.watch import LEADING, NotObserved, Watch, leader_of, server_of, state_of

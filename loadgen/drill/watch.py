@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from dws.errors import DwsError
-from dws.messages import ClusterStatus, ServerStatus
+from dws.protocol.messages import ClusterStatus, ServerStatus
 from loadgen.connecting import connect
 from loadgen.drill.report import Copies
 from patterns.zeromq import interrupts

@@ -24,8 +24,8 @@ from msgspec import Struct
 
 import dws
 from dws.errors import Conflict, DwsError, NotFound, OutcomeUnknown
-from dws.limits import MIB
-from dws.messages import ABSENT
+from dws.protocol.limits import MIB
+from dws.protocol.messages import ABSENT
 from dws.runtime.endpoints import endpoints_of
 from dws.sim.operations import FAILED, OK, UNKNOWN, HistoryOp
 from loadgen.connecting import connect

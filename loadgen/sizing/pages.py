@@ -18,12 +18,12 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.replica_map.entries import MapSize
 from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replica_map.saving import MapSaver, SaveSettings
-from dws.config import Config
 from dws.errors import DwsError
-from dws.extras import pack_extra
-from dws.limits import BATCH_MAX_PAGES, RECORD_FORMAT
-from dws.messages import Record
-from dws.names import make_version
+from dws.protocol.config import Config
+from dws.protocol.extras import pack_extra
+from dws.protocol.limits import BATCH_MAX_PAGES, RECORD_FORMAT
+from dws.protocol.messages import Record
+from dws.protocol.names import make_version
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.interface import Blob, Decision, StoreBatch
 from dws.stores.page_store import LmdbPageStore

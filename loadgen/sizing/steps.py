@@ -22,10 +22,10 @@ import psutil
 from msgspec import Struct
 
 from dws.balancer.metadata.catalog import Catalog
-from dws.config import Config
 from dws.errors import DwsError, OutcomeUnknown, TimedOut, TryAgain, Unavailable, Unreachable
-from dws.limits import BATCH_MAX_PAGES
-from dws.messages import LEADING
+from dws.protocol.config import Config
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import LEADING
 from dws.runtime.processes import node_environment
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.replica_map_file import MAP_NAME

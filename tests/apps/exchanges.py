@@ -3,7 +3,7 @@
 from typing import Any
 
 from dws.apps.exchange import AppExchange
-from dws.messages import AppRequest
+from dws.protocol.messages import AppRequest
 
 
 def request(method: str = "GET", path: str = "/", **others: Any) -> AppRequest:

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from dws.messages import AppStatus
+from dws.protocol.messages import AppStatus
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
 
 HERE = Path(__file__).resolve().parent

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from dws import __version__
-from dws.names import format_version
+from dws.protocol.names import format_version
 from tests.apps.served import ServedApp
 from tests.apps.tried import PART
 from tests.http.real_cluster import RealCluster, eventually

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
 from dws.cli.program import program
-from dws.names import format_version
+from dws.protocol.names import format_version
 from tests.apps.served import ServedApp
 from tests.http.auth.test_basic_auth import basic
 from tests.http.real_cluster import RealCluster, eventually

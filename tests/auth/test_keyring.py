@@ -11,8 +11,8 @@ import pytest
 from dws.auth.keyring import ALL, NODES, Keyring
 from dws.auth.keys import ClusterKeys
 from dws.errors import ConfigError
-from dws.messages import Drain, Error, Fetch, Status, Sums, Unstage
-from dws.roles import CLIENT_ROLES, NODE
+from dws.protocol.messages import Drain, Error, Fetch, Status, Sums, Unstage
+from dws.protocol.roles import CLIENT_ROLES, NODE
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 DAY = timedelta(days=1)

@@ -11,7 +11,6 @@ from typing import Any
 from blake3 import blake3
 from msgspec import Struct
 
-from dws import messages
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push
 from dws.balancer.core.events import (
@@ -25,10 +24,11 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.config import Config
-from dws.effects import Answer, Log
-from dws.limits import GIB, RECORD_FORMAT
-from dws.messages import (
+from dws.protocol import messages
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Log
+from dws.protocol.limits import GIB, RECORD_FORMAT
+from dws.protocol.messages import (
     ANY,
     Await,
     Beat,
@@ -57,7 +57,7 @@ from dws.messages import (
     Verify,
     encode,
 )
-from dws.names import bucket_of, page_key, record_hash, sums_digest
+from dws.protocol.names import bucket_of, page_key, record_hash, sums_digest
 from dws.sim.disks import MASK_64, CatalogDisk
 from dws.stores.interface import Decision
 from patterns.jobs import HEADER, HEADER_BYTES

@@ -7,8 +7,8 @@ import pytest
 
 from dws.balancer.balancer import TICK_S
 from dws.balancer.core.events import Answered, Tick
-from dws.effects import Purpose
-from dws.messages import ANY, Copy, Locate, Pong, Reserved, Status
+from dws.protocol.effects import Purpose
+from dws.protocol.messages import ANY, Copy, Locate, Pong, Reserved, Status
 from tests.balancer.desk import Desk, page, record
 
 

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.metadata.entries import pack
-from dws.extras import pack_extra
-from dws.messages import List, Stat, encode
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import List, Stat, encode
 from tests.balancer.desk import Desk, page, record
 
 ONE, OTHER = pack_extra({"a": "1"}), pack_extra({"a": "2"})

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, ServerAsked, Tick, Unanswered
 from dws.balancer.rebuild import BUCKETS_AT_ONCE, PROGRESS_S, Rebuild
-from dws.config import Config
-from dws.effects import Answer, Log
 from dws.errors import Stale
-from dws.limits import MANIFEST_BUCKETS, RECORD_FORMAT
-from dws.messages import Error, Hello, Manifest, ManifestPage, Record
-from dws.names import bucket_of, make_version
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Log
+from dws.protocol.limits import MANIFEST_BUCKETS, RECORD_FORMAT
+from dws.protocol.messages import Error, Hello, Manifest, ManifestPage, Record
+from dws.protocol.names import bucket_of, make_version
 from dws.stores.interface import KnownServer
 
 CONFIG = Config(rebuild_quiet_s=2.0, rebuild_absent_s=12.0)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dws import messages
 from dws.balancer.request_router import RELAYED_BYTES, RELAYED_S, PendingRelay, Relays
 from dws.errors import TryAgain
-from dws.messages import Error, Ping, Pong, Relay, RelayReply, encode
+from dws.protocol import messages
+from dws.protocol.messages import Error, Ping, Pong, Relay, RelayReply, encode
 
 LEADER = "tcp://leader:5600"
 PONG = encode(Pong("balancer", 0, 3))

@@ -7,7 +7,7 @@ import pytest
 from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.request_router import Forward, RequestRouter, SendReply
-from dws.messages import (
+from dws.protocol.messages import (
     AppHello,
     Apps,
     Drain,

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.config import POLICIES, Config
-from dws.messages import List, Locate, Ping, Pong, Stat, Status, Why
+from dws.protocol.config import POLICIES, Config
+from dws.protocol.messages import List, Locate, Ping, Pong, Stat, Status, Why
 from tests.balancer.desk import HASTY, Desk, page
 
 

@@ -20,10 +20,10 @@ import pytest
 
 from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push
 from dws.balancer.core.events import Answered, ClientAsked, ServerAsked
-from dws.config import Config
-from dws.effects import Answer, Log
-from dws.messages import Locate, Located, Ping, Reach
-from dws.names import format_version
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Log
+from dws.protocol.messages import Locate, Located, Ping, Reach
+from dws.protocol.names import format_version
 from tests.balancer.desk import Desk, Figure, page, record
 from tests.transcripts import Player, body_in, check, names_in, pages_in, tell
 

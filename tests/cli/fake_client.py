@@ -12,7 +12,7 @@ from blake3 import blake3
 from click.testing import Result
 
 from dws import errors
-from dws.messages import (
+from dws.protocol.messages import (
     Because,
     Choice,
     ClusterStatus,
@@ -23,7 +23,7 @@ from dws.messages import (
     Record,
     ServerStatus,
 )
-from dws.names import make_version
+from dws.protocol.names import make_version
 from dws.sdk.client import Progress
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
 

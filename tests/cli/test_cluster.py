@@ -4,7 +4,7 @@ import json
 
 from dws import errors
 from dws.cli.session import Session
-from dws.messages import BalancerStatus, HotPage, RepairStatus, SeparationStatus, SilentPair
+from dws.protocol.messages import BalancerStatus, HotPage, RepairStatus, SeparationStatus, SilentPair
 from tests.app_processes import app
 from tests.cli.fake_client import FakeClient, Run
 

@@ -18,7 +18,7 @@ from dws.cli import doctor as command
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.diagnostics import doctor as diagnosis
-from dws.messages import ClusterStatus, Listing, NodeStatsAre
+from dws.protocol.messages import ClusterStatus, Listing, NodeStatsAre
 from tests.app_processes import app
 from tests.diagnostics.test_doctor import server, status
 from tests.http.certificates import made

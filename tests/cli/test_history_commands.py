@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 import dws
 from dws.cli.program import program
 from dws.errors import BadRequest
-from dws.names import format_version
+from dws.protocol.names import format_version
 from dws.sdk.results import Progress
 from dws.tenancy.records import LifecycleRule
 from tests.cli.fake_client import FakeClient, Run, tree

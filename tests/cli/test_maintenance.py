@@ -6,7 +6,7 @@ from typing import Any, cast
 import pytest
 
 from dws import errors
-from dws.messages import AppStatus, ClusterStatus
+from dws.protocol.messages import AppStatus, ClusterStatus
 from tests.app_processes import app
 from tests.cli.fake_client import FakeClient, Run
 

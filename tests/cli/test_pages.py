@@ -6,8 +6,8 @@ from unittest.mock import patch
 import pytest
 from blake3 import blake3
 
-from dws.names import format_version, page_key
-from dws.releases import blob_name, state_name
+from dws.protocol.names import format_version, page_key
+from dws.protocol.releases import blob_name, state_name
 from tests.cli.fake_client import FakeClient, Run
 
 

@@ -6,7 +6,7 @@ from typing import Any, cast
 import pytest
 
 from dws import errors
-from dws.messages import ClusterStatus, RebalanceStatus
+from dws.protocol.messages import ClusterStatus, RebalanceStatus
 from tests.cli.fake_client import FakeClient, Run
 
 

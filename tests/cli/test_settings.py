@@ -8,8 +8,8 @@ import pytest
 
 from dws import errors
 from dws.cli.settings import SETTINGS, Settings
-from dws.config import Config
-from dws.units import parse_size
+from dws.primitives.units import parse_size
+from dws.protocol.config import Config
 from tests.cli.fake_client import FakeClient, Run, tree
 
 

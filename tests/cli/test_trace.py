@@ -16,8 +16,8 @@ from dws import errors
 from dws.cli import exits, trace_text
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.limits import MIB
-from dws.messages import (
+from dws.protocol.limits import MIB
+from dws.protocol.messages import (
     Abort,
     Await,
     Commit,
@@ -47,7 +47,7 @@ from dws.messages import (
     StagePart,
     encode,
 )
-from dws.names import make_version
+from dws.protocol.names import make_version
 
 BALANCER_AT = "tcp://127.0.0.1:5600"
 SERVERS = [ServerRef(number, f"web-{number}", f"tcp://web-{number}:1", number) for number in (1, 2)]

@@ -4,8 +4,8 @@ import json
 import os
 from pathlib import Path
 
-from dws.messages import ABSENT
-from dws.names import make_version
+from dws.protocol.messages import ABSENT
+from dws.protocol.names import make_version
 from dws.sdk.file_scan import scan
 from tests.cli.fake_client import FakeClient, Run, tree
 

@@ -12,8 +12,8 @@ from blake3 import blake3
 from dws.client.download import Page, ReadPages
 from dws.client.operation import Directory, Operation, Send
 from dws.client.page_stream import StreamPage
-from dws.limits import CHUNK_BYTES, MIB
-from dws.messages import (
+from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.messages import (
     NOT_HELD,
     DigestList,
     Digests,

@@ -4,7 +4,7 @@ import pytest
 
 from dws.client.balancers import DIRECT_RETRY_S, PING_S, LeaderTracker
 from dws.client.operation import Directory
-from dws.messages import Error, List, Ping, Pong, Relay, encode
+from dws.protocol.messages import Error, List, Ping, Pong, Relay, encode
 
 A, B, C, D = (f"tcp://{host}:5600" for host in "abcd")
 EPOCH = 5

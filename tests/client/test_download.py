@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from dws import errors
 from dws.client.download import LocatePages, ReadPages
 from dws.client.operation import Directory, Operation, SimpleRequest
-from dws.limits import CHUNK_BYTES, KIB
-from dws.messages import NO_ROOM, Error, Fetch, Fetched, Later, Locate, Located, Ping, Pong, Read
+from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.protocol.messages import NO_ROOM, Error, Fetch, Fetched, Later, Locate, Located, Ping, Pong, Read
 from tests.client.download_by_hand import LARGE, SERVERS, Hand, Library, read, stream, text
 
 # -- lookups ---------------------------------------------------------------------------

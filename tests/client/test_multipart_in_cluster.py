@@ -8,11 +8,11 @@ import pytest
 from dws.client.outbox import PutItem
 from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
-from dws.limits import ASSEMBLE_MAX_PARTS, KIB, MIB
-from dws.messages import Span
+from dws.protocol.limits import ASSEMBLE_MAX_PARTS, KIB, MIB
+from dws.protocol.messages import Span
+from dws.protocol.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
 from dws.sim.disks import PageDisk
 from dws.stores.interface import OpResult, WriteStaged
-from dws.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
 from tests.client.test_upload_in_cluster import Cluster
 from tests.client.upload_by_hand import item
 

@@ -6,7 +6,7 @@ import pytest
 from blake3 import blake3
 
 from dws.client.outbox import Outbox
-from dws.limits import CHUNK_BYTES, KIB, MIB
+from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
 from patterns.line import NEAR_BYTES, PIECE_MIN_BYTES, START_BYTES, Line, Share
 from tests.client.upload_by_hand import VERSION, item
 

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from dws import errors
-from dws.limits import CHUNK_BYTES, MIB
-from dws.messages import DigestList, Digests, Locate, Read, ReadData
+from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.messages import DigestList, Digests, Locate, Read, ReadData
 from tests.client.download_by_hand import LARGE, SERVERS, Hand, Library, read, stream, text
 
 # -- a stream --------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.client.read_ahead import ReadAhead
-from dws.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES
 
 CHUNKS = 100
 

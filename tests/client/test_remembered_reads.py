@@ -9,7 +9,19 @@ from dws.client.operation import Directory, Operation, SimpleRequest
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch, RemovePages
 from dws.errors import NeverStored, NotFound
-from dws.messages import Because, Fetch, List, Listing, Locate, PageStat, Read, Record, Stat, Stated, Why
+from dws.protocol.messages import (
+    Because,
+    Fetch,
+    List,
+    Listing,
+    Locate,
+    PageStat,
+    Read,
+    Record,
+    Stat,
+    Stated,
+    Why,
+)
 from tests.client.download_by_hand import LARGE, Hand, Library
 from tests.client.upload_by_hand import item
 

@@ -2,7 +2,7 @@
 
 from dws import errors
 from dws.client.upload import RemovePages
-from dws.messages import ANY, Abort, Await, Error, Outcome, Ping, Pong, Remove
+from dws.protocol.messages import ANY, Abort, Await, Error, Outcome, Ping, Pong, Remove
 from tests.client.upload_by_hand import VERSION, Hand
 
 

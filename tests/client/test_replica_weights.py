@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from dws.client import replica_weights
 from dws.client.replica_weights import ESTIMATES_AGE_S, ReplicaWeights
-from dws.limits import DELAY_MAX_S
-from dws.messages import ReadLoads
+from dws.protocol.limits import DELAY_MAX_S
+from dws.protocol.messages import ReadLoads
 
 RENEWAL_S = 0.2
 NEAR_S = 0.05

@@ -10,8 +10,8 @@ from dws.client.outbox import PutItem
 from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
 from dws.errors import BadRequest, Conflict, Full, IntegrityError, Refused, SourceChanged, Unavailable
-from dws.limits import ASSEMBLE_MAX_PARTS, BATCH_MAX_PAGES, KIB, MIB
-from dws.messages import ABSENT, Span
+from dws.protocol.limits import ASSEMBLE_MAX_PARTS, BATCH_MAX_PAGES, KIB, MIB
+from dws.protocol.messages import ABSENT, Span
 from dws.sim.server_node import ServerNode
 from dws.webserver.assembling import ASSEMBLIES_MAX
 from tests.client.test_upload_in_cluster import Cluster

@@ -9,8 +9,8 @@ from dws import errors
 from dws.client.operation import Directory
 from dws.client.outbox import PutItem
 from dws.client.upload import BatchResult, PutBatch, RemovePages
-from dws.limits import CHUNK_BYTES, MIB
-from dws.messages import (
+from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.messages import (
     ABSENT,
     ANY,
     Abort,

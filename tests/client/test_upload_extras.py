@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import Refused
-from dws.extras import pack_extra
-from dws.messages import Ping, Pong, Reserve
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import Ping, Pong, Reserve
 from tests.client.upload_by_hand import PRIMARY, item, put, reserved
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from dws.client.outcome import BatchOperation
 from dws.client.upload import PutBatch
-from dws.effects import Answer
 from dws.errors import NeverStored
-from dws.limits import CHUNK_BYTES, MIB
-from dws.messages import Error
+from dws.protocol.effects import Answer
+from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.messages import Error
 from dws.sim.options import Options
 from dws.sim.world import World
 from patterns.sim.network import Frames, Host

@@ -9,8 +9,8 @@ from dws.client.operation import Directory, Send
 from dws.client.outbox import PutItem
 from dws.client.outcome import BatchOperation
 from dws.client.upload import PutBatch
-from dws.messages import ANY, Await, Outcome, Ping, Pong, Reserve, Reserved, ServerRef, Stage, Staged
-from dws.names import make_version
+from dws.protocol.messages import ANY, Await, Outcome, Ping, Pong, Reserve, Reserved, ServerRef, Stage, Staged
+from dws.protocol.names import make_version
 
 VERSION = make_version(3, 1)
 PRIMARY = ServerRef(1, "web-1", "tcp://web-1:1", 11)

@@ -23,12 +23,12 @@ import pytest
 import zmq
 
 import dws
-from dws import messages
 from dws.apps.cluster import _clients
 from dws.auth.keys import ClientKey, ClusterKeys
-from dws.limits import CHUNK_BYTES, FRAME_MAX_BYTES
-from dws.messages import Read, ReadData, ServerStatus
-from dws.roles import ADMIN
+from dws.protocol import messages
+from dws.protocol.limits import CHUNK_BYTES, FRAME_MAX_BYTES
+from dws.protocol.messages import Read, ReadData, ServerStatus
+from dws.protocol.roles import ADMIN
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.interface import Identity
 from dws.stores.page_tables import decode_identity

@@ -10,8 +10,8 @@ import pandas as pd
 import pyarrow.parquet as pq
 
 import dws.apps
-from dws.limits import CHUNK_BYTES
-from dws.messages import Read
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.messages import Read
 from dws.sdk.transport.dispatcher import Dispatcher
 
 URL = "dws://measured/table.parquet"

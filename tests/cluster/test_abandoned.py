@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import dws
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from tests.cluster.conftest import ClusterUnderTest
 from tests.cluster.half_stored import HalfStored
 

@@ -15,9 +15,9 @@ import pytest
 
 from dws.cli.backup_locks import listed_versions
 from dws.errors import Refused, TimedOut
-from dws.limits import MIB
-from dws.messages import COMPLIANCE, GOVERNANCE, ObjectLock
-from dws.roles import WRITE
+from dws.protocol.limits import MIB
+from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock
+from dws.protocol.roles import WRITE
 from dws.sdk.client import Client
 from dws.stores.backup_archive import Archive
 from dws.tenancy.records import LifecycleRule, LockSettings, bucket_page

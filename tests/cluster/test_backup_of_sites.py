@@ -13,12 +13,13 @@ from blake3 import blake3
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from dws import Client, releases
+from dws import Client
 from dws.cli.program import program
 from dws.deploy import missing_blobs
 from dws.deploy.deploy import ClientLink, Deploy
 from dws.deploy.store import TakeTurn
-from dws.messages import Record
+from dws.protocol import releases
+from dws.protocol.messages import Record
 from dws.stores.backup_archive import Archive
 from tests.cluster.conftest import ClusterUnderTest, until
 from tests.cluster.test_deploys import prepared, shown

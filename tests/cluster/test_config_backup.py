@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from dws.cli import backup as backup_command
 from dws.cli.program import program
 from dws.errors import Full, TimedOut
-from dws.extras import TAGS
-from dws.messages import Action, Step
-from dws.names import AUDIT_PREFIX, CONFIG_PREFIX, KEY_USE_PREFIX, S3_BUCKETS
-from dws.roles import ADMIN, READ, WRITE
+from dws.protocol.extras import TAGS
+from dws.protocol.messages import Action, Step
+from dws.protocol.names import AUDIT_PREFIX, CONFIG_PREFIX, KEY_USE_PREFIX, S3_BUCKETS
+from dws.protocol.roles import ADMIN, READ, WRITE
 from dws.sdk.client import Client
 from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.records import AccessKey, extra_of, page_of

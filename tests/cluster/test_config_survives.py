@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from dws.names import AUDIT_PREFIX
+from dws.protocol.names import AUDIT_PREFIX
 from dws.sdk.client import Client
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import dws
-from dws.config import Config
+from dws.protocol.config import Config
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.lan import Lan, address
 from tests.waiting import until

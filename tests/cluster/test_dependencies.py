@@ -23,7 +23,7 @@ import zstandard
 from botocore.config import Config
 
 from dws.filesystem import DwsFileSystem
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.runtime.processes import node_environment
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor

@@ -17,12 +17,13 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
-from dws import Client, connect, releases
+from dws import Client, connect
 from dws.cli.program import program
-from dws.config import Config
 from dws.deploy.deploy import ClientLink, Contents, Deploy
 from dws.deploy.store import EndTurn, PublishRelease, Show, Store, Sweep, TakeTurn
 from dws.errors import Conflict, TryAgain
+from dws.protocol import releases
+from dws.protocol.config import Config
 from dws.sdk.client import calls_of
 from dws.sdk.file_scan import scan_tree
 from loadgen.drill.cluster import DrillCluster

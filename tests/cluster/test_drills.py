@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from dws.config import Config
+from dws.protocol.config import Config
 from loadgen.drill.faults import FAULTS
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.line_cluster import LineCluster

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 import dws
 from dws.cli.program import program
 from dws.errors import BadRequest, ConfigError, OverBound
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.sdk.sources import SizedStream
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from dws.errors import Full
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from tests.cluster.conftest import ClusterUnderTest, until
 
 Make = Callable[..., ClusterUnderTest]

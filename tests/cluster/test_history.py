@@ -12,9 +12,9 @@ from blake3 import blake3
 
 import dws
 from dws.errors import BadRequest, Conflict, Full, Locked, NotFound, Refused
-from dws.limits import MIB
-from dws.messages import View
-from dws.releases import blob_name
+from dws.protocol.limits import MIB
+from dws.protocol.messages import View
+from dws.protocol.releases import blob_name
 from dws.sdk.undo_plan import UndoKind
 from dws.tenancy.records import LifecycleRule, LockSettings
 from tests.cluster.conftest import ClusterUnderTest, running_cluster

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from dws.config import Config
 from dws.errors import Refused
+from dws.protocol.config import Config
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.conftest import WITHIN_S

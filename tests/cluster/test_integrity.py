@@ -15,9 +15,9 @@ import pytest
 
 from dws import Span
 from dws.errors import Unavailable
-from dws.limits import INLINE_MAX_BYTES, MIB
-from dws.messages import Doubt, NodeStats, NodeStatsAre, Verified, Verify
-from dws.names import bucket_of, page_key
+from dws.protocol.limits import INLINE_MAX_BYTES, MIB
+from dws.protocol.messages import Doubt, NodeStats, NodeStatsAre, Verified, Verify
+from dws.protocol.names import bucket_of, page_key
 from dws.stores.segments import unpack_extent
 from tests.cluster.conftest import MAP_BYTES, ClusterUnderTest, Wire, running_cluster, until
 

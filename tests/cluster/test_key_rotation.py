@@ -17,7 +17,7 @@ import pytest
 from dws.auth.key_mismatch import refusal
 from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed
-from dws.limits import DIRECT_MAX_BYTES
+from dws.protocol.limits import DIRECT_MAX_BYTES
 from dws.runtime.processes import Backoff, NodeProcess
 from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, running_cluster
 from tests.cluster.test_doctor import doctor

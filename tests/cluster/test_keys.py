@@ -20,13 +20,13 @@ import pytest
 import zmq
 
 import dws
-from dws import messages
 from dws.auth.key_mismatch import refusal
 from dws.auth.keys import ClientKey, ClusterKeys, Secret
 from dws.errors import NotAllowed
-from dws.limits import FRAME_MAX_BYTES
-from dws.messages import ClientRequest, Error, PageRequest, Ping, Relayed
-from dws.roles import ALLOWED, CLIENT_ROLES, NODE, ROLES
+from dws.protocol import messages
+from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import ClientRequest, Error, PageRequest, Ping, Relayed
+from dws.protocol.roles import ALLOWED, CLIENT_ROLES, NODE, ROLES
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket

@@ -20,8 +20,8 @@ import pytest
 from blake3 import blake3
 
 from dws.errors import DwsError, NeverStored, OutcomeUnknown, TimedOut, Unreachable
-from dws.limits import DEADLINE_MAX_S, MIB
-from dws.messages import (
+from dws.protocol.limits import DEADLINE_MAX_S, MIB
+from dws.protocol.messages import (
     ABSENT,
     ANY,
     Await,

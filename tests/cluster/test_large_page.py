@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 import pytest
 from blake3 import blake3
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from tests.cluster.conftest import ClusterUnderTest, peak_bytes
 
 Make = Callable[..., ClusterUnderTest]

@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 import dws
-from dws.config import Config
-from dws.limits import MIB
+from dws.protocol.config import Config
+from dws.protocol.limits import MIB
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen import demo

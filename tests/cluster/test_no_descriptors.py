@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 import dws
-from dws.limits import INLINE_MAX_BYTES
+from dws.protocol.limits import INLINE_MAX_BYTES
 from tests.cluster.conftest import ClusterUnderTest
 
 Make = Callable[..., ClusterUnderTest]

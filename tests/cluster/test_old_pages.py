@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 import dws
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.supervisor.supervisor import BALANCER
 from tests.cluster.conftest import ClusterUnderTest
 

@@ -18,8 +18,8 @@ import msgspec
 import pytest
 
 import dws
-from dws.limits import MIB
-from dws.messages import ABSENT
+from dws.protocol.limits import MIB
+from dws.protocol.messages import ABSENT
 from dws.sdk.sources import SizedStream
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 

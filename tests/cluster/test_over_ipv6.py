@@ -14,8 +14,8 @@ import botocore.config
 import pytest
 
 import dws
-from dws.config import Config
 from dws.errors import NotAllowed
+from dws.protocol.config import Config
 from dws.runtime.processes import node_environment
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor

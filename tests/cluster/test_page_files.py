@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import dws
-from dws.limits import CHUNK_BYTES, GET_MAX_BYTES
+from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.waiting import until
 

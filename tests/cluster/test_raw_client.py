@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from dws.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from dws.errors import NotFound
-from dws.messages import Hello
+from dws.protocol.messages import Hello
 from tests.cluster.conftest import ClusterUnderTest, Wire, until
 
 Make = Callable[..., ClusterUnderTest]

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import dws
-from dws.config import Config
 from dws.errors import NotFound
+from dws.protocol.config import Config
 from dws.sim.incident import Player, ReplayResult
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor

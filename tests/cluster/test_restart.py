@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dws.errors import NotFound, TimedOut
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.stores.replica_map_file import MAP_NAME
 from tests.cluster.conftest import ClusterUnderTest, Wire, until
 

@@ -29,8 +29,8 @@ import dws
 import run_cluster
 from dws.cli.program import program
 from dws.cli.settings import Settings
-from dws.config import Config, impatient
 from dws.errors import ConfigError, DwsError, Refused, TimedOut
+from dws.protocol.config import Config, impatient
 from dws.runtime.processes import LOG_MAX_BYTES, Backoff, NodeProcess
 from dws.supervisor import supervisor
 from dws.supervisor.options import ClusterOptions, check, config_flags, fault_of_port, webservers_in

@@ -12,7 +12,7 @@ import pytest
 
 from dws import __version__
 from dws.errors import ConfigError, TryAgain
-from dws.messages import Ping
+from dws.protocol.messages import Ping
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor

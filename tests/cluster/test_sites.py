@@ -20,8 +20,8 @@ from dws.auth.keys import ClusterKeys
 from dws.cli.program import program
 from dws.deploy import store
 from dws.deploy.deploy import ClientLink
-from dws.releases import DEPLOY, blob_name
-from dws.roles import WRITE
+from dws.protocol.releases import DEPLOY, blob_name
+from dws.protocol.roles import WRITE
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.test_shown_releases import Answer
 

@@ -11,8 +11,8 @@ from tempfile import TemporaryDirectory
 import pytest
 
 import dws
-from dws.config import Config
-from dws.limits import BATCH_MAX_PAGES, NAME_MAX_BYTES
+from dws.protocol.config import Config
+from dws.protocol.limits import BATCH_MAX_PAGES, NAME_MAX_BYTES
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
 from tests.waiting import until

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 import dws
-from dws.limits import MIB, PAGE_MAX_BYTES, SPANS_MAX
+from dws.protocol.limits import MIB, PAGE_MAX_BYTES, SPANS_MAX
 from dws.sdk.arguments import check_pages
 from tests.cluster.conftest import ClusterUnderTest
 

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 import pytest
 
 import dws
-from dws.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk.sources import SizedStream
 from tests.cluster.conftest import running_cluster
 

@@ -18,7 +18,7 @@ import dws
 from dws.cli import exits
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from patterns.line import FAR_BYTES
 from tests.cluster.conftest import ClusterUnderTest
 

@@ -12,7 +12,7 @@ import requests
 
 import dws
 from dws.auth.keys import ClusterKeys
-from dws.messages import ALIVE
+from dws.protocol.messages import ALIVE
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.test_keys import new_keys

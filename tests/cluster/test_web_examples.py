@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.waiting import until
 

@@ -16,7 +16,7 @@ import dws
 from dws.cli.program import program
 from dws.http.auth.basic_auth import auth_rule_for
 from dws.http.sites.rules import Rules
-from dws.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk import calls
 from dws.sdk.transport.thread_runner import Runner
 from dws.sdk.write_order import removal_order

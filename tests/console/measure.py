@@ -6,7 +6,7 @@ import time
 
 import psutil
 
-from dws.limits import BATCH_MAX_PAGES, GIB, KIB, MIB
+from dws.protocol.limits import BATCH_MAX_PAGES, GIB, KIB, MIB
 from tests.chromium import start
 from tests.console.browser import Console
 from tests.console.cluster import ConsoleCluster

@@ -17,8 +17,8 @@ import dws
 from dws.console.api.routes import ROUTES
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
-from dws.limits import MIB
-from dws.releases import LOCKS
+from dws.protocol.limits import MIB
+from dws.protocol.releases import LOCKS
 from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
 from tests.http.real_cluster import ROOT, eventually
 

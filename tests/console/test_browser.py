@@ -14,7 +14,7 @@ import pytest
 from selenium.webdriver.common.keys import Keys
 
 import dws
-from dws.limits import GIB, MIB
+from dws.protocol.limits import GIB, MIB
 from dws.tenancy.orders import Order
 from tests.chromium import start
 from tests.console.browser import Console
@@ -262,7 +262,7 @@ def test_restoring_a_version_a_deleted_file_and_a_folder(signed_in, client, buck
     console, first = signed_in, client.put({bucket + NASTY: b"first", f"{bucket}b": b"b"}).version
     client.put({bucket + NASTY: b"second"})
     console.go("files", name=bucket + NASTY)
-    console.click(f"Restore version {dws.names.format_version(first)}")
+    console.click(f"Restore version {dws.protocol.names.format_version(first)}")
     console.confirm("Restore")
     console.sees("Restored")
     assert client.get(bucket + NASTY) == b"first" and console.command()[:3] == ["dws", "undo", bucket + NASTY]

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.deploy.deploy import batches
-from dws.limits import BATCH_MAX_PAGES, KIB, MIB
+from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 
 
 @pytest.mark.parametrize(

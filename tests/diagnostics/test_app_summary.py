@@ -3,7 +3,7 @@
 import pytest
 
 from dws.diagnostics.app_summary import summarize_apps
-from dws.limits import RESPONSE_BOUNDS_S
+from dws.protocol.limits import RESPONSE_BOUNDS_S
 from tests.app_processes import app
 
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.diagnostics.doctor import Observations, ServerProbe, examine
-from dws.messages import (
+from dws.protocol.messages import (
     BalancerStatus,
     ClusterStatus,
     RebalanceStatus,

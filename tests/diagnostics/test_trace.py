@@ -29,8 +29,8 @@ from dws.diagnostics.trace import (
     Trace,
     TraceStep,
 )
-from dws.limits import MIB
-from dws.messages import (
+from dws.protocol.limits import MIB
+from dws.protocol.messages import (
     Await,
     Doubt,
     Error,

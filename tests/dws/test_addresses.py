@@ -5,9 +5,9 @@ import re
 import pytest
 
 import dws
-from dws.addresses import endpoint_error, host_error, host_port, is_loopback
 from dws.errors import ConfigError
-from dws.places import full_place, parse_place
+from dws.protocol.addresses import endpoint_error, host_error, host_port, is_loopback
+from dws.protocol.places import full_place, parse_place
 from dws.runtime.endpoints import advertised, endpoints_of, with_offset
 
 

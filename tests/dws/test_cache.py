@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from dws.cache import ENTRY_BYTES, Cache, Section
+from dws.primitives.cache import ENTRY_BYTES, Cache, Section
 
 SIZE = 1_000 - ENTRY_BYTES
 

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from dws.config import Config, defaults, impatient
 from dws.errors import ConfigError
-from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, FETCH_MAX_BYTES
+from dws.protocol.config import Config, defaults, impatient
+from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, FETCH_MAX_BYTES
 
 IMPOSSIBLE: list[tuple[dict[str, Any], str]] = [
     ({"copies": 0}, "copies"),

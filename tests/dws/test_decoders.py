@@ -10,7 +10,7 @@ import msgpack
 import msgspec
 import pytest
 
-from dws import messages
+from dws.protocol import messages
 
 BATCH = b"no such batch id"
 U64_MAX = (1 << 64) - 1

@@ -1,7 +1,7 @@
 """DigestSet behaves like a set of hashes."""
 
-from dws.digest_set import DigestSet
-from dws.names import page_key
+from dws.primitives.digest_set import DigestSet
+from dws.protocol.names import page_key
 
 
 def test_it_has_what_was_added_and_nothing_else() -> None:

@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dws import limits
 from dws.errors import BadRequest, OverBound
-from dws.extras import is_extra, pack_extra, unpack_extra
-from dws.messages import Record, encode
+from dws.protocol import limits
+from dws.protocol.extras import is_extra, pack_extra, unpack_extra
+from dws.protocol.messages import Record, encode
 
 
 @pytest.mark.parametrize("pairs", [{}, {"": ""}, {"b": "\0\n", "ä": "😀", "a": "1"}, {"a": "x" * 4090}])

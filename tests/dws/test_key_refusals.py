@@ -1,6 +1,6 @@
 """The counts of refused keys are recent and bounded."""
 
-from dws.key_refusals import COUNTS_MAX, GROUP, RECENT_S, KeyRefusals, Reason, refusals_in
+from dws.primitives.key_refusals import COUNTS_MAX, GROUP, RECENT_S, KeyRefusals, Reason, refusals_in
 
 
 def test_a_count_lasts_while_refusals_continue() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.errors import Refused
-from dws.releases import NAMED_PREVIEWS_MAX, Release, SiteState, pack_state, preview_path, read_state
+from dws.protocol.releases import NAMED_PREVIEWS_MAX, Release, SiteState, pack_state, preview_path, read_state
 
 
 def deployed(state: SiteState, name: str = "", *, is_preview: bool = True) -> SiteState:

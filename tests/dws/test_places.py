@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.places import full_place, nearness, parse_place
+from dws.protocol.places import full_place, nearness, parse_place
 
 
 @pytest.mark.parametrize(

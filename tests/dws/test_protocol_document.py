@@ -2,9 +2,9 @@
 
 import pytest
 
-from dws import limits
 from dws.errors import BY_CODE
-from dws.limits import MIB
+from dws.protocol import limits
+from dws.protocol.limits import MIB
 from tests.protocol_tables import PAGE, STRUCTS, defined, filled
 
 TEXT = PAGE.read_text("utf-8")

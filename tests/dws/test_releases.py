@@ -4,9 +4,9 @@ import msgspec
 import pytest
 from blake3 import blake3
 
-from dws import releases
 from dws.errors import IntegrityError, Refused
-from dws.releases import File, Release, SiteState
+from dws.protocol import releases
+from dws.protocol.releases import File, Release, SiteState
 
 
 def after(story: str, keep: int = 10, grace_s: float = 0.0, step_s: float = 1.0) -> SiteState:

@@ -2,12 +2,12 @@
 
 from itertools import pairwise
 
-from dws.messages import Drain, Fetch, Hello, Remove
-from dws.roles import ADMIN, ALLOWED, NODE, READ, ROLES, TAKES, WRITE, requests
+from dws.protocol.messages import Drain, Fetch, Hello, Remove
+from dws.protocol.roles import ADMIN, ALLOWED, NODE, READ, ROLES, TAKES, WRITE, requests
 
 
 def test_every_message_that_is_sent_to_a_node_takes_a_role() -> None:
-    assert requests() == set(TAKES), "a new message gets its line in dws/roles.py"
+    assert requests() == set(TAKES), "a new message gets its line in dws/protocol/roles.py"
     assert set(TAKES.values()) == set(ROLES)
 
 

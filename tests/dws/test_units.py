@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.units import parse_duration, parse_size
+from dws.primitives.units import parse_duration, parse_size
 from loadgen.sizes import count_of
 
 

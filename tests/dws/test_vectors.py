@@ -18,9 +18,9 @@ import msgspec
 import pytest
 from blake3 import blake3
 
-from dws import messages
-from dws.limits import CHUNK_BYTES, MANIFEST_BUCKETS, MIB
-from dws.messages import (
+from dws.protocol import messages
+from dws.protocol.limits import CHUNK_BYTES, MANIFEST_BUCKETS, MIB
+from dws.protocol.messages import (
     ABSENT,
     ANY,
     NO_ROOM,
@@ -152,7 +152,7 @@ from dws.messages import (
     encode,
     to_plain,
 )
-from dws.names import bucket_of, make_version, page_key, record_hash, sums_digest
+from dws.protocol.names import bucket_of, make_version, page_key, record_hash, sums_digest
 from patterns import heartbeat, jobs
 from patterns.heartbeat import Beater
 from patterns.jobs import Dispatcher

@@ -17,8 +17,8 @@ from typing import Any, Self
 
 import dws
 from dws.auth.keys import ClusterKeys
-from dws.messages import ClusterStatus
-from dws.roles import ADMIN
+from dws.protocol.messages import ClusterStatus
+from dws.protocol.roles import ADMIN
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]

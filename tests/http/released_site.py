@@ -23,8 +23,8 @@ import requests
 
 import dws
 from dws.auth.keys import ClusterKeys
-from dws.config import MODES, Config
-from dws.roles import ADMIN
+from dws.protocol.config import MODES, Config
+from dws.protocol.roles import ADMIN
 from loadgen.drill.cluster import WEBSERVER, DrillCluster
 from tests.http.real_cluster import ROOT, WITHIN_S
 from tests.waiting import until

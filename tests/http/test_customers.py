@@ -20,9 +20,9 @@ import pytest
 import dws
 from dws.auth.keys import ClusterKeys
 from dws.http.gateway import Gateway
-from dws.limits import MIB
-from dws.messages import ABSENT
-from dws.names import format_version
+from dws.protocol.limits import MIB
+from dws.protocol.messages import ABSENT
+from dws.protocol.names import format_version
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ from dws.http import uploads
 from dws.http.monitoring import routes
 from dws.http.static import bodies
 from dws.httpd import parser, server, writer
-from dws.limits import CACHE_BYTES, KIB, MIB, NAME_MAX_BYTES
+from dws.protocol.limits import CACHE_BYTES, KIB, MIB, NAME_MAX_BYTES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference/http.md"
 UNITS = {"KiB": KIB, "MiB": MIB}

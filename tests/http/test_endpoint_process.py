@@ -14,9 +14,9 @@ import psutil
 import pytest
 
 import dws
-from dws.limits import CHUNK_BYTES, MIB
-from dws.messages import ServerStatus
-from dws.names import format_version
+from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.messages import ServerStatus
+from dws.protocol.names import format_version
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.page_reader import SharedPageReader
 from tests.waiting import until

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import zmq
 
-from dws import messages
 from dws.http.content.builtin_pages import code, not_found
-from dws.messages import (
+from dws.protocol import messages
+from dws.protocol.messages import (
     Because,
     Choice,
     ClusterStatus,
@@ -30,7 +30,7 @@ from dws.messages import (
     Status,
     Why,
 )  # fmt: skip
-from dws.names import make_version
+from dws.protocol.names import make_version
 from dws.runtime.processes import Backoff, NodeProcess
 from patterns.request_reply import Replier
 from tests.waiting import until

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from dws.http.static.bodies import TEXT_MAX
-from dws.limits import CACHE_BYTES, KIB, MIB
+from dws.protocol.limits import CACHE_BYTES, KIB, MIB
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.test_proxy_gateway import ask
 

@@ -16,10 +16,10 @@ from urllib.parse import urljoin, urlsplit
 import brotli
 import pytest
 
-from dws.config import MODES
 from dws.http.sites.rules import FILE_MAX_BYTES
 from dws.http.static.bodies import TEXT_MAX
-from dws.names import format_version
+from dws.protocol.config import MODES
+from dws.protocol.names import format_version
 from tests.http.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
-from dws.limits import CHUNK_BYTES, MIB
+from dws.protocol.limits import CHUNK_BYTES, MIB
 from tests.http.real_cluster import ROOT, RealCluster, eventually
 
 WITHIN_S = 30.0

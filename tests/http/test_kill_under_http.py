@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dws.config import MODES, REDIRECT
+from dws.protocol.config import MODES, REDIRECT
 from tests.http.real_cluster import RealCluster, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import pytest
 from selenium.webdriver.common.by import By
 
-from dws.config import MODES
+from dws.protocol.config import MODES
 from tests.http.real_cluster import RealCluster, eventually
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
 from tests.http.test_real_clients import URLLIB, Stay, curl

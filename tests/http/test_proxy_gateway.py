@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from dws.limits import CHUNK_BYTES, MIB
+from dws.protocol.limits import CHUNK_BYTES, MIB
 from tests.http.real_cluster import RealCluster, eventually
 
 pytest.importorskip("werkzeug")

@@ -18,7 +18,7 @@ import pytest
 import requests
 from selenium.webdriver import Chrome
 
-from dws.config import MODES, PROXY, REDIRECT
+from dws.protocol.config import MODES, PROXY, REDIRECT
 from loadgen.bench.peers import Missing
 from loadgen.drill.cluster import BALANCER
 from loadgen.drill.proxy import BACK, FORWARD, TcpProxy

@@ -13,10 +13,10 @@ import pytest
 from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys
 from dws.auth.tokens import Grant, issue
-from dws.cache import Cache
 from dws.client.operation import Directory
 from dws.http.application import Application
 from dws.http.static.pipeline import Pipeline
+from dws.primitives.cache import Cache
 
 HOST = "127.0.0.1:8080"
 OWN, FOREIGN = f"http://{HOST}", "http://other.test"

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 import pytest
 from blake3 import blake3
 
-from dws.config import PROXY
-from dws.names import format_version
-from dws.releases import (
+from dws.protocol.config import PROXY
+from dws.protocol.names import format_version
+from dws.protocol.releases import (
     File,
     Release,
     SiteState,

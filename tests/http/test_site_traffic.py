@@ -15,8 +15,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import dws
 from dws.auth.keys import ClientKey, ClusterKeys
-from dws.releases import state_name
-from dws.roles import READ
+from dws.protocol.releases import state_name
+from dws.protocol.roles import READ
 from dws.sdk import site_calls
 from dws.sdk.site_calls import SiteListing
 from dws.supervisor.options import KEYS_FILE

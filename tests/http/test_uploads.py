@@ -20,7 +20,7 @@ import pytest
 from blake3 import blake3
 
 from dws.http.uploads import UploadHandler
-from dws.limits import CHUNK_BYTES, MIB
+from dws.protocol.limits import CHUNK_BYTES, MIB
 from tests.cluster.conftest import QUICK, ClusterUnderTest, until
 from tests.cluster.half_stored import HalfStored
 

@@ -18,7 +18,7 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.service import HttpService
 from dws.httpd.tls import Tls
 from dws.httpd.writer import ClientGone
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 from tests.http.certificates import made
 
 

@@ -13,7 +13,7 @@ import pytest
 from dws.errors import Refused
 from dws.http.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.httpd.server import listeners_for
-from dws.limits import GIB
+from dws.protocol.limits import GIB
 from dws.settings.parsers import parse_workers, workers_for
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.waiting import until

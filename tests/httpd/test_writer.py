@@ -15,7 +15,7 @@ from dws.httpd.certificates import Certificate
 from dws.httpd.connection import Connection
 from dws.httpd.exchange import Exchange
 from dws.httpd.service import HttpService
-from dws.limits import KIB, MIB
+from dws.protocol.limits import KIB, MIB
 from tests.http.certificates import made
 
 PAGE = random.Random(1).randbytes(3 * MIB)

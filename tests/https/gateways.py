@@ -14,7 +14,7 @@ from typing import NamedTuple
 from click.testing import CliRunner, Result
 
 from dws.cli.program import program
-from dws.roles import ADMIN
+from dws.protocol.roles import ADMIN
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.sdk.client import Client
 from dws.tenancy.orders import ORDERS, Order, order_of

@@ -14,8 +14,8 @@ import pytest
 
 from dws.auth.keys import ClusterKeys
 from dws.auth.sealing import unseal
-from dws.names import ACME_PREFIX, CONFIG_PREFIX
-from dws.roles import READ
+from dws.protocol.names import ACME_PREFIX, CONFIG_PREFIX
+from dws.protocol.roles import READ
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from dws.tenancy.records import CERTIFICATES, SealedPair

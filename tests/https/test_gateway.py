@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from dws.errors import NotAllowed
-from dws.roles import WRITE
+from dws.protocol.roles import WRITE
 from dws.sdk.certificate_calls import save_order
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete

@@ -6,7 +6,6 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dws.extras import pack_extra
 from dws.https import issuance
 from dws.https.issuance import (
     ATTEMPT_MAX_S,
@@ -25,6 +24,7 @@ from dws.https.issuance import (
     after_visit,
     needs_order,
 )
+from dws.protocol.extras import pack_extra
 from dws.tenancy.orders import ACCOUNT_DEACTIVATED, Order
 from dws.tenancy.records import HostCertificate
 

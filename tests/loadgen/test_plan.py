@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.limits import BATCH_MAX_BYTES
-from dws.names import check_name
+from dws.protocol.limits import BATCH_MAX_BYTES
+from dws.protocol.names import check_name
 from loadgen.plan import (
     RATE_MAX_CLIENT,
     Plan,

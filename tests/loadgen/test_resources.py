@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from dws.messages import ServerStatus
+from dws.protocol.messages import ServerStatus
 from loadgen import resources
 from loadgen.resources import (
     SAMPLES_MAX,

@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.large_object import PART_BYTES, LargeObject
 from loadgen.bench.process_usage import peak_private_bytes, written_bytes

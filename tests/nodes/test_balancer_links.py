@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import zmq
 
-from dws.limits import FRAME_MAX_BYTES
 from dws.nodes.balancer_links import BalancerLinks
+from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.limits import GIB
+from dws.protocol.limits import GIB
 from dws.runtime import cgroups
 from dws.settings.parsers import parse_workers
 

@@ -24,7 +24,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from tests.conftest import FAMILY_VARIABLE
 from tests.waiting import until
 

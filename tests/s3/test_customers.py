@@ -7,8 +7,8 @@ from urllib.parse import urlencode
 
 import pytest
 
-from dws.limits import KIB, MIB
-from dws.names import KEY_USE_PREFIX
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.names import KEY_USE_PREFIX
 from dws.s3.operations import OPERATIONS
 from dws.s3.unsupported import UNSUPPORTED
 from tests.s3.keyed_cluster import (

@@ -9,7 +9,7 @@ from botocore.auth import HmacV1PostAuth, S3SigV4PostAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.s3.errors import S3Error
 from dws.s3.form_policy import check_policy
 from tests.s3.visits import DATA, KEY, Visit, on_wire

@@ -14,7 +14,7 @@ import pytest
 
 from dws import errors
 from dws.auth.sealing import seal
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.s3.access_keys import issue
 from dws.s3.bodies import UploadLimits
 from dws.s3.errors import S3Error, s3_error

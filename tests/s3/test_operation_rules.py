@@ -13,12 +13,12 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from dws.cache import Cache
 from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import Unreachable
 from dws.httpd.request_fields import HeaderFields
-from dws.limits import MIB
-from dws.messages import Record
+from dws.primitives.cache import Cache
+from dws.protocol.limits import MIB
+from dws.protocol.messages import Record
 from dws.s3 import object_cache
 from dws.s3.checksums import digest_of
 from dws.s3.errors import S3Error

@@ -21,7 +21,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 import dws
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.s3.names import PARTS, UPLOADS
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor

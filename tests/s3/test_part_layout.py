@@ -7,8 +7,8 @@ from itertools import accumulate
 import pytest
 from msgspec.structs import replace
 
-from dws.extras import pack_extra
-from dws.messages import Record
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import Record
 from dws.s3.part_layout import PART_SIZES, Part, PartLayout, layout_pairs
 from tests.balancer.desk import record
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.runtime.processes import Backoff, NodeProcess, tls_flags
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import WEBSERVER, Supervisor

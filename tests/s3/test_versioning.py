@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from dws.errors import Conflict
-from dws.limits import MIB
-from dws.names import format_version
+from dws.primitives.years import years_after
+from dws.protocol.limits import MIB
+from dws.protocol.names import format_version
 from dws.s3.names import PARTS
 from dws.tenancy.records import LifecycleRule, LockSettings
-from dws.years import years_after
 from tests.s3.boto import Api, code, connect, failure
 from tests.s3.keyed_cluster import KeyedCluster, keyed_cluster, new_name
 from tests.waiting import until

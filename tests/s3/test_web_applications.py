@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from botocore.config import Config
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from tests.s3.daily_work import PROGRAMS, User, python_with
 from tests.s3.keyed_cluster import WITHIN_S, KeyedCluster, keyed_cluster
 

@@ -16,9 +16,9 @@ import pytest
 import requests
 
 from dws import Site
-from dws.config import Config
-from dws.limits import MIB
-from dws.names import reservation_name
+from dws.protocol.config import Config
+from dws.protocol.limits import MIB
+from dws.protocol.names import reservation_name
 from tests.s3.boto import Api, code, connect, failure
 from tests.s3.keyed_cluster import WITHIN_S, KeyedCluster, keyed_cluster, new_name
 

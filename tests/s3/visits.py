@@ -15,7 +15,7 @@ from botocore.credentials import Credentials
 
 from dws.auth.keys import ClusterKeys
 from dws.httpd.parser import RequestParser
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.s3.access_keys import issue
 from dws.s3.addressing import Addressing
 from dws.s3.authentication import Authenticator

@@ -1,6 +1,6 @@
 """The order in which an undo makes its changes."""
 
-from dws.messages import Action
+from dws.protocol.messages import Action
 from dws.sdk.undo_plan import UndoChange, fences_for, stages_of
 
 RELEASES = "/s/_dws-releases/"

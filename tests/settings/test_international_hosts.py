@@ -2,9 +2,9 @@
 
 import pytest
 
-from dws.addresses import host_error
 from dws.deploy.site import Site
 from dws.errors import ConfigError
+from dws.protocol.addresses import host_error
 from dws.settings import parsers
 from dws.tenancy.validation import checked_host
 from loadgen.http_requests import requests_of

@@ -359,7 +359,7 @@ PLANTED = [
         old="        source = self._members.by_number[job.source].ref()",
         new="        source = self._members.by_number[job.source].ref()\n"
         "        if job.queue is self.uneven:\n"
-        "            from dws.messages import Dropped\n"
+        "            from dws.protocol.messages import Dropped\n"
         "            given = [Dropped(name, entry.version) for name, entry in job.pages.items()]\n"
         "            self._dispatcher.drop(job.source, ('moved', job.serial), given,"
         " self._decisions.durable)",
@@ -631,7 +631,7 @@ PLANTED = [
     Planted(
         name="the-host-is-no-place",
         breaks="two servers of one host are known to be together",
-        module="dws/places.py",
+        module="dws/protocol/places.py",
         old='    host = plain_host(host_name(endpoint.partition("://")[2]))',
         new='    host = endpoint.partition("://")[2]',
         found_by={"apart"},
@@ -792,7 +792,7 @@ PLANTED = [
         module="dws/balancer/replication/under_replicated.py",
         old="            item.names = item.scan.next_slice()",
         new="            item.names = [it for it in item.scan.next_slice() if not is_kept(it)]",
-        more=("from dws.config", "from dws.balancer.metadata.entries import is_kept\nfrom dws.config"),
+        more=("from dws.protocol.config", "from dws.balancer.metadata.entries import is_kept\nfrom dws.protocol.config"),
         found_by={RESTLESS},
         said={**HISTORY, "faults": ("lose-disk",), "fault_s": 2.0, "calm_s": 30.0},
     ),

@@ -13,12 +13,12 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws import messages
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.events import ClientAsked, Event, ServerAsked
-from dws.effects import Answer
-from dws.limits import MIB
-from dws.messages import Await, Hello, Outcome, Rebalance, Remove, RemovePage, Stored, encode
+from dws.protocol import messages
+from dws.protocol.effects import Answer
+from dws.protocol.limits import MIB
+from dws.protocol.messages import Await, Hello, Outcome, Rebalance, Remove, RemovePage, Stored, encode
 from dws.sim.cluster import BEGIN_S
 from dws.sim.disks import DiskPage
 from dws.sim.nodes import CLIENTS_ENDPOINT, SERVERS_ENDPOINT

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.client.operation import SimpleRequest
-from dws.messages import Apps, Drain
+from dws.protocol.messages import Apps, Drain
 from dws.sim.fuzz import OK, run, settle
 from dws.sim.options import Options, drawn
 from dws.sim.oracle import Oracle

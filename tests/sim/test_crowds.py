@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.client.page_stream import StreamPage
-from dws.config import Config
+from dws.protocol.config import Config
 from dws.sim.client_node import ClientNode
 from dws.sim.options import REGIONS, Options
 from dws.sim.scale import preload

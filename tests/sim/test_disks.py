@@ -9,8 +9,8 @@ import pytest
 from blake3 import blake3
 
 from dws.errors import Full, Stale
-from dws.limits import MANIFEST_BUCKETS, RECORD_FORMAT
-from dws.messages import Dropped, Record
+from dws.protocol.limits import MANIFEST_BUCKETS, RECORD_FORMAT
+from dws.protocol.messages import Dropped, Record
 from dws.sim.disks import CatalogDisk, PageDisk
 from dws.stores.interface import (
     Blob,

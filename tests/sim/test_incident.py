@@ -17,10 +17,10 @@ from dws.balancer.balancer import Balancer
 from dws.balancer.core.events import Unanswered
 from dws.balancer.members.health import Probe
 from dws.cli.program import program
-from dws.config import Config
-from dws.effects import Effects
 from dws.errors import ConfigError
-from dws.messages import Locate
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects
+from dws.protocol.messages import Locate
 from dws.recording.frames import (
     NOTHING,
     PREFIX,

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dws.errors import ConfigError
-from dws.messages import Action
+from dws.protocol.messages import Action
 from dws.sim.fuzz import OK, run
 from dws.sim.observer import DONE, FAILED, READ_VERSION, ClientCall
 from dws.sim.options import CLOCK, Options, drawn, mixes_in_history

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dws.messages import ABSENT, Applied, Drop, Dropped, Located, Outcome
+from dws.protocol.messages import ABSENT, Applied, Drop, Dropped, Located, Outcome
 from dws.sim.observer import (
     CONFLICT,
     CRASHED,

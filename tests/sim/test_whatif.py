@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 from dws.balancer.members.load import LoadTracker
 from dws.cli.program import program
-from dws.config import Config
 from dws.errors import ConfigError
+from dws.protocol.config import Config
 from dws.sim import layout
 from dws.sim.demand import RequestSchedule, generate, recorded, top_page_share
 from dws.sim.layout import PlacedBatch

@@ -1,7 +1,7 @@
 """Records, decisions and a clock for the tests of catalogs."""
 
-from dws.limits import RECORD_FORMAT
-from dws.messages import Record
+from dws.protocol.limits import RECORD_FORMAT
+from dws.protocol.messages import Record
 from dws.stores.interface import CatalogStore, Decision, KnownServer
 
 NOW = 1_000_000.0

@@ -17,7 +17,7 @@ A change of format adds a file, with the same pages, and keeps the others.
 import tarfile
 from pathlib import Path
 
-from dws.messages import COMPLIANCE, GOVERNANCE, ObjectLock
+from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock
 
 _EARLIER = Path(__file__).parent / "earlier"
 #: Of clusters with a single balancer.

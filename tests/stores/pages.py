@@ -8,8 +8,8 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from dws import limits, names
-from dws.messages import Dropped, Record
+from dws.protocol import limits, names
+from dws.protocol.messages import Dropped, Record
 from dws.stores import page_tables
 from dws.stores.interface import (
     GOOD,

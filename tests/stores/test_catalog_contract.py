@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from dws.errors import Stale
-from dws.messages import Record
+from dws.protocol.messages import Record
 from dws.sim.disks import CatalogDisk
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.interface import CatalogStore, Decision, KnownServer, RememberedBatch

@@ -17,9 +17,9 @@ import msgpack
 import pytest
 
 from dws.errors import ConfigError, Full, Refused
-from dws.limits import EPOCH_BITS, RECORD_FORMAT
-from dws.messages import Record, encode
-from dws.names import page_key
+from dws.protocol.limits import EPOCH_BITS, RECORD_FORMAT
+from dws.protocol.messages import Record, encode
+from dws.protocol.names import page_key
 from dws.stores import catalog_store
 from dws.stores.catalog_rebuild import write_rebuilt
 from dws.stores.catalog_store import CATALOG_NAME, JOURNAL_NAME, LmdbCatalogStore
@@ -258,7 +258,7 @@ WRITER = dedent("""
     # itself after so many microseconds.
     import os, signal, sys, threading, time
     from pathlib import Path
-    from dws.messages import Record
+    from dws.protocol.messages import Record
     from dws.stores.catalog_store import LmdbCatalogStore
     from dws.stores.interface import Decision
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.limits import CHUNK_BYTES, MIB
+from dws.protocol.limits import CHUNK_BYTES, MIB
 from dws.stores import disk_reads
 from dws.stores.disk_reads import DirectReadCheck, DiskReads
 from dws.stores.interface import GOOD, WRONG, Damaged, Part, SetAside

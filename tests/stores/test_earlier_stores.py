@@ -9,8 +9,8 @@ import pytest
 
 import dws
 from dws.errors import Refused
-from dws.messages import Record
-from dws.names import RESERVED_PREFIX, epoch_of
+from dws.protocol.messages import Record
+from dws.protocol.names import RESERVED_PREFIX, epoch_of
 from dws.stores import catalog_tables, page_tables
 from dws.stores.backup_archive import Archive
 from dws.stores.catalog_store import LmdbCatalogStore

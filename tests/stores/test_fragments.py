@@ -10,7 +10,7 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.messages import Dropped, Span
+from dws.protocol.messages import Dropped, Span
 from dws.stores.consistency_check import look
 from dws.stores.interface import GOOD, WRONG, Blob, Damaged, LinkStaged, Part, SetAside, WriteStaged
 from dws.stores.page_files import OPEN_FILES_MAX

@@ -19,7 +19,7 @@ import lmdb
 import pytest
 
 from dws.errors import Refused
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.stores import consistency_check
 from dws.stores.consistency_check import CheckFailed, CheckResult, look, walk
 from dws.stores.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLifecycle

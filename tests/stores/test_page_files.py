@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dws import limits
+from dws.protocol import limits
 from dws.stores import page_files, page_store, page_transaction, staged_files
 from dws.stores.interface import Blob, DiscardStaged, PageStoreOp, WriteStaged
 from dws.stores.page_files import PageFiles

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from dws.errors import OverBound
-from dws.messages import Dropped
+from dws.protocol.messages import Dropped
 from dws.stores import page_index, page_reader, page_tables
 from dws.stores.page_files import PageFiles
 from dws.stores.page_store import LmdbPageStore

@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
-from dws import limits
-from dws.messages import Change
+from dws.protocol import limits
+from dws.protocol.messages import Change
 from dws.sim.disks import PageDisk
 from dws.stores.interface import (
     Blob,

@@ -10,7 +10,7 @@ from textwrap import dedent
 import pytest
 
 from dws.errors import Refused
-from dws.messages import Dropped
+from dws.protocol.messages import Dropped
 from dws.stores.interface import WriteStaged
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.store_directory import SyncFailed
@@ -105,7 +105,7 @@ WRITER = dedent("""
     import os, signal, sys, threading, time
     from pathlib import Path
     from blake3 import blake3
-    from dws.messages import Record
+    from dws.protocol.messages import Record
     from dws.stores.page_store import LmdbPageStore
     from dws.stores.interface import Blob, DropRecords, Dropped, Remember, StoreBatch, WriteStaged
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from dws.errors import Refused
-from dws.messages import Change, Dropped, Record
+from dws.protocol.messages import Change, Dropped, Record
 from dws.stores import segments
 from dws.stores.interface import (
     Blob,

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from dws import names
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES
-from dws.messages import Dropped, Record
+from dws.protocol import names
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
+from dws.protocol.messages import Dropped, Record
 from dws.stores import disk_reads, page_store
 from dws.stores.interface import (
     GOOD,

@@ -8,7 +8,7 @@ import lmdb
 import pytest
 
 from dws.errors import Refused
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.stores import page_store, segments
 from dws.stores.interface import DiscardStaged, KeepCursor, WriteStaged
 from dws.stores.page_store import LmdbPageStore

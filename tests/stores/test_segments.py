@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 from dws.stores import segments
 from dws.stores.segments import FramePosition, Segments, unpack_extent
 

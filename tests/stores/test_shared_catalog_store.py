@@ -8,8 +8,8 @@ import pytest
 
 from dws.balancer.ha.log import next_step
 from dws.errors import Refused, Stale
-from dws.limits import RECORD_FORMAT
-from dws.messages import Record, encode
+from dws.protocol.limits import RECORD_FORMAT
+from dws.protocol.messages import Record, encode
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.interface import Decision, KnownServer, LogEntry, LogStep, Position, SharedCatalogStore
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy

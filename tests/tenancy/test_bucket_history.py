@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from dws.errors import BadRequest
-from dws.limits import TIME_MAX
-from dws.messages import COMPLIANCE
+from dws.protocol.limits import TIME_MAX
+from dws.protocol.messages import COMPLIANCE
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.records import Bucket, LifecycleRule, LockSettings
 

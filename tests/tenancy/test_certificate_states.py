@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws.diagnostics.doctor_tenancy import certificate_findings
-from dws.extras import pack_extra
-from dws.messages import Record
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import Record
 from dws.tenancy.certificates import CertificateInfo, certificate_for, certificate_infos
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import Order

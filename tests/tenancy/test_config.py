@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.extras import pack_extra
-from dws.messages import Record
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import Record
 from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.records import AccessKey, Bucket, Domain, Setting, extra_of, page_of
 from tests.balancer.desk import record

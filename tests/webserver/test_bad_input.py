@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Any
 
-from dws.config import Config
 from dws.errors import OverBound
-from dws.messages import NO_ROOM, NOT_HELD, Drop, Dropped, Fetch
+from dws.protocol.config import Config
+from dws.protocol.messages import NO_ROOM, NOT_HELD, Drop, Dropped, Fetch
 from dws.stores.interface import Identity
 from dws.webserver.events import JobCame
 from dws.webserver.registration import Endpoints

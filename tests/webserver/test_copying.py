@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from dws.config import Config
-from dws.effects import Effects, Log
-from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB, MIB, RECORD_FORMAT
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects, Log
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB, MIB, RECORD_FORMAT
+from dws.protocol.messages import (
     Copy,
     CopyFailed,
     DigestList,

@@ -13,11 +13,11 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.config import Config
-from dws.effects import Answer, Effects, Log
-from dws.limits import CHUNK_BYTES, MIB, VERIFY_MAX_BYTES
-from dws.messages import Dropped, Error, Record, Verified, Verify
-from dws.names import page_key
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Log
+from dws.protocol.limits import CHUNK_BYTES, MIB, VERIFY_MAX_BYTES
+from dws.protocol.messages import Dropped, Error, Record, Verified, Verify
+from dws.protocol.names import page_key
 from dws.sim.disks import DiskPage, PageDisk
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, Part, SetAside
 from dws.webserver.effects import Inspect, Write

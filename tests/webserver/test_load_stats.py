@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.messages import Visits
+from dws.protocol.messages import Visits
 from dws.webserver import load_stats
 from dws.webserver.load_stats import LoadStats
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dws.messages import Copy, Error, Fetched, Ping, Pong, Reach, Reached, ServerRef
+from dws.protocol.messages import Copy, Error, Fetched, Ping, Pong, Reach, Reached, ServerRef
 from dws.webserver.events import JobCame, PeerAnswered, PeerUnanswered
 from tests.balancer.desk import record
 from tests.webserver.test_webserver import NONCE, Bench

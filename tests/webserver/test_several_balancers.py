@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from dws.messages import Committed, Copy, CopyFailed, Error, Hello, ServerRef, Stored, Welcome
-from dws.names import make_version
+from dws.protocol.messages import Committed, Copy, CopyFailed, Error, Hello, ServerRef, Stored, Welcome
+from dws.protocol.names import make_version
 from dws.stores.interface import Remember
 from dws.webserver.effects import Report
 from dws.webserver.events import (

@@ -11,11 +11,11 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dws.config import Config
 from dws.errors import BadName, BadRequest, IntegrityError, NotHeld, OverBound, TryAgain
-from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, INLINE_MAX_BYTES, KIB, MIB, PAGE_MAX_BYTES
-from dws.messages import Commit, CommitPage, Record, Stage, StagePart
-from dws.names import make_version
+from dws.protocol.config import Config
+from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, INLINE_MAX_BYTES, KIB, MIB, PAGE_MAX_BYTES
+from dws.protocol.messages import Commit, CommitPage, Record, Stage, StagePart
+from dws.protocol.names import make_version
 from dws.webserver.staging import Staging
 from tests.balancer.desk import batch_id
 

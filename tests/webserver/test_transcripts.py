@@ -18,9 +18,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from dws.config import Config
-from dws.effects import Answer, Effects, Log
-from dws.messages import Applied, Copy, Doubt, Fetched, Hello, ServerRef, Stored
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Log
+from dws.protocol.messages import Applied, Copy, Doubt, Fetched, Hello, ServerRef, Stored
 from dws.webserver.effects import AskPeer, Inspect, Report, Write
 from dws.webserver.events import JobCame, PeerAnswered, PeerAsked, ProcessMetrics, Tick
 from tests.balancer.desk import record

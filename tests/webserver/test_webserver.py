@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from dws.config import Config
-from dws.effects import Answer, Log, Purpose
-from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES, INLINE_MAX_BYTES, MIB
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Log, Purpose
+from dws.protocol.limits import CHUNK_BYTES, FETCH_MAX_BYTES, INLINE_MAX_BYTES, MIB
+from dws.protocol.messages import (
     NO_ROOM,
     NOT_HELD,
     Applied,
@@ -53,7 +53,7 @@ from dws.messages import (
     decode_job,
     encode,
 )
-from dws.names import make_version, sums_digest
+from dws.protocol.names import make_version, sums_digest
 from dws.sim.disks import PageDisk
 from dws.stores.interface import Blob, OpResult, Remember, StoreBatch
 from dws.webserver.effects import AnswerData, AskPeer, Inspect, Publish, Report, Write

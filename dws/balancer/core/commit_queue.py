@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from dws.balancer.core.effects import Persist
-from dws.effects import Effects
+from dws.protocol.effects import Effects
 from dws.stores.interface import CatalogHead, Decision
 
 #: A callback that runs when a catalog change is durable: (change number, now) → effects.

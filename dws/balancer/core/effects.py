@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from dws.effects import Effect, Purpose
-from dws.messages import Record
+from dws.protocol.effects import Effect, Purpose
+from dws.protocol.messages import Record
 from dws.stores.interface import Decision, KnownServer, LogStep, StoredRevision
 from dws.stores.shared_log import Transaction
 

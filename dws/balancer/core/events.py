@@ -4,7 +4,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from dws.messages import Beat
+from dws.protocol.messages import Beat
 from dws.stores.interface import Decision
 
 

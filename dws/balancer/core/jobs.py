@@ -7,9 +7,9 @@ that are based on an outdated catalog.
 from collections.abc import Sequence
 
 from dws.balancer.core.effects import Push
-from dws.config import Config
-from dws.effects import Effects
-from dws.messages import Copy, Drop, Dropped, Record, ServerRef, encode
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects
+from dws.protocol.messages import Copy, Drop, Dropped, Record, ServerRef, encode
 from dws.stores.interface import CatalogHead
 from patterns.jobs import Dispatcher
 

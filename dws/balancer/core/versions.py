@@ -1,7 +1,7 @@
 """The source of page version numbers."""
 
-from dws.limits import COUNTER_BITS
-from dws.names import make_version
+from dws.protocol.limits import COUNTER_BITS
+from dws.protocol.names import make_version
 
 
 class VersionCounter:

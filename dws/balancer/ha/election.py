@@ -44,10 +44,10 @@ from dws.balancer.ha.log import (
 )
 from dws.balancer.ha.log_reader import LogRead, LogReader
 from dws.balancer.ha.log_writer import Appended, LogWriter
-from dws.effects import Effects, Log, Purpose
 from dws.errors import TryAgain
-from dws.limits import BALANCERS_MAX, EPOCH_BITS, MIB
-from dws.messages import BalancerStatus, Error, Maintained, encode
+from dws.protocol.effects import Effects, Log, Purpose
+from dws.protocol.limits import BALANCERS_MAX, EPOCH_BITS, MIB
+from dws.protocol.messages import BalancerStatus, Error, Maintained, encode
 from dws.stores.interface import Decision, LogEntry, LogStep, Position
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 

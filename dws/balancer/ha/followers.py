@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from dws.balancer.ha.log import FollowerStatus, decode_follower_status
 from dws.errors import Refused, TryAgain
-from dws.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
+from dws.protocol.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
 from dws.stores.shared_log import Item
 
 #: A follower balancer that publishes no status for this long is offline. Log trimming stops waiting for it.

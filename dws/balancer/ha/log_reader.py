@@ -19,8 +19,8 @@ from dws.balancer.ha.log import (
     next_step,
     number_of,
 )
-from dws.effects import Purpose
-from dws.messages import encode
+from dws.protocol.effects import Purpose
+from dws.protocol.messages import encode
 from dws.stores.interface import LogStep, Position
 from dws.stores.shared_log import Has, Item, ReadRange, Transacted, Transaction
 

@@ -14,8 +14,8 @@ from msgspec import Struct
 
 from dws.balancer.core.effects import ApplyEntries, Transact
 from dws.balancer.ha.log import END, LEADER, end_at, key_of, next_step
-from dws.effects import Effects, Purpose
-from dws.messages import encode
+from dws.protocol.effects import Effects, Purpose
+from dws.protocol.messages import encode
 from dws.stores.interface import Decision, LogEntry, LogStep, Position
 from dws.stores.shared_log import Has, Put, ReadRange, Transacted, Transaction
 

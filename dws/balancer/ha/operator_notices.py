@@ -8,7 +8,7 @@ from typing import Final
 
 from dws.balancer.ha.election import LEASE_S, SILENT_S
 from dws.balancer.ha.log import Leader
-from dws.effects import Log
+from dws.protocol.effects import Log
 from dws.stores.shared_log import Delete, Put, Transaction
 
 #: Replaces the errors of the individual etcd members, whose text differs on every attempt.

@@ -23,11 +23,11 @@ from dws.balancer.core.events import (
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.config import Config
-from dws.effects import Answer, Effects, Purpose
 from dws.errors import TryAgain
-from dws.limits import SERVERS_MAX
-from dws.messages import Changes, ChangesAre, Error, Hello, Locate, ManifestPage, SumsAre
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effects, Purpose
+from dws.protocol.limits import SERVERS_MAX
+from dws.protocol.messages import Changes, ChangesAre, Error, Hello, Locate, ManifestPage, SumsAre
 from dws.stores.interface import CatalogHead, Decision, KnownServer
 
 _TICK_S: Final = 0.1

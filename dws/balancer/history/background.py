@@ -7,9 +7,9 @@ from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.planner import SAFE_PAGES, HistoryPlanner
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
-from dws.effects import Effects, Log
-from dws.limits import BATCH_MAX_PAGES
-from dws.messages import Step
+from dws.protocol.effects import Effects, Log
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import Step
 from dws.stores.interface import Decision
 
 

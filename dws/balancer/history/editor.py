@@ -20,9 +20,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Locked, NotFound, Refused
-from dws.limits import PERIODS_MAX, TIME_MAX
-from dws.messages import NULL_VERSION, LivePeriod, ObjectLock, Revision
-from dws.names import format_version
+from dws.protocol.limits import PERIODS_MAX, TIME_MAX
+from dws.protocol.messages import NULL_VERSION, LivePeriod, ObjectLock, Revision
+from dws.protocol.names import format_version
 from dws.stores.interface import PageChange
 from dws.tenancy.history import HistoryPolicy
 from dws.tenancy.records import ENABLED

@@ -15,9 +15,9 @@ from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.version_listing import names_from, order_names, revisions_of
-from dws.effects import Effects
-from dws.messages import Action, Revision, Step
-from dws.names import is_in_releases
+from dws.protocol.effects import Effects
+from dws.protocol.messages import Action, Revision, Step
+from dws.protocol.names import is_in_releases
 from dws.tenancy.records import LifecycleRule
 
 _NAMES_PER_STEP: Final = 1_000

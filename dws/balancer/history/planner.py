@@ -15,8 +15,8 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.balancer.metadata.catalog import Catalog
 from dws.errors import DwsError, OverBound
-from dws.extras import with_tags
-from dws.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
+from dws.protocol.extras import with_tags
+from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
 from dws.stores.interface import Decision, PageChange
 from dws.tenancy.history import HistoryPolicy
 

@@ -9,8 +9,8 @@ from typing import Final
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.metadata.catalog import Catalog
-from dws.effects import Effects, Log
-from dws.messages import Action, Step
+from dws.protocol.effects import Effects, Log
+from dws.protocol.messages import Action, Step
 
 #: The pause after a search that found nothing to purge.
 _IDLE_S: Final = 1.0

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec.structs import replace
 
 from dws.balancer.metadata.tenants import Tenants
-from dws.extras import pack_extra
-from dws.limits import TIME_MAX
-from dws.messages import GOVERNANCE, ObjectLock, Record, Revision
+from dws.protocol.extras import pack_extra
+from dws.protocol.limits import TIME_MAX
+from dws.protocol.messages import GOVERNANCE, ObjectLock, Record, Revision
 from dws.stores.interface import StoredRevision
 from dws.tenancy.history import HistoryPolicy
 from dws.tenancy.records import bucket_in, bucket_named_by, extra_of

@@ -12,11 +12,21 @@ from msgspec import Struct
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog, HeldRecords
-from dws.config import Config
-from dws.effects import Effects, Purpose
-from dws.limits import MANIFEST_MAX_RECORDS
-from dws.messages import Applied, Change, Changes, ChangesAre, Manifest, ManifestPage, Record, Sums, SumsAre
-from dws.names import bucket_of, sums_digest
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects, Purpose
+from dws.protocol.limits import MANIFEST_MAX_RECORDS
+from dws.protocol.messages import (
+    Applied,
+    Change,
+    Changes,
+    ChangesAre,
+    Manifest,
+    ManifestPage,
+    Record,
+    Sums,
+    SumsAre,
+)
+from dws.protocol.names import bucket_of, sums_digest
 from patterns.snapshot import APPLY, COMPARING, EMPTY, GAP, LIVE, LOADING, Follower
 
 #: The timeout for one part of a web server's page list, after which that part is requested again.

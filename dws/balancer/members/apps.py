@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator
 from heapq import nsmallest
 from typing import Final
 
-from dws.addresses import endpoint_error
 from dws.errors import BadRequest, NotFound, TryAgain
-from dws.limits import APPS_MAX
-from dws.messages import (
+from dws.protocol.addresses import endpoint_error
+from dws.protocol.limits import APPS_MAX
+from dws.protocol.messages import (
     ALIVE,
     DEAD,
     DRAINED,
@@ -29,7 +29,7 @@ from dws.messages import (
     Maintained,
     Resume,
 )
-from dws.names import reserved_app_prefix, site_name_error
+from dws.protocol.names import reserved_app_prefix, site_name_error
 from patterns.heartbeat import Watcher
 
 #: The heartbeat timeouts after which an app process is suspect or dead. HTTP front ends notice failures of

@@ -14,9 +14,9 @@ from msgspec import Struct
 
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.server import Server
-from dws.config import Config
-from dws.effects import Effects, Purpose
-from dws.messages import Beat, Ping, Pong
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects, Purpose
+from dws.protocol.messages import Beat, Ping, Pong
 
 PROBE_TIMEOUT_S: Final = 1.0
 #: Consecutive failed probes that make a server suspect. A single probe may be lost with a connection.

@@ -9,9 +9,9 @@ assumed to complete at the service rate, so only the time when a server's backlo
 
 from math import inf
 
-from dws.config import Config
-from dws.limits import DELAY_MAX_S, DELAY_NOISE_S
-from dws.messages import Beat, ReadLoads
+from dws.protocol.config import Config
+from dws.protocol.limits import DELAY_MAX_S, DELAY_NOISE_S
+from dws.protocol.messages import Beat, ReadLoads
 
 #: An upper limit on any plausible byte count or counter in a heartbeat.
 _METRIC_MAX = 1 << 60

@@ -3,14 +3,14 @@
 from collections import Counter
 from typing import Final
 
-from dws.addresses import endpoint_error
 from dws.balancer.members.failure_domains import FailureDomains
 from dws.balancer.members.server import Server
-from dws.config import Config
 from dws.errors import BadRequest, BehindCatalog, DwsError, OverBound, Refused, Stale, TryAgain, WrongCluster
-from dws.limits import REBUILD_EPOCH_STEP, SERVER_NUMBER_MAX, SERVERS_MAX
-from dws.messages import ALIVE, DEAD, JOINING, Error, Hello, ServerRef
-from dws.places import full_place, parse_place
+from dws.protocol.addresses import endpoint_error
+from dws.protocol.config import Config
+from dws.protocol.limits import REBUILD_EPOCH_STEP, SERVER_NUMBER_MAX, SERVERS_MAX
+from dws.protocol.messages import ALIVE, DEAD, JOINING, Error, Hello, ServerRef
+from dws.protocol.places import full_place, parse_place
 from dws.stores.interface import CatalogHead, KnownServer
 from patterns.heartbeat import Watcher
 

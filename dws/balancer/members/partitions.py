@@ -20,9 +20,9 @@ from msgspec import Struct
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
-from dws.effects import Effects, Log, Purpose
-from dws.limits import PAIRS_MAX, REACH_S
-from dws.messages import Error, Reach, Reached, SilentPair
+from dws.protocol.effects import Effects, Log, Purpose
+from dws.protocol.limits import PAIRS_MAX, REACH_S
+from dws.protocol.messages import Error, Reach, Reached, SilentPair
 
 #: The interval between discovery probes, and the number of peers that each server probes. The limit keeps a
 #: thousand servers from all connecting to each other.

@@ -2,7 +2,7 @@
 
 A policy takes the numbers of the live servers that store a page (at least two), the download load of every
 server by number, and a random generator. It returns those servers, best first. To add a policy, write a
-function here, add it to POLICIES and REASONS, and add its name to dws/config.py.
+function here, add it to POLICIES and REASONS, and add its name to dws/protocol/config.py.
 """
 
 from collections.abc import Callable, Iterator, Sequence, Set

@@ -5,8 +5,8 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import DwsError
-from dws.limits import REFUSED_MAX, TEXT_MAX
-from dws.messages import Hello, RefusedServer
+from dws.protocol.limits import REFUSED_MAX, TEXT_MAX
+from dws.protocol.messages import Hello, RefusedServer
 
 #: A rejected server retries every second. After this long without a retry, it is no longer reported.
 _GONE_S: Final = 30.0

@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from dws.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hello, ServerRef
-from dws.places import full_place
+from dws.protocol.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hello, ServerRef
+from dws.protocol.places import full_place
 from patterns.errors import LocalError
 
 #: Clients and other servers can read pages from the server.

@@ -36,9 +36,9 @@ from dws.balancer.metadata.history_index import HistoryIndex
 from dws.balancer.metadata.name_index import NameIndex
 from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup, PlacementGroups
 from dws.balancer.metadata.tenants import Tenants
-from dws.limits import MANIFEST_BUCKETS
-from dws.messages import Record
-from dws.names import MASK_64, RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
+from dws.protocol.limits import MANIFEST_BUCKETS
+from dws.protocol.messages import Record
+from dws.protocol.names import MASK_64, RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
 from dws.stores.interface import CatalogEntry, Decision, PageChange, StoredRevision
 
 #: The entries that `load` handles together. They should fit in the CPU's caches.

@@ -28,7 +28,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.balancer.metadata.placement_groups import PlacementGroup
-from dws.messages import Record, encode
+from dws.protocol.messages import Record, encode
 
 _HEAD: Final = Layout("<QQ32sBIQI")
 HEAD_BYTES: Final = _HEAD.size

@@ -10,7 +10,7 @@ from typing import Final
 
 from dws.balancer.metadata.entries import kept_key
 from dws.balancer.metadata.name_index import NameIndex
-from dws.messages import Revision
+from dws.protocol.messages import Revision
 from dws.stores.interface import PageChange
 from dws.tenancy.history import folder_of
 

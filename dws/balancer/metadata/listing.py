@@ -16,10 +16,10 @@ from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.version_listing import list_versions, order_names
-from dws.effects import Answer, Effects
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import List, Listing, VersionList, Versions
-from dws.names import UNLISTED_PREFIXES
+from dws.protocol.effects import Answer, Effects
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import List, Listing, VersionList, Versions
+from dws.protocol.names import UNLISTED_PREFIXES
 
 _LAST_CHARACTER: Final = "\U0010ffff"
 #: The names that a request with a suffix examines. This takes about as long as a full reply.

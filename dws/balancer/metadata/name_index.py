@@ -15,7 +15,7 @@ from collections.abc import Container, Iterable
 from itertools import islice
 from typing import Final
 
-from dws.limits import NAME_MAX_BYTES
+from dws.protocol.limits import NAME_MAX_BYTES
 
 #: The page names indexed per step, if no sorted block of names is rebuilt. Lookups are served between steps.
 STEP: Final = 250

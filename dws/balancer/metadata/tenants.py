@@ -5,10 +5,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.messages import FolderUsage, Record
-from dws.names import CONFIG_PREFIX, RESERVED_PREFIX
-from dws.releases import LOCKS, state_name
-from dws.temporary_pages import MULTIPART_PARTS
+from dws.protocol.messages import FolderUsage, Record
+from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX
+from dws.protocol.releases import LOCKS, state_name
+from dws.protocol.temporary_pages import MULTIPART_PARTS
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
 

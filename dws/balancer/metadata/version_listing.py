@@ -7,8 +7,8 @@ from typing import Final
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import kept_key
 from dws.balancer.metadata.name_index import AFTER_FOLDER
-from dws.messages import NULL_VERSION, PageVersion, Revision, VersionList, Versions, View
-from dws.names import RESERVED_PREFIX
+from dws.protocol.messages import NULL_VERSION, PageVersion, Revision, VersionList, Versions, View
+from dws.protocol.names import RESERVED_PREFIX
 
 #: The most names that one request takes from the indexes. Lookups wait for that long.
 _EXAMINED_MAX: Final = 4_000

@@ -29,8 +29,8 @@ from dws.balancer.replica_map.entries import (
     partition_of,
 )
 from dws.balancer.replica_map.name_order import NO_RANK, NameOrder, WrongRanks
-from dws.messages import Record
-from dws.names import bucket_of, page_key, record_hash
+from dws.protocol.messages import Record
+from dws.protocol.names import bucket_of, page_key, record_hash
 from dws.stores.interface import CatalogEntry, CatalogHead
 
 #: Stands in for the row of an entry that the snapshot lacks. No real version is 0.

@@ -24,8 +24,8 @@ from dws.balancer.replica_map.entries import (
     Summary,
     partition_of,
 )
-from dws.messages import encode
-from dws.names import MASK_64, bucket_of, page_key, record_hash
+from dws.protocol.messages import encode
+from dws.protocol.names import MASK_64, bucket_of, page_key, record_hash
 from dws.stores.interface import MapWrite
 
 

@@ -14,12 +14,12 @@ from itertools import islice
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.config import Config
-from dws.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
-from dws.messages import Dropped
-from dws.names import epoch_of
+from dws.protocol.config import Config
+from dws.protocol.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
+from dws.protocol.messages import Dropped
+from dws.protocol.names import epoch_of
+from dws.protocol.temporary_pages import is_temporary
 from dws.stores.interface import CatalogHead
-from dws.temporary_pages import is_temporary
 
 #: The maximum garbage candidates examined per server at a time. This limits how long the balancer is busy.
 _SWEEP_MAX = 20_000

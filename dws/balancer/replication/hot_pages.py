@@ -22,10 +22,10 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import QueueItem
 from dws.balancer.replication.repair import Repair
-from dws.config import Config
-from dws.effects import Effects, Log, Purpose
-from dws.limits import HOT_MAX
-from dws.messages import HotPage, NodeStats
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects, Log, Purpose
+from dws.protocol.limits import HOT_MAX
+from dws.protocol.messages import HotPage, NodeStats
 
 _POLLS_PER_PERIOD: Final = 3
 _TIMEOUT_S: Final = 2.0

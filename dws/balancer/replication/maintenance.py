@@ -17,9 +17,9 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.placement import Placement
-from dws.effects import Answer, Effects, Log
 from dws.errors import DwsError, Refused, TooFewServers
-from dws.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume
+from dws.protocol.effects import Answer, Effects, Log
+from dws.protocol.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume
 from dws.stores.interface import Decision, KnownServer
 
 #: The pages from which a forgotten server is removed per tick. This takes a few milliseconds.

@@ -12,7 +12,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import QueueItem
 from dws.balancer.replication.repair import Repair
-from dws.messages import SeparationStatus
+from dws.protocol.messages import SeparationStatus
 
 #: The interval between scans for pages whose replicas share a failure domain.
 _REVIEW_S: Final = 2.0

@@ -25,10 +25,10 @@ from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
 from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.replication.utilization import share_of_fullest, stored, weight
-from dws.config import Config
-from dws.effects import Effects, Purpose
-from dws.limits import BATCH_MAX_PAGES, VERIFY_MAX_BYTES
-from dws.messages import Dropped, Verified, Verify
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects, Purpose
+from dws.protocol.limits import BATCH_MAX_PAGES, VERIFY_MAX_BYTES
+from dws.protocol.messages import Dropped, Verified, Verify
 from patterns.errors import LocalError
 
 _REVIEW_S: Final = 1.0

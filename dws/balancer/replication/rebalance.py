@@ -33,8 +33,8 @@ from dws.balancer.replication.utilization import (
     unevenness,
     weight,
 )
-from dws.effects import Answer, Effects, Log
-from dws.messages import Rebalance, RebalanceStatus, Rebalancing
+from dws.protocol.effects import Answer, Effects, Log
+from dws.protocol.messages import Rebalance, RebalanceStatus, Rebalancing
 
 #: The cluster is balanced when every server is within this fraction of its target utilization.
 EVEN: Final = 0.03

@@ -23,12 +23,12 @@ from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import Budget, CopyQueue, QueueItem
 from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.requests.placement import Placement
-from dws.config import Config
-from dws.effects import Effects, Log, Purpose
 from dws.errors import IntegrityError
-from dws.limits import MIB
-from dws.messages import CopyFailed, Record, RepairStatus, Verify
-from dws.places import nearness
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects, Log, Purpose
+from dws.protocol.limits import MIB
+from dws.protocol.messages import CopyFailed, Record, RepairStatus, Verify
+from dws.protocol.places import nearness
 
 #: The maximum pages per job. A server stores them with one fsync, and a failed job is repeated as a whole.
 _JOB_PAGES: Final = 256

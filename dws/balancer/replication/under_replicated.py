@@ -16,9 +16,9 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import CopyQueue, QueueItem
 from dws.balancer.replication.group_scan import GroupScan
-from dws.config import Config
-from dws.effects import Effects, Purpose
-from dws.messages import JOINING, NodeStats
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects, Purpose
+from dws.protocol.messages import JOINING, NodeStats
 
 #: The usual interval between scans for under-replicated pages.
 _REVIEW_S: Final = 1.0

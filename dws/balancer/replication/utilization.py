@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from dws.balancer.members.failure_domains import FailureDomains
 from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup
-from dws.limits import KIB
+from dws.protocol.limits import KIB
 
 #: The storage overhead assumed for each page.
 PAGE_BYTES: Final = 4_096

@@ -8,9 +8,9 @@ from typing import Final
 from msgspec import Struct, field
 
 from dws.errors import BadName, BadRequest, OverBound, Refused
-from dws.extras import is_extra
-from dws.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
-from dws.messages import (
+from dws.protocol.extras import is_extra
+from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
+from dws.protocol.messages import (
     ANY,
     LOCK_MODES,
     Action,
@@ -24,7 +24,7 @@ from dws.messages import (
     Revise,
     Step,
 )
-from dws.names import CONFIG_PREFIX, format_version, is_content_type, name_error
+from dws.protocol.names import CONFIG_PREFIX, format_version, is_content_type, name_error
 from dws.tenancy.history import can_have_history
 from patterns.errors import LocalError
 

@@ -41,11 +41,11 @@ from dws.balancer.requests.batch import (
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.quotas import Quotas
-from dws.config import Config
-from dws.effects import Answer, Effect, Effects, Log
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
-from dws.limits import LEVEL
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.effects import Answer, Effect, Effects, Log
+from dws.protocol.limits import LEVEL
+from dws.protocol.messages import (
     ANY,
     Abort,
     Await,

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.errors import OverBound, Refused
-from dws.extras import is_extra, unpack_extra
-from dws.limits import CONFIG_LEVEL, CONFIG_MAX_PAGES, HISTORY_LEVEL
-from dws.messages import DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
-from dws.names import CONFIG_PREFIX, TENANCY_PREFIXES
+from dws.protocol.extras import is_extra, unpack_extra
+from dws.protocol.limits import CONFIG_LEVEL, CONFIG_MAX_PAGES, HISTORY_LEVEL
+from dws.protocol.messages import DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
+from dws.protocol.names import CONFIG_PREFIX, TENANCY_PREFIXES
 from dws.tenancy.history import history_of
 from dws.tenancy.records import bucket_in, bucket_named_by
 

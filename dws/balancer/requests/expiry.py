@@ -9,8 +9,8 @@ from math import ceil, inf
 from dws.balancer.core.clock import HOLD_MAX_S, Clock
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.metadata.catalog import Catalog
-from dws.effects import Effects, Log
-from dws.limits import TIME_MAX
+from dws.protocol.effects import Effects, Log
+from dws.protocol.limits import TIME_MAX
 
 
 class Expiry:

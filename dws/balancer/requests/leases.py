@@ -16,11 +16,11 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.effects import Answer, Effects
 from dws.errors import BadRequest, Refused
-from dws.limits import HELD_MAX_NAMES, HOLDERS_MAX
-from dws.messages import Error, Held, Hold, Mark, ReadLoads
-from dws.names import CONFIG_PREFIX
+from dws.protocol.effects import Answer, Effects
+from dws.protocol.limits import HELD_MAX_NAMES, HOLDERS_MAX
+from dws.protocol.messages import Error, Held, Hold, Mark, ReadLoads
+from dws.protocol.names import CONFIG_PREFIX
 from dws.stores.interface import CatalogHead
 
 #: A lease renewal with no changes to report gets its reply on the first tick after this delay. That is before

@@ -20,11 +20,11 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.policy import POLICIES, REASONS, gather
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import HEAD_BYTES, unpack_head
-from dws.config import Config
-from dws.limits import CHOICES_MAX, PRIVATE_MAX
-from dws.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
-from dws.names import normalize_prefix
-from dws.places import nearness
+from dws.protocol.config import Config
+from dws.protocol.limits import CHOICES_MAX, PRIVATE_MAX
+from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
+from dws.protocol.names import normalize_prefix
+from dws.protocol.places import nearness
 from dws.tenancy.records import ROOT
 
 _RETRY_S: Final = 0.1

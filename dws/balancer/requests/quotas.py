@@ -14,7 +14,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tenants import charged_folder
 from dws.balancer.requests.batch import Batch
 from dws.errors import Full
-from dws.messages import Error
+from dws.protocol.messages import Error
 from dws.tenancy.config import quota_of
 
 

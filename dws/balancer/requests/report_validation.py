@@ -11,9 +11,9 @@ from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batches import Batches
-from dws.effects import Effects, Log
-from dws.messages import Beat, Record
-from dws.names import format_version
+from dws.protocol.effects import Effects, Log
+from dws.protocol.messages import Beat, Record
+from dws.protocol.names import format_version
 
 #: The kinds of impossible reports. They are part of counter names in the status output, so must not change.
 BAD_METRICS: Final = "figures that cannot be"

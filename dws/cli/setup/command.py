@@ -19,7 +19,7 @@ from dws.cli.setup.plan import Plan, client_for, make_plan
 from dws.cli.setup.services import BALANCER, GATEWAY
 from dws.cli.setup.settings_file import ACME_CA_FILE, ENVIRONMENT_FILE, Options, settings_of
 from dws.cli.setup.toml_edit import values_of
-from dws.messages import ALIVE, ClusterStatus
+from dws.protocol.messages import ALIVE, ClusterStatus
 from patterns.address import Address
 
 _POLL_TIMEOUT_S: Final = 2.0

@@ -5,10 +5,10 @@ import socket
 from ipaddress import ip_address
 from typing import Final
 
-from dws.addresses import split_list, split_netloc
 from dws.cli.settings import Settings
 from dws.cli.setup.services import BALANCER_PORT
 from dws.errors import ConfigError
+from dws.protocol.addresses import split_list, split_netloc
 from dws.settings.parsers import parse_endpoints
 from patterns.address import Address, plain_host
 

@@ -2,7 +2,6 @@
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dws.addresses import split_list
 from dws.auth.keys import admin_key
 from dws.cli.https_settings import https_settings
 from dws.cli.settings import SYSTEM_FILE, Settings
@@ -11,7 +10,8 @@ from dws.cli.setup.options import address_towards, webserver_name
 from dws.cli.setup.services import BALANCER, BALANCER_PORT, GATEWAY, WEBSERVER
 from dws.cli.setup.settings_file import ACME_CA_FILE, ENVIRONMENT_FILE, KEYS_FILE, ONE_COPY, Options
 from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable
-from dws.messages import ALIVE, ClusterStatus
+from dws.protocol.addresses import split_list
+from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.sdk.client import connect
 from patterns.address import Address, plain_host
 

@@ -15,7 +15,7 @@ from dws.cli.settings import Settings
 from dws.cli.setup import system
 from dws.errors import ConfigError, DwsError, Refused
 from dws.https.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
-from dws.messages import ALIVE, ClusterStatus
+from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.supervisor.options import BALANCER_PORTS
 from patterns.address import Address
 

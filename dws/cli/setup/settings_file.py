@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup.toml_edit import toml_text, values_of, with_value
-from dws.config import PROXY, Config
 from dws.errors import ConfigError
+from dws.protocol.config import PROXY, Config
 
 KEYS_FILE: Final = SYSTEM_FILE.with_name("keys")
 ACME_CA_FILE: Final = SYSTEM_FILE.with_name("acme-ca.pem")

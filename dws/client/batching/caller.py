@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from dws.client.operation import Operation, Send
 from dws.errors import DwsError, TryAgain
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 
 #: Limits on one client's pending calls and on the bytes they write. Further calls raise TryAgain.
 CALLERS_MAX: Final = 65_536

@@ -23,9 +23,9 @@ from dws.client.locations import HOLDERS, Locations, PageLocation
 from dws.client.operation import Directory, Operation
 from dws.client.outbox import PutItem
 from dws.errors import DwsError
-from dws.limits import LOCATE_MAX_NAMES, SLOW_BYTES_S
-from dws.messages import ANY
-from dws.names import check_sendable
+from dws.protocol.limits import LOCATE_MAX_NAMES, SLOW_BYTES_S
+from dws.protocol.messages import ANY
+from dws.protocol.names import check_sendable
 
 #: With this many lookups in flight, the next lookup is delayed.
 _LOOKUPS_IN_FLIGHT: Final = 2

@@ -12,7 +12,7 @@ from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
-from dws.limits import BATCH_MAX_PAGES, DIRECT_MAX_BYTES, MIB
+from dws.protocol.limits import BATCH_MAX_PAGES, DIRECT_MAX_BYTES, MIB
 
 Upload = TypeVar("Upload")
 

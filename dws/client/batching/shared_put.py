@@ -26,7 +26,7 @@ from dws.errors import (
     Refused,
     TimedOut,
 )
-from dws.messages import Reserved
+from dws.protocol.messages import Reserved
 
 #: Errors that fail a whole batch but may be caused by only some of its callers.
 _CALLER_SPECIFIC_ERRORS: Final = (BadName, BadRequest, Full, NeverStored, OverBound, Refused)

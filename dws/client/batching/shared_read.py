@@ -16,8 +16,8 @@ from dws.client.download import NOT_IN_SYNC, Page, ReadPages, no_live_copy, not_
 from dws.client.locations import PageLocation
 from dws.client.operation import Directory, Send, SimpleRequest
 from dws.errors import BadRequest
-from dws.limits import CHUNK_BYTES
-from dws.messages import Located, Stat, Stated
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.messages import Located, Stat, Stated
 
 #: A callback that receives the number of pages that each server has delivered since the last call.
 OnServed = Callable[[dict[int, int]], None]

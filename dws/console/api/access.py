@@ -7,9 +7,9 @@ from msgspec import Meta
 
 from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters
-from dws.limits import TIME_MAX
-from dws.messages import Record
-from dws.names import AUDIT_PREFIX
+from dws.protocol.limits import TIME_MAX
+from dws.protocol.messages import Record
+from dws.protocol.names import AUDIT_PREFIX
 from dws.tenancy import audit
 from dws.tenancy.records import AccessKey
 

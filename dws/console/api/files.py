@@ -13,10 +13,10 @@ from dws.console.requests.parameters import Parameters, version_in
 from dws.deploy.blobs import ordinary_pages
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.http.auth.basic_auth import states_above
-from dws.limits import BATCH_MAX_PAGES
-from dws.messages import Record
-from dws.names import format_version, site_name_error, site_of
-from dws.releases import read_state
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import Record
+from dws.protocol.names import format_version, site_name_error, site_of
+from dws.protocol.releases import read_state
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.write_order import protects_pages
 

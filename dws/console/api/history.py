@@ -13,9 +13,9 @@ from dws.console.api.call import Call, Document
 from dws.console.api.files import Folder, file_document
 from dws.console.requests.parameters import Parameters, version_in
 from dws.errors import BadRequest, Conflict
-from dws.limits import TIME_MAX
-from dws.messages import PageVersion
-from dws.names import format_version, is_in_releases, site_name_error, site_of
+from dws.protocol.limits import TIME_MAX
+from dws.protocol.messages import PageVersion
+from dws.protocol.names import format_version, is_in_releases, site_name_error, site_of
 from dws.sdk.history_calls import UndoResult
 from dws.sdk.undo_plan import UndoChange
 

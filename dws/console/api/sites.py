@@ -9,7 +9,7 @@ from dws.console.requests.parameters import Parameters
 from dws.console.services.traffic import INTERVAL_S
 from dws.deploy.domains import url_on_domain
 from dws.deploy.site import Activation, ReleaseInfo, Site
-from dws.releases import PREVIEW
+from dws.protocol.releases import PREVIEW
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.records import Domain

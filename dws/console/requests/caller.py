@@ -12,8 +12,8 @@ from msgspec import Struct
 from dws.errors import BadName
 from dws.http.auth.access import Credential, check_grant
 from dws.http.auth.permission import HttpError
-from dws.names import RESERVED_PREFIX, SITE_DEPTH_MAX, check_path, checked_site
-from dws.releases import DEPLOY
+from dws.protocol.names import RESERVED_PREFIX, SITE_DEPTH_MAX, check_path, checked_site
+from dws.protocol.releases import DEPLOY
 from dws.tenancy.records import ROOT, AccessKey, Grant
 
 

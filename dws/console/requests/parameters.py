@@ -9,8 +9,8 @@ from msgspec import Struct
 from dws.errors import BadRequest, OverBound
 from dws.httpd.bodies import BodyReader
 from dws.httpd.exchange import Exchange
-from dws.limits import KIB
-from dws.names import parse_version
+from dws.protocol.limits import KIB
+from dws.protocol.names import parse_version
 
 _BODY_MAX_BYTES: Final = 64 * KIB
 

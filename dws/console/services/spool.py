@@ -14,8 +14,8 @@ from msgspec import Meta
 from dws.console.requests.parameters import Parameters, decoded
 from dws.errors import BadName, BadRequest, Full, OverBound
 from dws.httpd.bodies import BodyReader
-from dws.limits import GIB, MIB
-from dws.names import check_path
+from dws.protocol.limits import GIB, MIB
+from dws.protocol.names import check_path
 from dws.sdk.file_scan import PlannedFile
 
 DEPLOY_MAX_BYTES: Final = GIB

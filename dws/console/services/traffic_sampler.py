@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.console.services.traffic import TrafficHistory
 from dws.errors import DwsError
-from dws.messages import DEAD, SUSPECT, ServerStatus
+from dws.protocol.messages import DEAD, SUSPECT, ServerStatus
 from dws.sdk.async_client import AsyncClient
 
 _log = logging.getLogger("dws.console")

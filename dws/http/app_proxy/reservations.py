@@ -12,7 +12,7 @@ from collections.abc import Collection
 from typing import Final
 
 from dws.errors import DwsError
-from dws.names import reservation_name
+from dws.protocol.names import reservation_name
 from dws.sdk.async_client import AsyncClient
 
 _log = logging.getLogger("dws.http.apps")

@@ -29,8 +29,8 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone, send_stream
-from dws.limits import KIB
-from dws.messages import (
+from dws.protocol.limits import KIB
+from dws.protocol.messages import (
     AppBody,
     AppGo,
     AppHead,

@@ -8,7 +8,7 @@ from typing import Final
 
 from dws.httpd.exchange import Exchange
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
-from dws.messages import AppRequest
+from dws.protocol.messages import AppRequest
 from patterns.address import bracketed
 
 Headers = list[tuple[str, str]]

@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from dws import messages
 from dws.errors import Unreachable
-from dws.limits import MIB
-from dws.messages import AppBody, AppGo, AppLeave, AppNext, AppRequest, AppTalk, AppTold
+from dws.protocol import messages
+from dws.protocol.limits import MIB
+from dws.protocol.messages import AppBody, AppGo, AppLeave, AppNext, AppRequest, AppTalk, AppTold
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 
 AppItem = AppRequest | AppGo | AppBody | AppNext | AppLeave

@@ -14,7 +14,7 @@ from dws.http.app_proxy.translate import filter_response_headers
 from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
 from dws.httpd.exchange import Exchange, Stream
 from dws.httpd.writer import ClientGone
-from dws.messages import AppBody, AppHead, AppLeave, AppNext, AppPart, AppTaken
+from dws.protocol.messages import AppBody, AppHead, AppLeave, AppNext, AppPart, AppTaken
 
 _log = logging.getLogger("dws.http.apps")
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.names import is_below
+from dws.protocol.names import is_below
 from dws.tenancy.config import top_folder
 from dws.tenancy.records import AccessKey, BadToken, Grant
 

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 from dws.http.auth.access import Refusal
 from dws.http.auth.path_patterns import Pattern, RuleIndex
 from dws.http.content.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
-from dws.limits import NAME_MAX_BYTES
-from dws.names import SITE_DEPTH_MAX, name_error
+from dws.protocol.limits import NAME_MAX_BYTES
+from dws.protocol.names import SITE_DEPTH_MAX, name_error
 
 #: The maximum folder depth at which `_headers` files are looked up.
 DEPTH_MAX: Final = 16

@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
-from dws.addresses import host_name, origin_of
+from dws.protocol.addresses import host_name, origin_of
 
 #: Header values are truncated to this length in error messages.
 _VALUE_MAX_CHARS: Final = 100

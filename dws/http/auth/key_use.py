@@ -6,8 +6,8 @@ import time
 from typing import Final
 
 from dws.errors import DwsError
-from dws.limits import CONFIG_MAX_PAGES
-from dws.names import KEY_USE_PREFIX
+from dws.protocol.limits import CONFIG_MAX_PAGES
+from dws.protocol.names import KEY_USE_PREFIX
 from dws.sdk.async_client import AsyncClient
 from dws.tenancy.records import AccessKey
 

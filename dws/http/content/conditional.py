@@ -17,8 +17,8 @@ from werkzeug.http import parse_date, parse_etags
 from dws.http.content.encodings import ENCODINGS, is_compressible
 from dws.http.content.stored_headers import DECLARED_TYPE
 from dws.httpd.request_fields import KnownFields, text_of
-from dws.messages import Record
-from dws.names import is_content_type
+from dws.protocol.messages import Record
+from dws.protocol.names import is_content_type
 from dws.sdk.content_types import UNKNOWN_TYPE, content_type, is_text
 
 Headers = list[tuple[str, str]]

@@ -14,7 +14,7 @@ from blake3 import blake3
 from msgspec import Struct
 
 from dws.httpd.request_fields import KnownFields
-from dws.releases import Release, SiteState
+from dws.protocol.releases import Release, SiteState
 
 _COOKIE: Final = "dws-release-"
 #: The pattern starts with the literal prefix, which is several times faster to search for than a separator.

@@ -6,7 +6,7 @@ They are kept in the page's user metadata. That may contain anything, so only va
 from typing import Final
 
 from dws.httpd.headers import is_header
-from dws.messages import Record
+from dws.protocol.messages import Record
 
 STORED_HEADERS: Final = (
     "cache-control", "content-disposition", "content-encoding", "content-language", "expires",

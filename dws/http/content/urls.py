@@ -2,9 +2,9 @@
 
 from typing import Final, NamedTuple
 
-from dws.limits import NAME_MAX_BYTES
-from dws.names import RESERVED_PREFIX, parse_version, site_name_error
-from dws.releases import FRONT_PAGES, state_name
+from dws.protocol.limits import NAME_MAX_BYTES
+from dws.protocol.names import RESERVED_PREFIX, parse_version, site_name_error
+from dws.protocol.releases import FRONT_PAGES, state_name
 
 #: Every folder is served by the same file names as a site's front page.
 INDEXES: Final = FRONT_PAGES

@@ -7,8 +7,8 @@ from msgspec import Struct
 
 from dws.errors import DwsError
 from dws.http.static.attribution import hosts_by_prefix, is_published
-from dws.limits import LOCATE_MAX_NAMES
-from dws.messages import Usage, UsageIs
+from dws.protocol.limits import LOCATE_MAX_NAMES
+from dws.protocol.messages import Usage, UsageIs
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 
 _log = logging.getLogger("dws.http.monitoring")

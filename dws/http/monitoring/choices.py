@@ -9,8 +9,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.client.operation import Directory
-from dws.limits import CHOICES_MAX
-from dws.messages import ClusterStatus, RecentChoice
+from dws.protocol.limits import CHOICES_MAX
+from dws.protocol.messages import ClusterStatus, RecentChoice
 
 FROM_CACHE: Final = "served from this gateway's cache"
 BY_LOAD: Final = "redirected by the balancer's load estimates"

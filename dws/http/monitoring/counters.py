@@ -5,8 +5,8 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
-from dws.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
-from dws.messages import SITES_MAX, Visits
+from dws.protocol.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
+from dws.protocol.messages import SITES_MAX, Visits
 
 #: The pages counted individually between two reports. Visits to further pages count only in the totals.
 _PAGES_MAX: Final = 50_000

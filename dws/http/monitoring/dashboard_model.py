@@ -11,9 +11,9 @@ from math import isfinite
 from typing import Any, Final
 
 from dws.diagnostics.app_summary import AppSummary, summarize_apps
-from dws.messages import ALIVE, ClusterStatus, NodeStatsAre, RecentChoice, ServerStatus
-from dws.names import format_version
-from dws.response_times import BUCKETS, quantile, sum_histograms
+from dws.protocol.messages import ALIVE, ClusterStatus, NodeStatsAre, RecentChoice, ServerStatus
+from dws.protocol.names import format_version
+from dws.protocol.response_times import BUCKETS, quantile, sum_histograms
 
 HISTORY: Final = 300
 """The number of history points kept: five minutes at one point per second."""

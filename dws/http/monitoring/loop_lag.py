@@ -9,7 +9,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from dws.limits import DELAY_NOISE_S
+from dws.protocol.limits import DELAY_NOISE_S
 
 #: The range of the time between two samples. It varies, because CPU quotas pause a process at a fixed rate.
 _INTERVAL_S: Final = (0.05, 0.15)

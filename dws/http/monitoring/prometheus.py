@@ -22,8 +22,8 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from dws.http.monitoring.buckets import BucketSize
-from dws.limits import RESPONSE_BOUNDS_S
-from dws.messages import (
+from dws.protocol.limits import RESPONSE_BOUNDS_S
+from dws.protocol.messages import (
     ALIVE,
     AWAY,
     CONTESTED,

@@ -24,8 +24,8 @@ from dws.http.monitoring.dashboard_model import FIELDS, DashboardModel
 from dws.http.monitoring.dashboard_page import load_page
 from dws.http.static.attribution import is_published
 from dws.httpd.exchange import Exchange, Stream
-from dws.limits import KIB, MIB
-from dws.messages import (
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.messages import (
     ClusterStatus,
     NodeStats,
     NodeStatsAre,
@@ -35,7 +35,7 @@ from dws.messages import (
     Usage,
     to_plain,
 )
-from dws.response_times import quantile
+from dws.protocol.response_times import quantile
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig

@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.errors import DwsError, Unreachable
 from dws.http.monitoring.counters import VisitCounter
-from dws.messages import Counted
+from dws.protocol.messages import Counted
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 
 _log = logging.getLogger("dws.http.reports")

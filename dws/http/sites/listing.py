@@ -11,10 +11,10 @@ from dws.http.auth.basic_auth import AuthFiles, auth_rule_for
 from dws.http.content import builtin_pages
 from dws.http.content.urls import INDEX, is_rules_file
 from dws.httpd.headers import url_path
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import List, Listing, Record
-from dws.names import RESERVED_PREFIX, is_in_releases
-from dws.releases import File
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import List, Listing, Record
+from dws.protocol.names import RESERVED_PREFIX, is_in_releases
+from dws.protocol.releases import File
 
 #: The maximum number of entries in a listing. A longer listing is truncated and says so.
 _ENTRIES_MAX: Final = 10_000

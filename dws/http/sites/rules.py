@@ -26,8 +26,8 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from dws.http.auth.basic_auth import NO_PASSWORDS, AuthRule, Passwords, digests_of
 from dws.http.auth.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
-from dws.limits import KIB, MIB
-from dws.names import RESERVED_PREFIX
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.names import RESERVED_PREFIX
 
 FILE_MAX_BYTES: Final = MIB
 #: The maximum number of redirect rules, and of paths in `_headers`. Cloudflare has the same limit.

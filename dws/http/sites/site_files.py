@@ -8,14 +8,14 @@ import logging
 from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final, TypeVar
 
-from dws.cache import Cache, Section
 from dws.client.lookup import LocatedPage
 from dws.errors import OverBound, Unavailable
 from dws.http.auth.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, headers_files_for
 from dws.http.content.urls import HEADERS
 from dws.http.sites.rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
-from dws.limits import KIB, MIB
-from dws.releases import (
+from dws.primitives.cache import Cache, Section
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.releases import (
     File,
     Release,
     ReleaseManifest,

@@ -30,8 +30,8 @@ from dws.http.sites.listing import Folder, list_release_folder
 from dws.http.sites.rules import NO_RULES, FolderRules, Rules
 from dws.http.sites.site_files import SiteFiles, rules_files_of
 from dws.httpd.headers import NO_STORE, Headers, url_path
-from dws.names import name_error
-from dws.releases import PREVIEW, Release, SiteState, state_name
+from dws.protocol.names import name_error
+from dws.protocol.releases import PREVIEW, Release, SiteState, state_name
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import ClusterConfig, is_in_site
 

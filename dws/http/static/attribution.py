@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from dws.http.auth.basic_auth import states_above
 from dws.http.static.routes import PageTarget, Route, RouteKey
-from dws.names import site_of
+from dws.protocol.names import site_of
 from dws.tenancy.config import ClusterConfig
 
 

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
-from dws.cache import Cache, Section
 from dws.client.lookup import LocatedPage
 from dws.errors import TryAgain
 from dws.http.content.conditional import is_utf8, with_charset
 from dws.http.content.encodings import compress
 from dws.http.static.local_store import LocalStore
-from dws.limits import CHUNK_BYTES, KIB, MIB
+from dws.primitives.cache import Cache, Section
+from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
 from dws.sdk.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, image_type, is_text
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher

@@ -15,9 +15,9 @@ from typing import Final
 import lmdb
 from blake3 import blake3
 
-from dws.limits import CHUNK_BYTES, KIB
-from dws.messages import Record
-from dws.names import format_version
+from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.protocol.messages import Record
+from dws.protocol.names import format_version
 from dws.stores.page_layout import FileSlice
 from dws.stores.page_reader import PageReader
 

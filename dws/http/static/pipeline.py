@@ -21,7 +21,6 @@ from collections.abc import Callable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
 
-from dws.cache import Cache, Section
 from dws.client.download import replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
@@ -48,6 +47,7 @@ from dws.httpd.headers import Headers, ResponseHead, response_head, url_path
 from dws.httpd.request_fields import NO_FIELDS, host_of
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.httpd.writer import ClientGone, send_stream
+from dws.primitives.cache import Cache, Section
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.leader_rpc import LeaderCalls

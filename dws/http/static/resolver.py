@@ -7,7 +7,6 @@ credentials, so its result holds for every client. The query string has no speci
 from functools import partial
 from typing import Final
 
-from dws.cache import Cache, Section
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
 from dws.http.app_proxy.router import AppRouter
@@ -37,7 +36,8 @@ from dws.http.sites.site_view import Found, SiteView
 from dws.http.static.bodies import Bodies
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, url_path
-from dws.names import INTERNAL_PREFIXES, is_in_releases
+from dws.primitives.cache import Cache, Section
+from dws.protocol.names import INTERNAL_PREFIXES, is_in_releases
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.history import folder_of, history_of

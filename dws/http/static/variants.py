@@ -31,7 +31,7 @@ from dws.http.sites.site_view import Pages, ReleasedFile
 from dws.http.static.bodies import PAGE_MAX, TEXT_MAX, Bodies
 from dws.http.static.routes import PageTarget, Route, RouteKey, Variant
 from dws.httpd.headers import Headers
-from dws.messages import Record
+from dws.protocol.messages import Record
 from dws.sdk.content_types import bare_type, content_type
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lookup_batcher import LookupBatcher

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import zmq
 
-from dws import messages
 from dws.errors import DwsError, Unreachable, from_code
-from dws.messages import Error, encode
+from dws.protocol import messages
+from dws.protocol.messages import Error, encode
 from dws.sdk.transport.trace_hooks import PENDING_MAX, Observer, make_calls
 from patterns.errors import LocalError
 from patterns.zeromq.calls import Calls

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from copy import copy
 
-from dws.cache import Cache, Key, Section, Value
 from dws.errors import DwsError, Unavailable
+from dws.primitives.cache import Cache, Key, Section, Value
 
 
 class LoadingSection(Section[Key, Value]):

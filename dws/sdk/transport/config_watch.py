@@ -11,9 +11,9 @@ from typing import Final
 
 from dws.client.lookup import Lookup
 from dws.errors import DwsError, Unreachable
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import List, Listing, Record
-from dws.names import CONFIG_PREFIX
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import List, Listing, Record
+from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher

@@ -17,7 +17,6 @@ from typing import Any, Final, TypeVar
 
 import zmq
 
-from dws import messages
 from dws.auth.keys import ClientKey
 from dws.client.balancers import PING_S, PROBE_S, SILENT_S
 from dws.client.batching.caller import Caller
@@ -26,7 +25,8 @@ from dws.client.operation import Directory, Operation, Send
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch
 from dws.errors import ConfigError, DwsError, NotAllowed, Unreachable, WrongThread
-from dws.messages import Error
+from dws.protocol import messages
+from dws.protocol.messages import Error
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
 
 _SILENCE_S: Final = 2.0

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from dws.client.balancers import PROBE_S, LeaderTracker
 from dws.client.operation import Directory
-from dws.messages import Error, Ping, Relay
+from dws.protocol.messages import Error, Ping, Relay
 from dws.runtime.dns import Addresses
 from dws.runtime.endpoints import endpoints_of
 

@@ -8,11 +8,11 @@ from typing import Any, Final
 
 import zmq
 
-from dws import messages
 from dws.client.balancers import PING_S, SILENT_S
 from dws.client.operation import Directory
 from dws.errors import Unreachable
-from dws.messages import Error, Ping, Relay
+from dws.protocol import messages
+from dws.protocol.messages import Error, Ping, Relay
 from dws.sdk.transport.asyncio_rpc import LoopCalls, Replied
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
 from dws.sdk.transport.trace_hooks import Observer

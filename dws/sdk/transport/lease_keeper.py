@@ -14,7 +14,7 @@ from typing import Final
 from dws.client.lease import HOLD_TIMEOUT_S, Lease
 from dws.client.lookup import Lookup
 from dws.errors import Unreachable
-from dws.messages import Held
+from dws.protocol.messages import Held
 from dws.sdk.transport.leader_rpc import LeaderCalls
 
 #: A clock that keeps running while the host is suspended, as the balancer's time does.

@@ -16,8 +16,8 @@ from dws.client.download import Page, replaced
 from dws.client.locations import LookupStart
 from dws.client.lookup import LocatedPage, Lookup, pages_of
 from dws.errors import DwsError, Unreachable
-from dws.limits import LOCATE_MAX_NAMES
-from dws.messages import ClusterStatus, Locate, Located, Record, Stat, Stated, Status
+from dws.protocol.limits import LOCATE_MAX_NAMES
+from dws.protocol.messages import ClusterStatus, Locate, Located, Record, Stat, Stated, Status
 from dws.sdk.transport.leader_rpc import LeaderCalls
 
 #: How long a page's list of replicas is used. Copies move, and hot pages gain copies, without any notice.

@@ -12,11 +12,11 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.cache import Cache, Section
 from dws.client.download import Page, replaced
 from dws.client.page_stream import StreamPage
 from dws.errors import NotFound
-from dws.limits import CHUNK_BYTES, KIB
+from dws.primitives.cache import Cache, Section
+from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from patterns.pieces import Chunk
 

@@ -26,7 +26,7 @@ from dws.auth.keys import RotatingKey
 from dws.client.batching.caller import Caller
 from dws.client.operation import Directory, Operation
 from dws.errors import NotAllowed, TimedOut
-from dws.messages import encode
+from dws.protocol.messages import encode
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
 from dws.sdk.transport.trace_hooks import Observer, make_calls

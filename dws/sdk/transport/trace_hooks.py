@@ -6,7 +6,7 @@ from typing import Final, Protocol, TypeVar
 
 import zmq
 
-from dws.limits import FRAME_MAX_BYTES
+from dws.protocol.limits import FRAME_MAX_BYTES
 from patterns.request_reply import HEADER_BYTES, Requester, request_id_of
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure

@@ -20,8 +20,8 @@ from dws.balancer.ha.election import (
 from dws.balancer.ha.followers import AWAY_S
 from dws.balancer.ha.log import ALIVE, CLUSTER, LEADER, LOG, FollowerStatus, decode_entry
 from dws.balancer.ha.log_writer import AHEAD_MAX
-from dws.effects import Effects, Log
-from dws.messages import Error
+from dws.protocol.effects import Effects, Log
+from dws.protocol.messages import Error
 from dws.sim.shared_store import Items
 from dws.stores.interface import Decision, LogStep, Position
 from dws.stores.shared_log import Delete, Put, ReadRange, Transacted, Transaction

@@ -2,7 +2,7 @@
 
 from dws.balancer.ha.log import Leader
 from dws.balancer.ha.operator_notices import NO_MAJORITY, OperatorNotices
-from dws.effects import Log
+from dws.protocol.effects import Log
 from dws.stores.shared_log import Put, ReadRange, Transaction
 
 WRITES = Transaction(then=(Put("alive", b""), ReadRange("leader")))

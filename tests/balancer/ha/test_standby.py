@@ -16,8 +16,8 @@ from dws.balancer.core.events import (
 )
 from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.catalog import Catalog
-from dws.effects import Answer, Effects
-from dws.messages import (
+from dws.protocol.effects import Answer, Effects
+from dws.protocol.messages import (
     Change,
     Changes,
     ChangesAre,

@@ -5,8 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dws.limits import LEVEL
-from dws.messages import Error, ObjectLock, PageVersion, Reserved, Revise, Step, Versions, View
+from dws.protocol.limits import LEVEL
+from dws.protocol.messages import Error, ObjectLock, PageVersion, Reserved, Revise, Step, Versions, View
 from dws.tenancy.records import Bucket
 from tests.balancer.desk import Desk, batch_id, page, record
 from tests.tenancy.test_config import stored

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from dws.balancer.core.clock import HOLD_MAX_S, Clock
-from dws.limits import PERIODS_MAX
-from dws.messages import (
+from dws.protocol.limits import PERIODS_MAX
+from dws.protocol.messages import (
     NULL_VERSION,
     Action,
     BalancerStatus,
@@ -21,7 +21,7 @@ from dws.messages import (
     Versions,
     View,
 )
-from dws.roles import admin_only_change
+from dws.protocol.roles import admin_only_change
 from dws.tenancy.records import ENABLED, FOREVER, LifecycleRule, LockSettings
 from tests.balancer.desk import batch_id
 from tests.balancer.history.bucket_desk import HOUR_S, YEAR_S, BucketDesk

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dws.extras import TAGS
-from dws.messages import Action, ObjectLock, Step, View
+from dws.protocol.extras import TAGS
+from dws.protocol.messages import Action, ObjectLock, Step, View
 from dws.tenancy.records import ENABLED, LockSettings
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
 

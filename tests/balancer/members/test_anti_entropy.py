@@ -18,11 +18,21 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.config import Config
-from dws.effects import Effects
-from dws.limits import MANIFEST_BUCKETS
-from dws.messages import Change, Changes, ChangesAre, Dropped, Manifest, ManifestPage, Record, Sums, SumsAre
-from dws.names import bucket_of, page_key, sums_digest
+from dws.protocol.config import Config
+from dws.protocol.effects import Effects
+from dws.protocol.limits import MANIFEST_BUCKETS
+from dws.protocol.messages import (
+    Change,
+    Changes,
+    ChangesAre,
+    Dropped,
+    Manifest,
+    ManifestPage,
+    Record,
+    Sums,
+    SumsAre,
+)
+from dws.protocol.names import bucket_of, page_key, sums_digest
 from tests.balancer.desk import Figure, record
 
 NAMES = [f"/{number}" for number in range(40)]

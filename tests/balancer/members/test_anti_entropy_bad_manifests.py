@@ -8,9 +8,9 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.members.anti_entropy import AntiEntropy
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.config import Config
-from dws.limits import MANIFEST_BUCKETS
-from dws.messages import Manifest, ManifestPage, Sums, SumsAre
+from dws.protocol.config import Config
+from dws.protocol.limits import MANIFEST_BUCKETS
+from dws.protocol.messages import Manifest, ManifestPage, Sums, SumsAre
 from tests.balancer.desk import record
 
 PAGES = ("/a", "/b", "/large")

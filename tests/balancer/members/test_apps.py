@@ -5,8 +5,18 @@ from typing import Any
 import pytest
 
 from dws.balancer.members.apps import DEAD_LISTED_S, DEAD_S, NOTIFIED_S, SETTLED_S, SUSPECT_S, AppRegistry
-from dws.limits import APPS_MAX
-from dws.messages import AppBeat, AppHello, Apps, AppStatus, AppWelcome, Drain, Error, Maintained, Resume
+from dws.protocol.limits import APPS_MAX
+from dws.protocol.messages import (
+    AppBeat,
+    AppHello,
+    Apps,
+    AppStatus,
+    AppWelcome,
+    Drain,
+    Error,
+    Maintained,
+    Resume,
+)
 
 TABLE = 7 << 32
 V1 = {"app": "shop:v1", "name": "old"}

@@ -9,8 +9,8 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.core.events import Unanswered
 from dws.balancer.members.health import Health, Probe
 from dws.balancer.members.server import Server
-from dws.config import Config
-from dws.messages import ALIVE, Copy, Locate, Ping, Pong, Status, Why
+from dws.protocol.config import Config
+from dws.protocol.messages import ALIVE, Copy, Locate, Ping, Pong, Status, Why
 from tests.balancer.desk import HASTY, Desk, Figure
 
 SILENT = Config()

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from dws.balancer.core.events import Tick
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.policy import POLICIES, choose_targets
-from dws.config import Config
-from dws.limits import MIB
-from dws.messages import Beat, Locate
+from dws.protocol.config import Config
+from dws.protocol.limits import MIB
+from dws.protocol.messages import Beat, Locate
 from tests.balancer.desk import Desk, Figure
 
 CONFIG = Config(period_s=30.0, free_reserve=0.05)

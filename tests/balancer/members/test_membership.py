@@ -10,9 +10,9 @@ import pytest
 
 from dws.balancer.core.events import Answered
 from dws.balancer.members.membership import Members
-from dws.config import Config
-from dws.limits import REBUILD_EPOCH_STEP, SERVERS_MAX
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.limits import REBUILD_EPOCH_STEP, SERVERS_MAX
+from dws.protocol.messages import (
     ALIVE,
     CONTESTED,
     DEAD,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dws.balancer.members import partitions
-from dws.messages import Copy, CopyFailed, Drop, Error, Reach, Reached, Rebalance, Status
+from dws.protocol.messages import Copy, CopyFailed, Drop, Error, Reach, Reached, Rebalance, Status
 from tests.balancer.desk import Desk, Figure, Job, batch_id, page, record
 
 ONE_TWO = frozenset({"web-1", "web-2"})

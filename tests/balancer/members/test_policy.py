@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws import config
 from dws.balancer.members.policy import NEAR_LEAST, POLICIES, REASONS, choose_targets, draw_targets, gather
 from dws.balancer.requests.placement import Placement
-from dws.limits import MIB
+from dws.protocol import config
+from dws.protocol.limits import MIB
 from tests.balancer.desk import Desk
 from tests.balancer.members.test_load import MS, loads
 

@@ -1,7 +1,7 @@
 """Who says hello in vain is told to whoever asks for the status."""
 
-from dws.limits import REFUSED_MAX
-from dws.messages import Error, RefusedServer, Status
+from dws.protocol.limits import REFUSED_MAX
+from dws.protocol.messages import Error, RefusedServer, Status
 from tests.balancer.desk import Desk
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from dws.balancer.members.server import CAPABILITIES, CONDITIONS, Server
-from dws.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hello
+from dws.protocol.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hello
 from patterns.errors import LocalError
 
 

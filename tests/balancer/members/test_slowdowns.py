@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from dws.balancer.core.events import Answered, Tick
 from dws.balancer.members.health import EXTRA_PROBES_S, ROUND_PROBES_MAX, Health
-from dws.config import Config
-from dws.limits import DELAY_NOISE_S
-from dws.messages import Hold, Ping, ReadLoads, Status
+from dws.protocol.config import Config
+from dws.protocol.limits import DELAY_NOISE_S
+from dws.protocol.messages import Hold, Ping, ReadLoads, Status
 from tests.balancer.desk import HASTY, Desk, batch_id
 
 

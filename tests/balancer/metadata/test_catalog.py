@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from dws.balancer.metadata.catalog import Catalog, HeldRecords
-from dws.messages import Record
-from dws.names import bucket_of, page_key, record_hash
+from dws.protocol.messages import Record
+from dws.protocol.names import bucket_of, page_key, record_hash
 from dws.sim.disks import MASK_64
 from tests.balancer.desk import record
 

@@ -13,8 +13,8 @@ from dws.balancer.metadata.entries import (
     unpack_page,
 )
 from dws.balancer.metadata.placement_groups import PlacementGroup
-from dws.limits import CONTENT_TYPE_MAX, PAGE_MAX_BYTES
-from dws.messages import Record, decode_record, encode
+from dws.protocol.limits import CONTENT_TYPE_MAX, PAGE_MAX_BYTES
+from dws.protocol.messages import Record, decode_record, encode
 
 SLOTS = st.integers(0, (1 << 32) - 1)
 #: Of each length that UTF-8 has.

@@ -14,8 +14,8 @@ from dws.balancer.metadata import name_index
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
 from dws.balancer.metadata.name_index import STEP, NameIndex
-from dws.limits import LIST_MAX_ENTRIES
-from dws.messages import List
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import List
 from tests.balancer.desk import Desk, record
 
 NAMES = st.text("ab/é\U0010ffff", min_size=0, max_size=4).map(lambda text: f"/{text}")

@@ -8,8 +8,8 @@ from dws.balancer.balancer import Balancer
 from dws.balancer.replica_map.entries import MapSize
 from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replica_map.saving import MapSaver, SaveSettings
-from dws.messages import Change, Changes, ChangesAre, Error, List, Locate, Manifest, Sums
-from dws.names import bucket_of
+from dws.protocol.messages import Change, Changes, ChangesAre, Error, List, Locate, Manifest, Sums
+from dws.protocol.names import bucket_of
 from dws.stores.interface import Decision
 from tests.balancer.desk import Desk, record
 

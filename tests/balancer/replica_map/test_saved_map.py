@@ -10,11 +10,11 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.replica_map.entries import Kind, MapSize, decode_entry, decode_rows
 from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replica_map.saving import MapSaver, SaveSettings
-from dws.messages import Revision, encode
-from dws.releases import state_name
+from dws.protocol.messages import Revision, encode
+from dws.protocol.releases import state_name
+from dws.protocol.temporary_pages import MULTIPART_PARTS
 from dws.sim.disks import CatalogDisk
 from dws.stores.interface import Decision, KnownServer, PageChange
-from dws.temporary_pages import MULTIPART_PARTS
 from tests.balancer.desk import record
 
 SERVERS = (1, 2, 3)

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from dws.balancer.replication import garbage
-from dws.config import Config
-from dws.limits import BATCH_MAX_PAGES, COUNTER_BITS, REBUILD_EPOCH_STEP
-from dws.messages import Drop, Record, Stat
-from dws.names import make_version
+from dws.protocol.config import Config
+from dws.protocol.limits import BATCH_MAX_PAGES, COUNTER_BITS, REBUILD_EPOCH_STEP
+from dws.protocol.messages import Drop, Record, Stat
+from dws.protocol.names import make_version
 from dws.sim.disks import CatalogDisk
 from tests.balancer.desk import HASTY, Desk, Figure, page, record
 

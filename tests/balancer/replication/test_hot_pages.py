@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from dws.messages import HotPage, Locate, Status
+from dws.protocol.messages import HotPage, Locate, Status
 from tests.balancer.desk import HASTY, Desk
 
 CONFIG = replace(HASTY, period_s=3.0, garbage_s=1.0, hot_visits=100, hot_keep_s=10.0, hot_bytes=3_000)

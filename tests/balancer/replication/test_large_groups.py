@@ -7,8 +7,8 @@ import pytest
 from dws.balancer.metadata.placement_groups import PlacementGroups
 from dws.balancer.replication import garbage, group_scan, over_replicated, rebalance, repair
 from dws.balancer.replication.group_scan import GroupScan
-from dws.limits import KIB
-from dws.messages import Rebalance, Status
+from dws.protocol.limits import KIB
+from dws.protocol.messages import Rebalance, Status
 from tests.balancer.desk import HASTY, Desk, record
 
 PAGES = 24

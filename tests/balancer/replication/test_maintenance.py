@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import Refused, TooFewServers
-from dws.messages import (
+from dws.protocol.messages import (
     ALIVE,
     DEAD,
     DRAINING,

@@ -6,9 +6,9 @@ A server's name begins with its host: a1 and a2 are two disks of a.
 import pytest
 from msgspec.structs import replace
 
-from dws.config import Config
-from dws.limits import KIB, MIB
-from dws.messages import CopyFailed, Drain, Locate, Rebalance, Reserve, Status, Why
+from dws.protocol.config import Config
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.messages import CopyFailed, Drain, Locate, Rebalance, Reserve, Status, Why
 from tests.balancer.desk import HASTY, Desk, batch_id, page, record
 
 PAGES = 24

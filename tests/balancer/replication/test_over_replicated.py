@@ -7,8 +7,8 @@ import pytest
 from dws.balancer.core.effects import Ask
 from dws.balancer.core.events import Answered, Unanswered
 from dws.balancer.replication.over_replicated import TRANSITIONS
-from dws.limits import VERIFY_MAX_BYTES
-from dws.messages import Change, Copy, Drain, Drop, Dropped, Locate, Status, Stored, Verified, Verify
+from dws.protocol.limits import VERIFY_MAX_BYTES
+from dws.protocol.messages import Change, Copy, Drain, Drop, Dropped, Locate, Status, Stored, Verified, Verify
 from tests.balancer.desk import HASTY, Desk, Figure, record
 
 QUIET = HASTY.garbage_s + 2.0

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.replication.rebalance import EVEN
-from dws.limits import KIB, MIB
-from dws.messages import Copy, CopyFailed, Drain, Drop, Rebalance, RebalanceStatus, Status
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.messages import Copy, CopyFailed, Drain, Drop, Rebalance, RebalanceStatus, Status
 from tests.balancer.desk import HASTY, Desk
 
 PAGES = 100

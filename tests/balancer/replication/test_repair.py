@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from dws.balancer.replication import repair
 from dws.balancer.replication.copy_queues import Meter
-from dws.limits import MIB
-from dws.messages import Copy, CopyFailed, Drain, Forget, Status, Verify
+from dws.protocol.limits import MIB
+from dws.protocol.messages import Copy, CopyFailed, Drain, Forget, Status, Verify
 from tests.balancer.desk import HASTY, Desk, Job, batch_id, page, record
 
 

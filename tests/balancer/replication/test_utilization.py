@@ -17,7 +17,7 @@ from dws.balancer.replication.utilization import (
     unevenness,
     weight,
 )
-from dws.limits import MIB
+from dws.protocol.limits import MIB
 
 ROOM = dict.fromkeys(range(10), 1 << 50)
 FLAT = FailureDomains(dict.fromkeys(range(10), "host"))

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.balancer.requests.batch import DECIDING, OPEN, TRANSITIONS, VISIBLE, Batch
-from dws.names import make_version
+from dws.protocol.names import make_version
 from patterns.errors import LocalError
 
 EVENTS = sorted({event for _, event in TRANSITIONS})

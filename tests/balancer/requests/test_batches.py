@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.requests.batch import CONFLICT, DECIDING, DOOMED, NEVER, OPEN, TRANSITIONS, VISIBLE
-from dws.config import Config
-from dws.limits import BATCH_MAX_BYTES, DIRECT_MAX_BYTES, GIB, PAGE_MAX_BYTES
-from dws.messages import (
+from dws.protocol.config import Config
+from dws.protocol.limits import BATCH_MAX_BYTES, DIRECT_MAX_BYTES, GIB, PAGE_MAX_BYTES
+from dws.protocol.messages import (
     ABSENT,
     ANY,
     Abort,
@@ -34,7 +34,7 @@ from dws.messages import (
     Reserved,
     Status,
 )
-from dws.names import epoch_of
+from dws.protocol.names import epoch_of
 from tests.balancer.desk import HASTY, Desk, Figure, Job, batch_id, page, record
 
 

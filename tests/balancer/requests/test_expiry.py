@@ -3,8 +3,8 @@
 import pytest
 
 from dws.balancer.requests.expiry import HOLD_MAX_S
-from dws.limits import BATCH_MAX_PAGES
-from dws.messages import Stat
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import Stat
 from tests.balancer.desk import Desk, page, record
 
 

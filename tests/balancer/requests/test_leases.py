@@ -9,8 +9,8 @@ from dws.balancer.requests.leases import BARRED_S
 from dws.client.lease import IDLE_S, NAMES_MAX, Lease
 from dws.client.lookup import Lookup, pages_of
 from dws.errors import BadRequest, Unreachable
-from dws.limits import HOLDERS_MAX
-from dws.messages import Abort, Error, Held, Hold, Locate, Located, Mark
+from dws.protocol.limits import HOLDERS_MAX
+from dws.protocol.messages import Abort, Error, Held, Hold, Locate, Located, Mark
 from tests.balancer.desk import HASTY, Desk, batch_id, page
 
 ID = b"h" * 16

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.requests.lookup import SAMPLE_S, Choices
-from dws.config import Config
-from dws.limits import CHOICES_MAX
-from dws.messages import Locate, NodeStats, Status, decode_balancer_reply, encode
+from dws.protocol.config import Config
+from dws.protocol.limits import CHOICES_MAX
+from dws.protocol.messages import Locate, NodeStats, Status, decode_balancer_reply, encode
 from tests.balancer.desk import Desk
 
 STORED = ["/a", "/b", "/c/d"]

@@ -11,8 +11,8 @@ from dws.balancer.metadata.tenants import charged_folder
 from dws.client.lease import Lease
 from dws.client.lookup import Lookup
 from dws.errors import Full, Refused
-from dws.limits import LEVEL, PRIVATE_MAX
-from dws.messages import (
+from dws.protocol.limits import LEVEL, PRIVATE_MAX
+from dws.protocol.messages import (
     Abort,
     BalancerStatus,
     Error,
@@ -24,7 +24,7 @@ from dws.messages import (
     Reserved,
     Usage,
 )
-from dws.names import CONFIG_PREFIX
+from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records import Bucket
 from tests.balancer.desk import Desk, batch_id, page, record
 from tests.tenancy.test_config import stored

@@ -4,9 +4,9 @@ import pytest
 
 from dws.balancer.core.events import Answered
 from dws.balancer.members.anti_entropy import Summing
-from dws.limits import BATCH_MAX_PAGES
-from dws.messages import Change, CopyFailed, Drop, Error, Locate, ManifestPage, Status, Stored
-from dws.names import bucket_of, make_version
+from dws.protocol.limits import BATCH_MAX_PAGES
+from dws.protocol.messages import Change, CopyFailed, Drop, Error, Locate, ManifestPage, Status, Stored
+from dws.protocol.names import bucket_of, make_version
 from tests.balancer.desk import HASTY, Desk, batch_id, page, record
 
 MINUTE = HASTY.garbage_s

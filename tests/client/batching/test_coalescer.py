@@ -29,8 +29,8 @@ from dws.errors import (
     Unavailable,
     Unreachable,
 )
-from dws.limits import KIB, MIB
-from dws.messages import (
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.messages import (
     ABSENT,
     Abort,
     Await,

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.client.batching.put_batcher import JOINED_MAX_BYTES, REJOIN_WAIT_S, STALLED_WAIT_S, PutBatcher
-from dws.limits import BATCH_MAX_PAGES
+from dws.protocol.limits import BATCH_MAX_PAGES
 
 
 def offer(joining: PutBatcher[str], *pages: str, now: float = 0.0) -> None:

@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 import dws
-from dws.messages import Ping, ServerRef, Stored
+from dws.protocol.messages import Ping, ServerRef, Stored
 from tests.cluster.bad_input.line import AT_ONCE_S, PAGES, U64_MAX, Line, Sockets
 from tests.cluster.conftest import ClusterUnderTest, running_cluster, until
 

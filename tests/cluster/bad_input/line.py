@@ -17,9 +17,9 @@ import psutil
 import zmq
 from blake3 import blake3
 
-from dws import messages
-from dws.limits import CHUNK_BYTES, KIB
-from dws.messages import Hello, PutPage, Record, Reserve, encode
+from dws.protocol import messages
+from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.protocol.messages import Hello, PutPage, Record, Reserve, encode
 from patterns import request_reply
 from tests.cluster.conftest import ClusterUnderTest
 

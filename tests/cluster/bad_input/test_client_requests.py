@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from dws.limits import BATCH_MAX_BYTES
-from dws.messages import (
+from dws.protocol.limits import BATCH_MAX_BYTES
+from dws.protocol.messages import (
     Abort,
     Await,
     List,

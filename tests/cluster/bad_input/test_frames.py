@@ -6,8 +6,8 @@ from typing import Any
 import msgpack
 import zmq
 
-from dws.limits import FRAME_MAX_BYTES
-from dws.messages import Listing, Ping, Pong, encode
+from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import Listing, Ping, Pong, encode
 from tests.cluster.bad_input.line import DEEP, Line, Sockets, counted
 from tests.cluster.conftest import ClusterUnderTest, until
 from tests.dws.test_vectors import SAMPLES

@@ -7,8 +7,8 @@ from typing import Any
 import msgpack
 import zmq
 
-from dws.limits import FRAME_MAX_BYTES
-from dws.messages import Beat, Ping, encode
+from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import Beat, Ping, encode
 from patterns import heartbeat
 from tests.cluster.bad_input.line import DEEP, U64_MAX, Sockets, counted
 from tests.cluster.conftest import ClusterUnderTest, until

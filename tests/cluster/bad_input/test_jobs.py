@@ -6,8 +6,8 @@ import msgpack
 import pytest
 import zmq
 
-from dws.limits import FRAME_MAX_BYTES
-from dws.messages import Copy, Drop, Dropped, Ping, ServerRef, encode
+from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import Copy, Drop, Dropped, Ping, ServerRef, encode
 from patterns import jobs
 from tests.cluster.bad_input.line import DEEP, PAGES, U64_MAX, Sockets, counted, jobs_endpoint, record
 from tests.cluster.conftest import ClusterUnderTest, until

@@ -2,7 +2,7 @@
 
 
 
-from dws.messages import NOT_HELD, Digests, Fetch, Manifest, Read, ReadData, ServerRef, Sums
+from dws.protocol.messages import NOT_HELD, Digests, Fetch, Manifest, Read, ReadData, ServerRef, Sums
 from tests.cluster.bad_input.line import PAGES, U64_MAX, Line
 from tests.cluster.conftest import ClusterUnderTest
 

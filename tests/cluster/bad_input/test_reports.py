@@ -2,7 +2,7 @@
 
 
 
-from dws.messages import Change, CopyFailed, Dropped, Pong, ServerRef, Stored
+from dws.protocol.messages import Change, CopyFailed, Dropped, Pong, ServerRef, Stored
 from tests.cluster.bad_input.line import BATCH, PAGES, U64_MAX, Line, record
 
 

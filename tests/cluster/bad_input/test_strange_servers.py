@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import zmq
 
-from dws import messages
-from dws.limits import MANIFEST_BUCKETS, SERVERS_MAX
-from dws.messages import Manifest, ManifestPage, Pong, Stored, Sums, SumsAre, encode
+from dws.protocol import messages
+from dws.protocol.limits import MANIFEST_BUCKETS, SERVERS_MAX
+from dws.protocol.messages import Manifest, ManifestPage, Pong, Stored, Sums, SumsAre, encode
 from patterns import request_reply
 from tests.cluster.bad_input.line import (
     DEEP,

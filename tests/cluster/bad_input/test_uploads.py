@@ -6,9 +6,19 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from dws.limits import CHUNK_BYTES, KIB
-from dws.messages import Await, Commit, CommitPage, ServerRef, Stage, Staged, StagePart, Unstage, Unstaged
-from dws.names import make_version
+from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.protocol.messages import (
+    Await,
+    Commit,
+    CommitPage,
+    ServerRef,
+    Stage,
+    Staged,
+    StagePart,
+    Unstage,
+    Unstaged,
+)
+from dws.protocol.names import make_version
 from tests.cluster.bad_input.line import BAD_NAMES, BATCH, U64_MAX, Line, put_page, reserve
 from tests.cluster.conftest import ClusterUnderTest, Wire
 

@@ -8,9 +8,9 @@ import pytest
 import zmq
 from blake3 import blake3
 
-from dws import messages
-from dws.limits import CHUNK_BYTES
-from dws.messages import (
+from dws.protocol import messages
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.messages import (
     Abort,
     Await,
     Beat,
@@ -41,7 +41,7 @@ from dws.messages import (
     Unstage,
     encode,
 )
-from dws.names import make_version
+from dws.protocol.names import make_version
 from patterns import heartbeat, jobs, request_reply
 from tests.cluster.bad_input.line import (
     PAGES,

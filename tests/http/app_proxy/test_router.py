@@ -11,8 +11,8 @@ import pytest
 from dws.errors import BadRequest, Unreachable
 from dws.http.app_proxy.router import AppRouter
 from dws.httpd.exchange import Stream
-from dws.limits import MIB
-from dws.messages import (
+from dws.protocol.limits import MIB
+from dws.protocol.messages import (
     AppBody,
     AppGo,
     AppHead,

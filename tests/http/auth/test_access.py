@@ -16,7 +16,7 @@ from dws.http.auth.access import Credential, Refusal, check_access, is_bearer
 from dws.http.auth.permission import HttpError, Permission
 from dws.http.content.urls import names_read_by, normalize_path
 from dws.httpd.request_fields import HeaderFields
-from dws.names import normalize_prefix
+from dws.protocol.names import normalize_prefix
 from dws.tenancy.config import ClusterConfig
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC)

@@ -23,8 +23,8 @@ from dws.http.content.conditional import (
     with_charset,
 )
 from dws.httpd.request_fields import NO_FIELDS, KnownFields, known_fields
-from dws.messages import Record
-from dws.names import make_version
+from dws.protocol.messages import Record
+from dws.protocol.names import make_version
 
 BODY = b"0123456789"
 AT = 784_111_777.25  # RFC 9110's own example

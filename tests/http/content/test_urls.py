@@ -4,7 +4,7 @@ import pytest
 
 from dws.http.content.urls import is_reserved, name_error_status, normalize_path, page_name_error
 from dws.httpd.headers import url_path
-from dws.limits import NAME_MAX_BYTES
+from dws.protocol.limits import NAME_MAX_BYTES
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,16 @@ import pytest
 
 from dws.http.monitoring.dashboard_model import FIELDS, HISTORY, DashboardModel, increase, increases
 from dws.http.monitoring.routes import EVENT_MAX_BYTES, _encode_feed
-from dws.limits import RESPONSE_BOUNDS_S
-from dws.messages import BalancerStatus, ClusterStatus, HotPage, NodeStatsAre, RecentChoice, ServerStatus
-from dws.response_times import BUCKETS, quantile
+from dws.protocol.limits import RESPONSE_BOUNDS_S
+from dws.protocol.messages import (
+    BalancerStatus,
+    ClusterStatus,
+    HotPage,
+    NodeStatsAre,
+    RecentChoice,
+    ServerStatus,
+)
+from dws.protocol.response_times import BUCKETS, quantile
 from tests.app_processes import app
 
 NONE = [0] * BUCKETS

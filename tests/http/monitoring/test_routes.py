@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dws.errors import Unreachable
 from dws.http.monitoring import routes
 from dws.http.monitoring.routes import MonitoringRoutes, encode_event
-from dws.messages import (
+from dws.protocol.messages import (
     AppStatus,
     BalancerStatus,
     ClusterStatus,
@@ -25,7 +25,7 @@ from dws.messages import (
     SilentPair,
     Status,
 )
-from dws.response_times import BUCKETS
+from dws.protocol.response_times import BUCKETS
 from tests.app_processes import app
 
 WITHIN_S = 30.0

@@ -9,7 +9,7 @@ import pytest
 from dws.balancer.core.events import Tick
 from dws.http.content.urls import parse_version_path
 from dws.http.sites.listing import Folder, list_folder, render_listing
-from dws.messages import List, Listing, Record
+from dws.protocol.messages import List, Listing, Record
 from tests.balancer.desk import Desk
 
 

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 import pytest
 
 import dws
-from dws import messages
 from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.auth.tokens import Grant, issue
@@ -31,8 +30,9 @@ from dws.http.static import bodies
 from dws.httpd.connection import Connection
 from dws.httpd.service import HttpService
 from dws.httpd.trusted_proxies import TrustedProxies
-from dws.limits import CACHE_BYTES
-from dws.messages import Fetch, Locate, Read, Stat
+from dws.protocol import messages
+from dws.protocol.limits import CACHE_BYTES
+from dws.protocol.messages import Fetch, Locate, Read, Stat
 from dws.sdk.transport import asyncio_rpc
 from tests.http.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from dws import errors
-from dws.config import Config
+from dws.protocol.config import Config
 from dws.sdk.client import PutResult, RemoveResult
 from dws.sim.operations import HistoryOp
 from loadgen.drill import cli, readback, workload

@@ -11,8 +11,8 @@ import pytest
 import zmq
 
 from dws.errors import NotFound, Unreachable
-from dws.limits import FRAME_MAX_BYTES
-from dws.messages import Error, Ping, Pong, encode
+from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import Error, Ping, Pong, encode
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 from patterns.request_reply import Replier
 from patterns.zeromq.sockets import make_socket

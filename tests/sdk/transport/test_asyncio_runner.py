@@ -8,7 +8,7 @@ import pytest
 
 from dws.client.download import Page
 from dws.client.operation import Send
-from dws.messages import Locate
+from dws.protocol.messages import Locate
 from tests.client.download_by_hand import Library
 from tests.sdk.transport.test_page_fetcher import Calls, Runner
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dws.errors import TryAgain, Unreachable
-from dws.messages import Ping
+from dws.protocol.messages import Ping
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from tests.balancers import EPOCH, AnyBalancer
 

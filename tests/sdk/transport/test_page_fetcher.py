@@ -6,12 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from dws.cache import Cache
 from dws.client.download import Page
 from dws.client.operation import Directory, Send
 from dws.errors import DwsError
-from dws.limits import CHUNK_BYTES, MIB
-from dws.messages import Digests, Locate, Read, encode
+from dws.primitives.cache import Cache
+from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.messages import Digests, Locate, Read, encode
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
 from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader

@@ -13,8 +13,8 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dws.extras import unpack_extra
-from dws.limits import (
+from dws.protocol.extras import unpack_extra
+from dws.protocol.limits import (
     APPS_MAX,
     ASSEMBLE_MAX_PARTS,
     BALANCERS_MAX,

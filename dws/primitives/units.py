@@ -8,7 +8,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final
 
-from dws.years import longest_years_s
+from dws.primitives.years import longest_years_s
 
 _DAY_S: Final = 86_400
 _YEAR_S: Final = 365 * _DAY_S

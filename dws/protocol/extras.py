@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from dws.errors import BadRequest, OverBound
-from dws.limits import EXTRA_MAX_BYTES
+from dws.protocol.limits import EXTRA_MAX_BYTES
 
 #: The key of a version's S3 tags, which are the only metadata that can change without a new version.
 TAGS: Final = "x-amz-tagging"

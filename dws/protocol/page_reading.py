@@ -11,8 +11,8 @@ from typing import Final, Protocol
 from blake3 import blake3
 
 from dws.errors import IntegrityError
-from dws.limits import CHUNK_BYTES
-from dws.messages import Digests, Read
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.messages import Digests, Read
 from patterns.line import FAR_BYTES, Share
 from patterns.pieces import Chunk, Pieces
 from patterns.transfer import Transfer

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Final
 
-from dws.limits import RESPONSE_BOUNDS_S
+from dws.protocol.limits import RESPONSE_BOUNDS_S
 
 BUCKETS: Final = len(RESPONSE_BOUNDS_S) + 1
 

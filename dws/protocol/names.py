@@ -11,7 +11,7 @@ from typing import Final
 from blake3 import blake3
 
 from dws.errors import BadName
-from dws.limits import COUNTER_BITS, EPOCH_BITS, MANIFEST_BUCKETS, NAME_MAX_BYTES
+from dws.protocol.limits import COUNTER_BITS, EPOCH_BITS, MANIFEST_BUCKETS, NAME_MAX_BYTES
 
 _COUNTER_MASK: Final = (1 << COUNTER_BITS) - 1
 _BUCKET_MASK: Final = MANIFEST_BUCKETS - 1

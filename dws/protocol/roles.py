@@ -2,8 +2,8 @@
 
 from typing import Any, Final, get_args
 
-from dws import messages
-from dws.messages import (
+from dws.protocol import messages
+from dws.protocol.messages import (
     ABSENT,
     Abort,
     Action,
@@ -54,7 +54,7 @@ from dws.messages import (
     Visits,
     Why,
 )
-from dws.names import AUDIT_PREFIX, TENANCY_PREFIXES
+from dws.protocol.names import AUDIT_PREFIX, TENANCY_PREFIXES
 
 READ: Final = "read"
 WRITE: Final = "write"

@@ -8,8 +8,8 @@ import re
 import unicodedata
 from typing import Final
 
-from dws.addresses import host_name
-from dws.limits import PLACE_MAX, PLACE_MAX_PARTS
+from dws.protocol.addresses import host_name
+from dws.protocol.limits import PLACE_MAX, PLACE_MAX_PARTS
 from patterns.address import is_ipv6, plain_host
 
 _PUNCTUATION: Final = " ._-"

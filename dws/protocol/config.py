@@ -10,8 +10,17 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import ConfigError
-from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, FETCH_MAX_BYTES, GIB, KIB, LEASE_MAX_S, MIB, PRIVATE_MAX
-from dws.names import normalize_prefix
+from dws.protocol.limits import (
+    BATCH_MAX_BYTES,
+    CHUNK_BYTES,
+    FETCH_MAX_BYTES,
+    GIB,
+    KIB,
+    LEASE_MAX_S,
+    MIB,
+    PRIVATE_MAX,
+)
+from dws.protocol.names import normalize_prefix
 
 #: The policies that choose a replica for a read. The balancer's policy module implements them.
 POLICIES: Final = ("least-load", "round-robin", "random", "two-choices")

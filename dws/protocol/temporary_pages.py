@@ -8,10 +8,10 @@ recomputed.
 from math import ceil
 from typing import Final
 
-from dws.limits import TIME_MAX
-from dws.messages import Record
-from dws.names import AUDIT_PREFIX, HIDDEN_PREFIX
-from dws.releases import LOCKS
+from dws.protocol.limits import TIME_MAX
+from dws.protocol.messages import Record
+from dws.protocol.names import AUDIT_PREFIX, HIDDEN_PREFIX
+from dws.protocol.releases import LOCKS
 
 MULTIPART_UPLOADS: Final = f"{HIDDEN_PREFIX}uploads/"
 MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"

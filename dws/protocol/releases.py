@@ -21,8 +21,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from dws.errors import IntegrityError, OverBound, Refused
-from dws.limits import MIB
-from dws.names import RELEASES_FOLDER
+from dws.protocol.limits import MIB
+from dws.protocol.names import RELEASES_FOLDER
 
 #: The format version of the state page and of all blobs that it references.
 FORMAT: Final = 1

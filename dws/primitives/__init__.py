@@ -1,0 +1,1 @@
+"""Data structures and units of measurement that know nothing about the cluster."""

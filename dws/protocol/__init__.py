@@ -1,0 +1,1 @@
+"""What all nodes and clients must agree on: messages, names, limits and timing parameters."""
