@@ -32,7 +32,7 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
     "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.console",
-    "dws.filesystem", "dws.cli",
+    "dws.filesystem", "dws.backup", "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
@@ -46,7 +46,7 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https"),
-    ("http", "apps"), ("s3", "console", "filesystem"), ("cli",),
+    ("http", "apps", "backup"), ("s3", "console", "filesystem"), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 
@@ -383,7 +383,7 @@ BAD = [
     ("purity", "dws/a.py", FOR_TYPES + "pass\nelse:\n    import os"),
     ("purity", "dws/a.py", "from dws.nodes import stores"),
     ("purity", "dws/a.py", "from dws import nodes"),
-    ("purity", "dws/balancer/a.py", "from dws.stores.page_store import LmdbPageStore"),
+    ("purity", "dws/balancer/a.py", "from dws.stores.pages.page_store import LmdbPageStore"),
     ("purity", "dws/stores/__init__.py", "import lmdb"),
     ("purity", "dws/a.py", "from . import nodes"),
     ("purity", "dws/a.py", "from .cli import main"),

@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING
 import click
 from msgspec import structs
 
+from dws.backup.archive import BackupEntry, BackupFooter, BackupLock, WritableArchive, writable
+from dws.backup.baseline import baseline_for, describe_loss
 from dws.cli import exits, output, released
 from dws.cli.backup_locks import history_json, history_text, locked_buckets, versions_to_save
 from dws.cli.batching import get_batch, grouped_by_size
@@ -32,8 +34,6 @@ from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ObjectLock, Record
 from dws.protocol.names import CONFIG_PREFIX, TENANCY_PREFIXES, format_version, parse_version
 from dws.protocol.releases import LOCKS, blob_name, read_state
-from dws.stores.backup_archive import BackupEntry, BackupFooter, BackupLock, WritableArchive, writable
-from dws.stores.backup_baseline import baseline_for, describe_loss
 from dws.tenancy.history import folder_of
 
 if TYPE_CHECKING:

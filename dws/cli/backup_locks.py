@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import TYPE_CHECKING
 
+from dws.backup.archive import BackupFooter
 from dws.cli import output
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import PageVersion, View
-from dws.stores.backup_archive import BackupFooter
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import BUCKETS
 

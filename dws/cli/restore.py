@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 from msgspec import structs
 
+from dws.backup.archive import Archive, BackupEntry, BackupFooter
+from dws.backup.baseline import describe_loss
 from dws.cli import exits, output, released, trees
 from dws.cli.backup_locks import history_json, history_text
 from dws.cli.batching import grouped_by_size
@@ -49,8 +51,6 @@ from dws.protocol.names import TENANCY_PREFIXES, epoch_of, is_below, site_of
 from dws.protocol.releases import pack_state, read_state
 from dws.protocol.roles import WRITE
 from dws.sdk.write_order import storing_stages
-from dws.stores.backup_archive import Archive, BackupEntry, BackupFooter
-from dws.stores.backup_baseline import describe_loss
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

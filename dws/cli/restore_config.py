@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.backup.archive import Archive, BackupEntry
 from dws.cli import output
 from dws.cli.restore_plan import DAMAGED, EXPIRED, KEPT, REFUSED, SAME, STORE, PlannedRestore, WarnOnce
 from dws.cli.session import Session
@@ -37,7 +38,6 @@ from dws.sdk.audited import OLD_BALANCER, put_audited
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.sdk.write_order import is_headers_file
-from dws.stores.backup_archive import Archive, BackupEntry
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig, is_in_site, is_public, is_public_page, top_folder

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.backup.archive import Archive, BackupEntry
 from dws.cli import output, released
 from dws.cli.backup_locks import listed_versions
 from dws.cli.restore_plan import (
@@ -43,7 +44,6 @@ from dws.cli.restore_versions import (
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import COMPLIANCE, GOVERNANCE, Action, PageVersion, Step
 from dws.protocol.names import epoch_of
-from dws.stores.backup_archive import Archive, BackupEntry
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import LockSettings
 

@@ -2,10 +2,10 @@
 
 from msgspec import Struct
 
+from dws.backup.archive import BackupEntry
 from dws.cli import output
 from dws.protocol.messages import ABSENT
 from dws.protocol.releases import SiteState
-from dws.stores.backup_archive import BackupEntry
 
 STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", "expired"
 #: The page gets back an expiry that a rebuild lost and that has passed, so the balancer removes the page.

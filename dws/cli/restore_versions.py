@@ -13,9 +13,9 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.backup.archive import BackupEntry
 from dws.protocol.messages import ABSENT, COMPLIANCE, GOVERNANCE, ObjectLock, PageVersion, Record
 from dws.protocol.names import parse_version
-from dws.stores.backup_archive import BackupEntry
 
 NO_LOCK: Final = ObjectLock()
 #: Two retention periods that ended in 1970. They protect nothing, so the write role can replace them, and

@@ -9,10 +9,10 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dws.backup.archive import Archive, BackupEntry
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.releases import SiteState, blob_name, missing_blobs, read_state, state_name
-from dws.stores.backup_archive import Archive, BackupEntry
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

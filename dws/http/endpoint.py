@@ -30,7 +30,7 @@ from dws.protocol.addresses import PORT_MAX
 from dws.protocol.limits import CACHE_BYTES, DELAY_MAX_S
 from dws.runtime.endpoints import advertised, announce, withdraw
 from dws.stores.atomic_files import write_atomic
-from dws.stores.page_reader import PageReader, SharedPageReader
+from dws.stores.pages.page_reader import PageReader, SharedPageReader
 
 _log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ from dws.runtime.endpoints import (
     advertised,
     withdraw,
 )
-from dws.stores.catalog_rebuild import write_rebuilt
-from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.catalog_rebuild import write_rebuilt
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.etcd import NO_PEERS
 from dws.stores.interface import CatalogStore, Decision
 from patterns.address import Address

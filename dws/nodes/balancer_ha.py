@@ -27,8 +27,8 @@ from dws.nodes.decision_log import Handle, Used
 from dws.nodes.map_writer import MapWriter
 from dws.nodes.shared_log import SharedLog, lease_clock
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
+from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from dws.stores.etcd import Etcd, parse_etcd_address
-from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from patterns.address import Address
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts

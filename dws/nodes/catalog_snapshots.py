@@ -18,7 +18,7 @@ from dws.errors import BadRequest, DwsError, Stale, TimedOut, TryAgain, from_cod
 from dws.protocol import messages
 from dws.protocol.limits import CHUNK_BYTES, FRAME_MAX_BYTES
 from dws.protocol.messages import CatalogData, Error, ReadCatalog, encode
-from dws.stores.shared_catalog_store import COPY_NAME, SharedLmdbCatalogStore
+from dws.stores.catalog.shared_catalog_store import COPY_NAME, SharedLmdbCatalogStore
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure

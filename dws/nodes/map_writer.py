@@ -14,8 +14,8 @@ import zmq
 
 from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replica_map.saving import MapSaver, SaveSettings
+from dws.stores.catalog.replica_map_file import ReplicaMapFile
 from dws.stores.interface import CatalogStore, MapWrite
-from dws.stores.replica_map_file import ReplicaMapFile
 from dws.stores.store_directory import SyncFailed
 from patterns.zeromq.process import release_freed_memory
 from patterns.zeromq.reactor import Reactor

@@ -28,7 +28,7 @@ from dws.protocol.limits import GIB, MIB
 from dws.recording.frames import VERSION, BalancerStart, WebServerStart
 from dws.recording.recorder import Recorder
 from dws.stores.interface import CatalogStore
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages.page_store import LmdbPageStore
 from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
 

@@ -24,8 +24,8 @@ from dws.errors import DwsError, Unreachable
 from dws.nodes.decision_log import QUEUE_DECISIONS, Handle, Used
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import BalancerStatus, Error
+from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import Decision, LogStep
-from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.shared_log import SharedStore, Transacted
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.writer import Writer

@@ -41,10 +41,10 @@ from dws.runtime.endpoints import (
     withdraw,
 )
 from dws.runtime.optional_dependencies import how_to_install, is_installed
-from dws.stores.consistency_check import walk
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
-from dws.stores.lifecycle import StoreLifecycle
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages.consistency_check import walk
+from dws.stores.pages.lifecycle import StoreLifecycle
+from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
 from dws.webserver.effects import (
     WRITE_BATCH_BYTES,

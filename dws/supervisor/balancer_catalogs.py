@@ -11,7 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
-from dws.stores.shared_catalog_store import COPY_NAME, REPLACED_NAME, SharedLmdbCatalogStore, install_copy
+from dws.stores.catalog.shared_catalog_store import (
+    COPY_NAME,
+    REPLACED_NAME,
+    SharedLmdbCatalogStore,
+    install_copy,
+)
 from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor.options import balancer_name
 

@@ -12,7 +12,7 @@ import psutil
 
 from dws.errors import DwsError
 from dws.protocol.config import Config
-from dws.stores.replica_map_file import ReplicaMapFile
+from dws.stores.catalog.replica_map_file import ReplicaMapFile
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen.bench.driving import DriverFailed, Measured, drive

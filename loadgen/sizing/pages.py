@@ -24,10 +24,10 @@ from dws.protocol.extras import pack_extra
 from dws.protocol.limits import BATCH_MAX_PAGES, RECORD_FORMAT
 from dws.protocol.messages import Record
 from dws.protocol.names import make_version
-from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.replica_map_file import ReplicaMapFile
 from dws.stores.interface import Blob, Decision, StoreBatch
-from dws.stores.page_store import LmdbPageStore
-from dws.stores.replica_map_file import ReplicaMapFile
+from dws.stores.pages.page_store import LmdbPageStore
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from patterns.zeromq import interrupts

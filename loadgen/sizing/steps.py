@@ -27,8 +27,8 @@ from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import LEADING
 from dws.runtime.processes import node_environment
-from dws.stores.catalog_store import LmdbCatalogStore
-from dws.stores.replica_map_file import MAP_NAME
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.replica_map_file import MAP_NAME
 from dws.supervisor.options import ClusterOptions, balancer_name
 from dws.supervisor.supervisor import Supervisor
 from loadgen.sizing.pages import PREFIX, WEBSERVERS, create_cluster, metadata, page

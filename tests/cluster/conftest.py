@@ -31,7 +31,7 @@ from dws.protocol.messages import Read, ReadData, ServerStatus
 from dws.protocol.roles import ADMIN
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.interface import Identity
-from dws.stores.page_tables import decode_identity
+from dws.stores.pages.page_tables import decode_identity
 from dws.supervisor.supervisor import BALANCER, WEBSERVER
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls

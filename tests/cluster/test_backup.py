@@ -11,8 +11,8 @@ import pytest
 from blake3 import blake3
 from click.testing import CliRunner
 
+from dws.backup.archive import Archive
 from dws.cli.program import program
-from dws.stores.backup_archive import Archive
 from tests.cluster.conftest import ClusterUnderTest, running_cluster, until
 
 

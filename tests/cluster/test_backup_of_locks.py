@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
+from dws.backup.archive import Archive
 from dws.cli.backup_locks import listed_versions
 from dws.errors import Refused, TimedOut
 from dws.protocol.limits import MIB
 from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock
 from dws.protocol.roles import WRITE
 from dws.sdk.client import Client
-from dws.stores.backup_archive import Archive
 from dws.tenancy.records import LifecycleRule, LockSettings, bucket_page
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.test_config_backup import dws, dws_json

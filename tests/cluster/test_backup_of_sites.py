@@ -14,13 +14,13 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from dws import Client
+from dws.backup.archive import Archive
 from dws.cli.program import program
 from dws.deploy import missing_blobs
 from dws.deploy.deploy import ClientLink, Deploy
 from dws.deploy.store import TakeTurn
 from dws.protocol import releases
 from dws.protocol.messages import Record
-from dws.stores.backup_archive import Archive
 from tests.cluster.conftest import ClusterUnderTest, until
 from tests.cluster.test_deploys import prepared, shown
 

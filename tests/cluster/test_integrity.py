@@ -18,7 +18,7 @@ from dws.errors import Unavailable
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Doubt, NodeStats, NodeStatsAre, Verified, Verify
 from dws.protocol.names import bucket_of, page_key
-from dws.stores.segments import unpack_extent
+from dws.stores.pages.segments import unpack_extent
 from tests.cluster.conftest import MAP_BYTES, ClusterUnderTest, Wire, running_cluster, until
 
 pytestmark = pytest.mark.slow

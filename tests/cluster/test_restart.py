@@ -10,7 +10,7 @@ import pytest
 
 from dws.errors import NotFound, TimedOut
 from dws.protocol.limits import MIB
-from dws.stores.replica_map_file import MAP_NAME
+from dws.stores.catalog.replica_map_file import MAP_NAME
 from tests.cluster.conftest import ClusterUnderTest, Wire, until
 
 Make = Callable[..., ClusterUnderTest]

@@ -18,7 +18,7 @@ from dws.protocol.limits import CHUNK_BYTES, MIB
 from dws.protocol.messages import ServerStatus
 from dws.protocol.names import format_version
 from dws.runtime.processes import Backoff, NodeProcess
-from dws.stores.page_reader import SharedPageReader
+from dws.stores.pages.page_reader import SharedPageReader
 from tests.waiting import until
 
 pytest.importorskip("werkzeug")

@@ -9,7 +9,7 @@ from dws.nodes import catalog_snapshots
 from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import CatalogData, Error, ReadCatalog
-from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
+from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from tests.stores.test_shared_catalog_store import STEPS, names
 from tests.waiting import until
 

@@ -22,7 +22,7 @@ from dws.stores.interface import (
     StoreBatch,
     WriteStaged,
 )
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages.page_store import LmdbPageStore
 
 EPOCH = 3
 CLUSTER = b"c" * 16

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dws.stores.interface import Remember
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages import CLUSTER, EPOCH, QUOTA, Opener
 
 

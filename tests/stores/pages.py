@@ -10,7 +10,6 @@ from blake3 import blake3
 
 from dws.protocol import limits, names
 from dws.protocol.messages import Dropped, Record
-from dws.stores import page_tables
 from dws.stores.interface import (
     GOOD,
     Blob,
@@ -23,8 +22,9 @@ from dws.stores.interface import (
     StoreBatch,
     WriteStaged,
 )
-from dws.stores.page_store import LmdbPageStore
-from dws.stores.segments import unpack_extent
+from dws.stores.pages import page_tables
+from dws.stores.pages.page_store import LmdbPageStore
+from dws.stores.pages.segments import unpack_extent
 
 INLINE, CHUNK = limits.INLINE_MAX_BYTES, limits.CHUNK_BYTES
 SIZES = (0, 1, 300, 4096, INLINE, INLINE + 1, CHUNK, CHUNK + 1)

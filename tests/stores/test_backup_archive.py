@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
+from dws.backup.archive import Archive, BackupEntry, BackupFooter, WritableArchive, writable
 from dws.errors import ConfigError, DwsError, IntegrityError
-from dws.stores.backup_archive import Archive, BackupEntry, BackupFooter, WritableArchive, writable
 
 
 def entry(name: str, data: bytes) -> BackupEntry:

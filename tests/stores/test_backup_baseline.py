@@ -2,8 +2,8 @@
 
 import pytest
 
-from dws.stores.backup_archive import BackupEntry
-from dws.stores.backup_baseline import count_lost
+from dws.backup.archive import BackupEntry
+from dws.backup.baseline import count_lost
 
 NOW = 1000
 STATE, BLOB, OTHER_BLOB = (f"/blog/_dws-releases/{name}" for name in ("state", "blobs/01", "blobs/02"))

@@ -20,9 +20,9 @@ from dws.errors import ConfigError, Full, Refused
 from dws.protocol.limits import EPOCH_BITS, RECORD_FORMAT
 from dws.protocol.messages import Record, encode
 from dws.protocol.names import page_key
-from dws.stores import catalog_store
-from dws.stores.catalog_rebuild import write_rebuilt
-from dws.stores.catalog_store import CATALOG_NAME, JOURNAL_NAME, LmdbCatalogStore
+from dws.stores.catalog import catalog_store
+from dws.stores.catalog.catalog_rebuild import write_rebuilt
+from dws.stores.catalog.catalog_store import CATALOG_NAME, JOURNAL_NAME, LmdbCatalogStore
 from dws.stores.interface import KnownServer, RememberedBatch
 from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record
 
@@ -259,7 +259,7 @@ WRITER = dedent("""
     import os, signal, sys, threading, time
     from pathlib import Path
     from dws.protocol.messages import Record
-    from dws.stores.catalog_store import LmdbCatalogStore
+    from dws.stores.catalog.catalog_store import LmdbCatalogStore
     from dws.stores.interface import Decision
 
     store = LmdbCatalogStore(Path(sys.argv[1]))
@@ -382,7 +382,7 @@ def test_a_rebuild_killed_on_its_last_steps_leaves_the_old_catalog(opener: Opene
     script = dedent(f"""
         import os, signal, sys
         from pathlib import Path
-        from dws.stores.catalog_rebuild import write_rebuilt
+        from dws.stores.catalog.catalog_rebuild import write_rebuilt
 
         def die(*_):
             os.kill(os.getpid(), signal.SIGKILL)

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from dws.errors import Refused
-from dws.stores import segments
+from dws.stores.pages import segments
 from tests.stores.pages import Opener, blob, content, dropping, storing
 
 SEGMENT = 50_000

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES, MIB
-from dws.stores import disk_reads
-from dws.stores.disk_reads import DirectReadCheck, DiskReads
 from dws.stores.interface import GOOD, WRONG, Damaged, Part, SetAside
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages import disk_reads
+from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
+from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages import INLINE, QUOTA, content, put
 
 SMALL, LARGE = 3000, CHUNK_BYTES + 7
@@ -25,7 +25,7 @@ SMALL, LARGE = 3000, CHUNK_BYTES + 7
 ENDPOINT = """
 import sys
 from pathlib import Path
-from dws.stores.page_reader import SharedPageReader
+from dws.stores.pages.page_reader import SharedPageReader
 reader = SharedPageReader(Path(sys.argv[1]))
 print(len(reader.get("/page", 1) or b""), flush=True)
 sys.stdin.read()

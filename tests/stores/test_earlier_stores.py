@@ -8,16 +8,17 @@ from pathlib import Path
 import pytest
 
 import dws
+from dws.backup.archive import Archive
 from dws.errors import Refused
 from dws.protocol.messages import Record
 from dws.protocol.names import RESERVED_PREFIX, epoch_of
-from dws.stores import catalog_tables, page_tables
-from dws.stores.backup_archive import Archive
-from dws.stores.catalog_store import LmdbCatalogStore
-from dws.stores.consistency_check import look, walk
+from dws.stores.catalog import catalog_tables
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import GOOD, Part, StoredRevision
-from dws.stores.page_store import LmdbPageStore
-from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
+from dws.stores.pages import page_tables
+from dws.stores.pages.consistency_check import look, walk
+from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.earlier_stores import (
     ARCHIVES,
     BACKUP,

@@ -11,10 +11,10 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.protocol.messages import Dropped, Span
-from dws.stores.consistency_check import look
 from dws.stores.interface import GOOD, WRONG, Blob, Damaged, LinkStaged, Part, SetAside, WriteStaged
-from dws.stores.page_files import OPEN_FILES_MAX
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages.consistency_check import look
+from dws.stores.pages.page_files import OPEN_FILES_MAX
+from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages import (
     CHUNK,
     INLINE,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.stores.journal import JOURNAL_BYTES, Journal, read
+from dws.stores.catalog.journal import JOURNAL_BYTES, Journal, read
 
 KEY = b"key of this file"
 

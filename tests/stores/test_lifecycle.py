@@ -20,11 +20,11 @@ import pytest
 
 from dws.errors import Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
-from dws.stores import consistency_check
-from dws.stores.consistency_check import CheckFailed, CheckResult, look, walk
-from dws.stores.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLifecycle
-from dws.stores.page_store import LmdbPageStore
-from dws.stores.page_tables import inline_key, record_key
+from dws.stores.pages import consistency_check
+from dws.stores.pages.consistency_check import CheckFailed, CheckResult, look, walk
+from dws.stores.pages.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLifecycle
+from dws.stores.pages.page_store import LmdbPageStore
+from dws.stores.pages.page_tables import inline_key, record_key
 from tests.stores.pages import blob, storing
 from tests.stores.test_quarantine import page_file, put, spoil
 
@@ -378,7 +378,7 @@ def test_a_store_of_another_format_is_not_set_aside(path: Path) -> None:
 DYING = dedent("""
     import os, signal, sys
     from pathlib import Path
-    from dws.stores.lifecycle import StoreLifecycle
+    from dws.stores.pages.lifecycle import StoreLifecycle
     life = StoreLifecycle(Path(sys.argv[1]), None)
     life.enable_fault_log()
     os.kill(os.getpid(), int(sys.argv[2]))

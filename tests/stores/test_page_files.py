@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from dws.protocol import limits
-from dws.stores import page_files, page_store, page_transaction, staged_files
 from dws.stores.interface import Blob, DiscardStaged, PageStoreOp, WriteStaged
-from dws.stores.page_files import PageFiles
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages import page_files, page_store, page_transaction, staged_files
+from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages import (
     INLINE,
     blob,

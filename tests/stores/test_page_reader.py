@@ -8,10 +8,10 @@ import pytest
 
 from dws.errors import OverBound
 from dws.protocol.messages import Dropped
-from dws.stores import page_index, page_reader, page_tables
-from dws.stores.page_files import PageFiles
-from dws.stores.page_store import LmdbPageStore
-from dws.stores.segments import SegmentReader
+from dws.stores.pages import page_index, page_reader, page_tables
+from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_store import LmdbPageStore
+from dws.stores.pages.segments import SegmentReader
 from tests.stores.pages import (
     CHUNK,
     INLINE,

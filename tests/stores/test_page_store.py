@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from dws.errors import ConfigError, Refused
-from dws.stores import page_store
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages import page_store
+from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages import (
     QUOTA,
     Opener,

@@ -27,7 +27,7 @@ from dws.stores.interface import (
     SetAside,
     WriteStaged,
 )
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages import (
     CHUNK,
     CLUSTER,

@@ -12,7 +12,7 @@ import pytest
 from dws.errors import Refused
 from dws.protocol.messages import Dropped
 from dws.stores.interface import WriteStaged
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import SyncFailed
 from tests.stores.pages import (
     INLINE,
@@ -106,7 +106,7 @@ WRITER = dedent("""
     from pathlib import Path
     from blake3 import blake3
     from dws.protocol.messages import Record
-    from dws.stores.page_store import LmdbPageStore
+    from dws.stores.pages.page_store import LmdbPageStore
     from dws.stores.interface import Blob, DropRecords, Dropped, Remember, StoreBatch, WriteStaged
 
     store = LmdbPageStore(Path(sys.argv[1]), quota_bytes=1 << 34)

@@ -11,7 +11,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from dws.errors import Refused
 from dws.protocol.messages import Change, Dropped, Record
-from dws.stores import segments
 from dws.stores.interface import (
     Blob,
     DiscardStaged,
@@ -22,7 +21,8 @@ from dws.stores.interface import (
     StoreBatch,
     WriteStaged,
 )
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages import segments
+from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages import (
     CLUSTER,
     INLINE,

@@ -16,7 +16,6 @@ from blake3 import blake3
 from dws.protocol import names
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.protocol.messages import Dropped, Record
-from dws.stores import disk_reads, page_store
 from dws.stores.interface import (
     GOOD,
     NOT_THERE,
@@ -31,8 +30,9 @@ from dws.stores.interface import (
     StoreBatch,
     WriteStaged,
 )
-from dws.stores.page_store import LmdbPageStore
-from dws.stores.quarantine import Quarantine
+from dws.stores.pages import disk_reads, page_store
+from dws.stores.pages.page_store import LmdbPageStore
+from dws.stores.pages.quarantine import Quarantine
 from tests.stores.pages import spoil_byte, spoil_small
 
 SMALL, ONE_CHUNK, LARGE = 300, INLINE_MAX_BYTES + 1, 3 * CHUNK_BYTES + 7

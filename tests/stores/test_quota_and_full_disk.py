@@ -9,9 +9,9 @@ import pytest
 
 from dws.errors import Refused
 from dws.protocol.limits import MIB
-from dws.stores import page_store, segments
 from dws.stores.interface import DiscardStaged, KeepCursor, WriteStaged
-from dws.stores.page_store import LmdbPageStore
+from dws.stores.pages import page_store, segments
+from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
 from tests.stores.pages import (
     CHUNK,

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from dws.protocol.limits import MIB
-from dws.stores import segments
-from dws.stores.segments import FramePosition, Segments, unpack_extent
+from dws.stores.pages import segments
+from dws.stores.pages.segments import FramePosition, Segments, unpack_extent
 
 START = FramePosition()
 

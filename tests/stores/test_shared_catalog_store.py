@@ -10,9 +10,9 @@ from dws.balancer.ha.log import next_step
 from dws.errors import Refused, Stale
 from dws.protocol.limits import RECORD_FORMAT
 from dws.protocol.messages import Record, encode
-from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from dws.stores.interface import Decision, KnownServer, LogEntry, LogStep, Position, SharedCatalogStore
-from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 
 CLUSTER = b"c" * 16
 LOG = Position(b"l" * 16)

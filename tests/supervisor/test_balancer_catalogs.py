@@ -3,9 +3,9 @@
 from contextlib import closing
 from pathlib import Path
 
-from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import LogEntry, LogStep, Position
-from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
 from dws.supervisor.balancer_catalogs import adopt_newest, last_ran_alone, retire_other_catalogs
 
 

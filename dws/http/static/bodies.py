@@ -19,7 +19,7 @@ from dws.sdk.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, ima
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
-from dws.stores.page_layout import FileSlice
+from dws.stores.pages.page_layout import FileSlice
 
 #: Pages up to this size are always sent from memory. A connection's socket buffers can hold more than that.
 PAGE_MAX: Final = 256 * KIB

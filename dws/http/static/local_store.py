@@ -18,8 +18,8 @@ from blake3 import blake3
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
-from dws.stores.page_layout import FileSlice
-from dws.stores.page_reader import PageReader
+from dws.stores.pages.page_layout import FileSlice
+from dws.stores.pages.page_reader import PageReader
 
 _log = logging.getLogger("dws.http.endpoint")
 

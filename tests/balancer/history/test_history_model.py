@@ -8,7 +8,7 @@ import pytest
 
 from dws.balancer.metadata.catalog import Catalog
 from dws.protocol.messages import NULL_VERSION, Action, Step, View
-from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.tenancy.records import ENABLED, SUSPENDED
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
 

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, encode
-from dws.stores.compaction import Compactor
 from dws.stores.interface import (
     UNREADABLE,
     WRONG,
@@ -30,13 +29,14 @@ from dws.stores.interface import (
     SetAside,
     StoreBatch,
 )
-from dws.stores.page_files import PageFiles
-from dws.stores.page_index import Edits
-from dws.stores.page_log import FrameMetadata, encode_entry
-from dws.stores.page_tables import encode_identity, inline_key, record_key
-from dws.stores.quarantine import Quarantine
-from dws.stores.segments import Segments, unpack_extent
-from dws.stores.staged_files import StagedFiles
+from dws.stores.pages.compaction import Compactor
+from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_index import Edits
+from dws.stores.pages.page_log import FrameMetadata, encode_entry
+from dws.stores.pages.page_tables import encode_identity, inline_key, record_key
+from dws.stores.pages.quarantine import Quarantine
+from dws.stores.pages.segments import Segments, unpack_extent
+from dws.stores.pages.staged_files import StagedFiles
 from dws.stores.store_directory import sync_directory
 
 _DIGEST_BYTES: Final = 32

@@ -19,7 +19,7 @@ from typing import Final
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
 from dws.stores.interface import Damaged
-from dws.stores.page_layout import delete, files_of
+from dws.stores.pages.page_layout import delete, files_of
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
 
 #: The limit on quarantined pages, regardless of their size. Beyond it, the oldest are deleted.

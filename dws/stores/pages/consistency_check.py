@@ -34,10 +34,10 @@ from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS,
 from dws.protocol.messages import Record, decode_change, decode_record
 from dws.protocol.names import MASK_64, bucket_of, record_hash
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
-from dws.stores.page_files import PageFiles
-from dws.stores.page_layout import has_size
-from dws.stores.page_reader import PageReader
-from dws.stores.page_tables import (
+from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_layout import has_size
+from dws.stores.pages.page_reader import PageReader
+from dws.stores.pages.page_tables import (
     PageTables,
     StoreState,
     decode_identity,
@@ -47,8 +47,8 @@ from dws.stores.page_tables import (
     page_key_of,
     record_key,
 )
-from dws.stores.recovery import resume, write_checkpoint
-from dws.stores.segments import SegmentReader, Segments, sizes_in, unpack_extent
+from dws.stores.pages.recovery import resume, write_checkpoint
+from dws.stores.pages.segments import SegmentReader, Segments, sizes_in, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 from patterns.zeromq.lifeline import tie
 
@@ -83,7 +83,7 @@ def walk(path: Path, within_s: float) -> CheckResult:
     read, lifeline = os.pipe()
     try:
         child = subprocess.Popen(
-            [sys.executable, "-P", "-m", "dws.stores.consistency_check", str(path), str(within_s), str(read)],
+            [sys.executable, "-P", "-m", "dws.stores.pages.consistency_check", str(path), str(within_s), str(read)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             pass_fds=[read],

@@ -13,9 +13,9 @@ import msgspec
 
 from dws.errors import Refused
 from dws.protocol.messages import encode
-from dws.stores.catalog_rebuild import install_catalog
-from dws.stores.catalog_store import DecisionGroup, LmdbCatalogStore
-from dws.stores.catalog_tables import (
+from dws.stores.catalog.catalog_rebuild import install_catalog
+from dws.stores.catalog.catalog_store import DecisionGroup, LmdbCatalogStore
+from dws.stores.catalog.catalog_tables import (
     POSITION,
     SHARED_FORMAT,
     RandomBytes,

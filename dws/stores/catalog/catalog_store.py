@@ -21,9 +21,9 @@ from dws.errors import Full, Refused, Stale
 from dws.protocol.limits import KIB
 from dws.protocol.messages import decode_record, encode
 from dws.protocol.names import page_key
-from dws.stores.catalog_history import apply_history, load_history
-from dws.stores.catalog_rebuild import clear_rebuilding
-from dws.stores.catalog_tables import (
+from dws.stores.catalog.catalog_history import apply_history, load_history
+from dws.stores.catalog.catalog_rebuild import clear_rebuilding
+from dws.stores.catalog.catalog_tables import (
     JOURNAL,
     JOURNAL_FORMAT,
     MAP_BYTES,
@@ -46,8 +46,8 @@ from dws.stores.catalog_tables import (
     start_key,
     write_start,
 )
+from dws.stores.catalog.journal import Journal, read
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
-from dws.stores.journal import Journal, read
 from dws.stores.store_directory import (
     CATALOG_NAME,
     STORE_NAME,

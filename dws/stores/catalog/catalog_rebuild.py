@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from dws.errors import Full
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import expiry_after_rebuild
-from dws.stores.catalog_history import put_history
-from dws.stores.catalog_tables import (
+from dws.stores.catalog.catalog_history import put_history
+from dws.stores.catalog.catalog_tables import (
     MAP_BYTES,
     RandomBytes,
     new_nonce,
@@ -30,8 +30,8 @@ from dws.stores.catalog_tables import (
     start_key,
     write_start,
 )
+from dws.stores.catalog.replica_map_file import ReplicaMapFile
 from dws.stores.interface import KnownServer, StoredRevision
-from dws.stores.replica_map_file import ReplicaMapFile
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from dws.protocol.messages import Revision, decode_record, encode
 from dws.protocol.names import page_key
-from dws.stores.catalog_tables import CatalogTables, mark_history, number_key
+from dws.stores.catalog.catalog_tables import CatalogTables, mark_history, number_key
 from dws.stores.interface import Decision, StoredRevision
 
 #: The last byte of a key says whether its value is a Record or a (page name, Revision) pair.

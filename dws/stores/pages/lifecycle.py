@@ -26,7 +26,7 @@ from typing import IO, Any, Final
 
 from dws.errors import Refused
 from dws.stores.atomic_files import write_atomic
-from dws.stores.consistency_check import CheckResult
+from dws.stores.pages.consistency_check import CheckResult
 from dws.stores.store_directory import (
     CATALOG_NAME,
     SEGMENTS_NAME,

@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from dws.errors import Refused
 from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import Span, decode_record
-from dws.stores.compaction import Compactor
 from dws.stores.interface import (
     GOOD,
     DiscardStaged,
@@ -39,15 +38,16 @@ from dws.stores.interface import (
     StoreUsage,
     WriteStaged,
 )
-from dws.stores.page_files import PageFiles
-from dws.stores.page_index import Edits, IndexCounters, LiveBytes, PendingIndex
-from dws.stores.page_reader import PageReader
-from dws.stores.page_tables import open_tables, record_key, set_format
-from dws.stores.page_transaction import FreeSpace, PageTransaction, StoreParts, full
-from dws.stores.quarantine import Quarantine
-from dws.stores.recovery import RecoveredState, resume, write_checkpoint
-from dws.stores.segments import SEGMENT_BYTES, Segments
-from dws.stores.staged_files import Gap, StagedFiles
+from dws.stores.pages.compaction import Compactor
+from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_index import Edits, IndexCounters, LiveBytes, PendingIndex
+from dws.stores.pages.page_reader import PageReader
+from dws.stores.pages.page_tables import open_tables, record_key, set_format
+from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreParts, full
+from dws.stores.pages.quarantine import Quarantine
+from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
+from dws.stores.pages.segments import SEGMENT_BYTES, Segments
+from dws.stores.pages.staged_files import Gap, StagedFiles
 from dws.stores.store_directory import (
     CATALOG_NAME,
     SEGMENTS_NAME,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
-from dws.stores.checked_records import checked_record, read_checked
+from dws.stores.catalog.checked_records import checked_record, read_checked
 from dws.stores.store_directory import sync_directory, sync_file
 
 #: The fixed file size. When the journal is full, the store applies its records and rewinds it.

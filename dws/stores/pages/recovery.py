@@ -5,9 +5,9 @@ from typing import NamedTuple
 import lmdb
 
 from dws.stores.interface import Identity
-from dws.stores.page_index import Edits, IndexCounters, LiveBytes, PendingIndex, write_index
-from dws.stores.page_log import replay_frame
-from dws.stores.page_tables import (
+from dws.stores.pages.page_index import Edits, IndexCounters, LiveBytes, PendingIndex, write_index
+from dws.stores.pages.page_log import replay_frame
+from dws.stores.pages.page_tables import (
     IndexCheckpoint,
     PageTables,
     StoreState,
@@ -18,7 +18,7 @@ from dws.stores.page_tables import (
     encode_identity,
     encode_state,
 )
-from dws.stores.segments import FramePosition, Segments
+from dws.stores.pages.segments import FramePosition, Segments
 
 
 class RecoveredState(NamedTuple):

@@ -20,13 +20,13 @@ from blake3 import blake3
 from dws.errors import OverBound, Refused
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
-from dws.stores.disk_reads import DirectReadCheck, DiskProbe, DiskReads, evict_from_cache
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
-from dws.stores.page_files import PageFiles
-from dws.stores.page_index import Layer, PendingIndex
-from dws.stores.page_layout import FileSlice, has_size
-from dws.stores.page_tables import PageTables, change_key, find_tables, inline_key, record_key
-from dws.stores.segments import SegmentReader, unpack_extent
+from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads, evict_from_cache
+from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_index import Layer, PendingIndex
+from dws.stores.pages.page_layout import FileSlice, has_size
+from dws.stores.pages.page_tables import PageTables, change_key, find_tables, inline_key, record_key
+from dws.stores.pages.segments import SegmentReader, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
 _log = logging.getLogger("dws.store")

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from dws.stores.page_layout import FileSlice, delete, files_of, slices_of
+from dws.stores.pages.page_layout import FileSlice, delete, files_of, slices_of
 from dws.stores.store_directory import make_directory, sync_directory
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand

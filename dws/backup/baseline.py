@@ -7,11 +7,11 @@ pages is not accepted, so later runs are still compared with the good backup, no
 import time
 from collections.abc import Iterable
 
+from dws.backup.archive import Archive, BackupEntry
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.names import RELEASES_FOLDER, TENANCY_PREFIXES, page_key
 from dws.protocol.releases import state_name
 from dws.protocol.temporary_pages import is_temporary
-from dws.stores.backup_archive import Archive, BackupEntry
 
 
 def baseline_for(archive: Archive, backup: str) -> str | None:

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from blake3 import blake3
 
 from dws.protocol.limits import KIB, MIB
-from dws.stores.disk_reads import evict_from_cache
+from dws.stores.pages.disk_reads import evict_from_cache
 from dws.stores.store_directory import SyncFailed, make_directory, sync_directory, sync_file
 
 #: When a segment reaches this size, the next frame starts a new segment.

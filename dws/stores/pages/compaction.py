@@ -8,10 +8,10 @@ the segments with the most garbage, in steps whose size the caller chooses. Page
 from collections.abc import Iterator
 from typing import Final
 
-from dws.stores import segments
-from dws.stores.page_index import Edits, LiveBytes
-from dws.stores.page_log import FrameMetadata, PageLocation, pages_in
-from dws.stores.segments import Draft, Segments, unpack_extent
+from dws.stores.pages import segments
+from dws.stores.pages.page_index import Edits, LiveBytes
+from dws.stores.pages.page_log import FrameMetadata, PageLocation, pages_in
+from dws.stores.pages.segments import Draft, Segments, unpack_extent
 
 #: The tolerated fraction of garbage in all segments together.
 WASTE_SHARE: Final = 1 / 3

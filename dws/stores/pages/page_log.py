@@ -11,9 +11,9 @@ from msgspec import Struct
 
 from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.protocol.messages import Change, decode_change, encode
-from dws.stores.page_index import Edits
-from dws.stores.page_tables import inline_key, record_key
-from dws.stores.segments import Frame, pack_extent
+from dws.stores.pages.page_index import Edits
+from dws.stores.pages.page_tables import inline_key, record_key
+from dws.stores.pages.segments import Frame, pack_extent
 
 
 class FrameMetadata(Struct, array_like=True):

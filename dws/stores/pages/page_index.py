@@ -16,8 +16,8 @@ import lmdb
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Record, decode_record
 from dws.protocol.names import MASK_64, bucket_of, record_hash
-from dws.stores.page_tables import PageTables, StoreState, change_key, inline_key, page_key_of
-from dws.stores.segments import unpack_extent
+from dws.stores.pages.page_tables import PageTables, StoreState, change_key, inline_key, page_key_of
+from dws.stores.pages.segments import unpack_extent
 
 #: The number of changes kept for reports. A balancer that is further behind compares buckets instead.
 LOG_MAX_CHANGES: Final = 1024

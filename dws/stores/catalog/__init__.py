@@ -1,0 +1,1 @@
+"""A balancer's catalog and its saved replica map."""
