@@ -17,6 +17,12 @@ _REGROUPED = {
     ("dws.stores", "dws.stores.catalog"): """
         catalog_history catalog_rebuild catalog_store catalog_tables checked_records journal
         replica_map_file shared_catalog_store""",
+    ("dws.sim", "dws.sim.environment"): """
+        buckets disks observer options saved_map shared_catalog_disk shared_store topology wall_clock""",
+    ("dws.sim", "dws.sim.processes"): """
+        app_node balancer_node client_node holder_node nodes peer_node program_node server_node""",
+    ("dws.sim", "dws.sim.studies"): "demand layout queue_model whatif",
+    ("dws.sim", "dws.sim.consistency"): "history linearization operations",
 }  # fmt: skip
 
 #: Several new modules are separated by spaces.
@@ -97,7 +103,7 @@ MOVED = {
     "dws.garbage": "dws.balancer.replication.garbage",
     "dws.groups": "dws.balancer.metadata.placement_groups",
     "dws.health": "dws.balancer.members.health",
-    "dws.history": "dws.sim.history",
+    "dws.history": "dws.sim.consistency.history",
     "dws.http.access": "dws.http.auth.access",
     "dws.http.access_log": "dws.httpd.access_log",
     "dws.http.app_requests": "dws.http.app_proxy.translate",
@@ -154,7 +160,7 @@ MOVED = {
     "dws.http.watch": "dws.http.monitoring.dashboard_model",
     "dws.http.workers": "dws.httpd.workers",
     "dws.integrity": "dws.webserver.integrity",
-    "dws.linearization": "dws.sim.linearization",
+    "dws.linearization": "dws.sim.consistency.linearization",
     "dws.load": "dws.balancer.members.load",
     "dws.loadbook": "dws.webserver.load_stats",
     "dws.lookup": "dws.balancer.requests.lookup",
@@ -215,7 +221,7 @@ MOVED = {
     "dws.nodes.transfers": "dws.sdk.transfers",
     "dws.nodes.trees": "dws.sdk.file_scan",
     "dws.nodes.worker_slots": "dws.runtime.prefork",
-    "dws.operations": "dws.sim.operations",
+    "dws.operations": "dws.sim.consistency.operations",
     "dws.orders": "dws.balancer.core.jobs",
     "dws.outbox": "dws.client.outbox",
     "dws.placement": "dws.balancer.requests.placement",
@@ -233,7 +239,7 @@ MOVED = {
     "dws.scrubbing": "dws.webserver.readback",
     "dws.shortage": "dws.balancer.replication.under_replicated",
     "dws.sim.belief": "dws.sim.metadata_checks",
-    "dws.sim.farm": "dws.sim.queue_model",
+    "dws.sim.farm": "dws.sim.studies.queue_model",
     "dws.sim.recorder": "dws.recording.recorder",
     "dws.sim.recording": "dws.recording.frames",
     "dws.sim.spacing": "dws.sim.placement_checks",

@@ -18,11 +18,11 @@ import click
 from dws.cli import exits, output, times
 from dws.cli.progress import ProgressBar
 from dws.errors import ConfigError
-from dws.sim.options import ALL_FAULTS, FAULTS, PLACES, drawn, mixes_in_history
+from dws.sim.environment.options import ALL_FAULTS, FAULTS, PLACES, drawn, mixes_in_history
 
 if TYPE_CHECKING:
+    from dws.sim.environment.options import Options
     from dws.sim.fuzz import RunResult
-    from dws.sim.options import Options
 
 #: A random first seed is below this limit, so that seeds are short enough to type.
 _START_MAX: Final = 10_000_000
@@ -57,7 +57,7 @@ def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, 
 
 
 _time_option: Final = partial(click.option, metavar="TIME", callback=times.seconds)
-#: Flags that override the values derived from a seed. Their names match dws.sim.options.Options.
+#: Flags that override the values derived from a seed. Their names match dws.sim.environment.options.Options.
 _FLAGS: Final = (
     click.option("--servers", type=int, metavar="N", help="Number of web servers."),
     click.option("--balancers", type=int, metavar="N", help="Number of balancers; several use etcd."),

@@ -44,9 +44,9 @@ def scale(
     seed: int,
 ) -> int:  # fmt: skip
     """Simulate a large cluster: run a workload, kill servers, and wait until all replicas are restored."""
+    from dws.sim.environment.observer import BrokenInvariant
+    from dws.sim.environment.options import NONE, REGIONS, Options
     from dws.sim.fuzz import BROKEN, EXIT_CODES, NO_CONVERGENCE, NoConvergence
-    from dws.sim.observer import BrokenInvariant
-    from dws.sim.options import NONE, REGIONS, Options
     from dws.sim.scale import run
 
     began_s = time.process_time()

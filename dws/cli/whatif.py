@@ -14,8 +14,8 @@ from dws.cli.times import seconds
 from dws.primitives.units import parse_size
 
 if TYPE_CHECKING:
-    from dws.sim.demand import RequestSchedule
-    from dws.sim.whatif import PolicyResult, StudyResult
+    from dws.sim.studies.demand import RequestSchedule
+    from dws.sim.studies.whatif import PolicyResult, StudyResult
 
 #: Options that conflict with --trace, because the trace determines their values.
 _SET_BY_TRACE: Final = ("rate", "skew", "pages", "requests")
@@ -83,7 +83,7 @@ docs/design/simulation.md lists what the model leaves out.
 def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags: Any) -> int:
     """Compare load-balancing policies by fairness, wait times, and repair time after losing 1 % of servers.
     """
-    from dws.sim.whatif import Study, run
+    from dws.sim.studies.whatif import Study, run
 
     given = {name: value for name, value in flags.items() if value is not None}
     if trace is not None:
@@ -103,7 +103,7 @@ def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags:
 
 
 def _recorded(trace: Path) -> "RequestSchedule":
-    from dws.sim.demand import recorded
+    from dws.sim.studies.demand import recorded
 
     with trace.open("rb") as file:
         return recorded(file, str(trace))

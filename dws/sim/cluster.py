@@ -16,23 +16,23 @@ from dws.balancer.core.effects import Rebuilt
 from dws.balancer.ha.log import CLUSTER, LOG, decode_entry, decode_log_identity, next_step
 from dws.balancer.rebuild import Rebuild
 from dws.protocol.names import format_version
-from dws.sim.app_node import SimAppNode
-from dws.sim.balancer_node import SimBalancerNode
-from dws.sim.buckets import buckets_for
-from dws.sim.client_node import ClientNode
-from dws.sim.disks import BIG_BYTES, CatalogDisk, PageDisk
-from dws.sim.holder_node import LeaseHolderNode
-from dws.sim.nodes import Node
-from dws.sim.observer import BrokenInvariant, SimObserver
-from dws.sim.options import Options
-from dws.sim.peer_node import PeerNode
-from dws.sim.program_node import ProgramNode
+from dws.sim.environment.buckets import buckets_for
+from dws.sim.environment.disks import BIG_BYTES, CatalogDisk, PageDisk
+from dws.sim.environment.observer import BrokenInvariant, SimObserver
+from dws.sim.environment.options import Options
+from dws.sim.environment.shared_catalog_disk import SharedCatalogDisk
+from dws.sim.environment.shared_store import SharedStoreInMemory
+from dws.sim.environment.topology import Topology
+from dws.sim.environment.wall_clock import true_time
+from dws.sim.processes.app_node import SimAppNode
+from dws.sim.processes.balancer_node import SimBalancerNode
+from dws.sim.processes.client_node import ClientNode
+from dws.sim.processes.holder_node import LeaseHolderNode
+from dws.sim.processes.nodes import Node
+from dws.sim.processes.peer_node import PeerNode
+from dws.sim.processes.program_node import ProgramNode
+from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
-from dws.sim.server_node import ServerNode
-from dws.sim.shared_catalog_disk import SharedCatalogDisk
-from dws.sim.shared_store import SharedStoreInMemory
-from dws.sim.topology import Topology
-from dws.sim.wall_clock import true_time
 from dws.stores.interface import Decision, Position
 from patterns.sim.clock import Clock, Trace
 from patterns.sim.network import DEFAULT_HWM, Network

@@ -8,13 +8,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
-from dws.sim.balancer_node import SimBalancerNode
-from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
-from dws.sim.disks import CatalogDisk
-from dws.sim.nodes import Node
-from dws.sim.observer import PUT, REMOVE, REVISE
-from dws.sim.options import (
+from dws.sim.environment.disks import CatalogDisk
+from dws.sim.environment.observer import PUT, REMOVE, REVISE
+from dws.sim.environment.options import (
     ABANDON,
     BREAK,
     CATALOG_FULL,
@@ -32,11 +29,14 @@ from dws.sim.options import (
     ROT,
     SLOW,
 )
-from dws.sim.peer_node import PeerNode
-from dws.sim.server_node import ServerNode
-from dws.sim.shared_catalog_disk import SharedCatalogDisk
-from dws.sim.shared_store import HOST
-from dws.sim.wall_clock import YEAR_S
+from dws.sim.environment.shared_catalog_disk import SharedCatalogDisk
+from dws.sim.environment.shared_store import HOST
+from dws.sim.environment.wall_clock import YEAR_S
+from dws.sim.processes.balancer_node import SimBalancerNode
+from dws.sim.processes.client_node import ClientNode
+from dws.sim.processes.nodes import Node
+from dws.sim.processes.peer_node import PeerNode
+from dws.sim.processes.server_node import ServerNode
 from dws.sim.workload import Workload
 
 _DOWNTIME_S: Final = (0.01, 0.3, 1.5, 4.0)

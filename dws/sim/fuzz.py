@@ -17,12 +17,12 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import name_in
 from dws.balancer.rebuild import Rebuild
 from dws.protocol.names import epoch_of
-from dws.sim.app_node import is_up_to_date
-from dws.sim.observer import DONE, BrokenInvariant, SimObserver
-from dws.sim.options import Options
+from dws.sim.environment.observer import DONE, BrokenInvariant, SimObserver
+from dws.sim.environment.options import Options
 from dws.sim.oracle import Oracle
-from dws.sim.peer_node import PeerNode
 from dws.sim.placement_checks import check_placement, find_misplaced
+from dws.sim.processes.app_node import is_up_to_date
+from dws.sim.processes.peer_node import PeerNode
 from dws.sim.version_workload import VersionWorkload
 from dws.sim.world import World
 

@@ -5,8 +5,18 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from dws.sim.observer import CONFLICT, CRASHED, DONE, GET, MISSING, PUT, REMOVE, STREAM, ClientCall
-from dws.sim.operations import HistoryOp
+from dws.sim.consistency.operations import HistoryOp
+from dws.sim.environment.observer import (
+    CONFLICT,
+    CRASHED,
+    DONE,
+    GET,
+    MISSING,
+    PUT,
+    REMOVE,
+    STREAM,
+    ClientCall,
+)
 from dws.stores.interface import Decision
 
 Truth = Mapping[str, int]

@@ -28,11 +28,9 @@ from dws.protocol.messages import (
     decode_page_request,
 )
 from dws.protocol.names import epoch_of
-from dws.sim.balancer_node import SimBalancerNode
-from dws.sim.history import check as check_history
-from dws.sim.history_recorder import to_operation, without_pages
-from dws.sim.metadata_checks import MetadataChecks
-from dws.sim.observer import (
+from dws.sim.consistency.history import check as check_history
+from dws.sim.consistency.operations import HistoryOp
+from dws.sim.environment.observer import (
     ASK,
     CONFLICT,
     CRASHED,
@@ -50,9 +48,11 @@ from dws.sim.observer import (
     ClientCall,
     SimObserver,
 )
-from dws.sim.operations import HistoryOp
+from dws.sim.history_recorder import to_operation, without_pages
+from dws.sim.metadata_checks import MetadataChecks
+from dws.sim.processes.balancer_node import SimBalancerNode
+from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
-from dws.sim.server_node import ServerNode
 from dws.sim.version_checks import VersionChecks
 from dws.sim.world import World
 from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, StoreBatch

@@ -6,8 +6,8 @@ The checks inspect the disks directly. They use no production placement code, so
 from collections import defaultdict
 from collections.abc import Iterable
 
+from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
-from dws.sim.server_node import ServerNode
 from dws.sim.world import World
 
 

@@ -11,8 +11,8 @@ from msgspec import Struct
 
 from dws.protocol.messages import GOVERNANCE, Action, ObjectLock
 from dws.protocol.names import format_version
-from dws.sim.buckets import bucket_of
-from dws.sim.observer import ClientCall
+from dws.sim.environment.buckets import bucket_of
+from dws.sim.environment.observer import ClientCall
 from dws.sim.rules import require
 from dws.stores.interface import Decision, PageChange
 from dws.tenancy.records import Bucket

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from dws.sim.observer import BrokenInvariant
+from dws.sim.environment.observer import BrokenInvariant
 
 #: Invariant name → description.
 RULES: Final = {

@@ -19,13 +19,13 @@ from dws.protocol.config import Config
 from dws.protocol.limits import RECORD_FORMAT
 from dws.protocol.messages import Record
 from dws.protocol.names import make_version
-from dws.sim.disks import DiskPage
+from dws.sim.environment.disks import DiskPage
+from dws.sim.environment.observer import SimObserver
+from dws.sim.environment.options import REGIONS, Options
 from dws.sim.fuzz import NoConvergence, resume_drained
-from dws.sim.observer import SimObserver
-from dws.sim.options import REGIONS, Options
 from dws.sim.placement_checks import find_misplaced, holders_of
+from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
-from dws.sim.server_node import ServerNode
 from dws.sim.world import World
 from dws.stores.interface import KnownServer
 

@@ -8,16 +8,16 @@ from typing import Final
 from dws.balancer.balancer import Balancer
 from dws.balancer.rebuild import Rebuild
 from dws.protocol.names import format_version
-from dws.sim.balancer_node import SimBalancerNode
-from dws.sim.buckets import bucket_of
 from dws.sim.cluster import current_after
-from dws.sim.disks import CatalogDisk
-from dws.sim.observer import DONE, LIST_VERSIONS, MISSING, REVISE, ClientCall
-from dws.sim.options import CLOCK
-from dws.sim.peer_node import PeerNode
+from dws.sim.environment.buckets import bucket_of
+from dws.sim.environment.disks import CatalogDisk
+from dws.sim.environment.observer import DONE, LIST_VERSIONS, MISSING, REVISE, ClientCall
+from dws.sim.environment.options import CLOCK
+from dws.sim.environment.wall_clock import YEAR_S, true_time
+from dws.sim.processes.balancer_node import SimBalancerNode
+from dws.sim.processes.peer_node import PeerNode
 from dws.sim.retention_model import RetentionModel, Timing
 from dws.sim.rules import require
-from dws.sim.wall_clock import YEAR_S, true_time
 from dws.sim.world import World
 from dws.stores.interface import Decision
 

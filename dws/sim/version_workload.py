@@ -14,11 +14,11 @@ from dws.client.upload import PutBatch, RevisePages
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, LOCK_MODES, Action, ObjectLock, Step, Versions, View
-from dws.sim.buckets import bucket_of, page_names
-from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
-from dws.sim.observer import LIST_VERSIONS, PUT, READ_VERSION, REVISE, ClientCall
-from dws.sim.wall_clock import true_time
+from dws.sim.environment.buckets import bucket_of, page_names
+from dws.sim.environment.observer import LIST_VERSIONS, PUT, READ_VERSION, REVISE, ClientCall
+from dws.sim.environment.wall_clock import true_time
+from dws.sim.processes.client_node import ClientNode
 from dws.sim.workload import SimulatedSource, Workload
 from dws.tenancy.records import extra_of, page_of
 

@@ -20,10 +20,8 @@ from dws.errors import Conflict, NotFound, OutcomeUnknown
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Span, Stat, Status
 from dws.protocol.temporary_pages import MULTIPART_PARTS
-from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
-from dws.sim.holder_node import LeaseHolderNode, Visit
-from dws.sim.observer import (
+from dws.sim.environment.observer import (
     ASK,
     CONFLICT,
     CRASHED,
@@ -37,6 +35,8 @@ from dws.sim.observer import (
     UNKNOWN,
     ClientCall,
 )  # fmt: skip
+from dws.sim.processes.client_node import ClientNode
+from dws.sim.processes.holder_node import LeaseHolderNode, Visit
 from dws.stores.interface import Decision
 
 _KINDS: Final = (PUT, REMOVE, GET, STREAM, ASK)

@@ -1,11 +1,11 @@
 """A complete simulation: a cluster together with its workload and faults, all determined by one seed."""
 
-from dws.sim.client_node import ClientNode
 from dws.sim.cluster import ENDED_S, Cluster
+from dws.sim.environment.observer import SimObserver
+from dws.sim.environment.options import Options
 from dws.sim.faults import Faults
-from dws.sim.nodes import Node
-from dws.sim.observer import SimObserver
-from dws.sim.options import Options
+from dws.sim.processes.client_node import ClientNode
+from dws.sim.processes.nodes import Node
 from dws.sim.version_workload import VersionWorkload
 from dws.sim.workload import Workload
 from dws.stores.interface import Decision

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from dws.errors import DwsError
-from dws.sim.operations import HistoryOp
+from dws.sim.consistency.operations import HistoryOp
 from loadgen.connecting import connect
 from loadgen.drill.bodies import body
 from loadgen.drill.cluster import DrillCluster

@@ -19,7 +19,7 @@ from dws.errors import DwsError
 from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
 from dws.protocol.messages import Fetch, Fetched, Read, ReadData
 from dws.sdk.transport.thread_runner import Runner
-from dws.sim import history
+from dws.sim.consistency import history
 from loadgen.connecting import connect, key_source
 from loadgen.drill.bodies import WrongBytesError, number_of
 from loadgen.drill.report import DrillReport, ReadBack

@@ -27,7 +27,7 @@ from dws.errors import Conflict, DwsError, NotFound, OutcomeUnknown
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
 from dws.runtime.endpoints import endpoints_of
-from dws.sim.operations import FAILED, OK, UNKNOWN, HistoryOp
+from dws.sim.consistency.operations import FAILED, OK, UNKNOWN, HistoryOp
 from loadgen.connecting import connect
 from loadgen.drill.awaited import AwaitedClient, connect_awaited
 from loadgen.drill.bodies import WrongBytesError, body, number_of

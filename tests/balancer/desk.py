@@ -58,7 +58,7 @@ from dws.protocol.messages import (
     encode,
 )
 from dws.protocol.names import bucket_of, page_key, record_hash, sums_digest
-from dws.sim.disks import MASK_64, CatalogDisk
+from dws.sim.environment.disks import MASK_64, CatalogDisk
 from dws.stores.interface import Decision
 from patterns.jobs import HEADER, HEADER_BYTES
 

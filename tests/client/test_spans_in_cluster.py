@@ -12,7 +12,7 @@ from dws.client.upload import PutBatch
 from dws.errors import BadRequest, Conflict, Full, IntegrityError, Refused, SourceChanged, Unavailable
 from dws.protocol.limits import ASSEMBLE_MAX_PARTS, BATCH_MAX_PAGES, KIB, MIB
 from dws.protocol.messages import ABSENT, Span
-from dws.sim.server_node import ServerNode
+from dws.sim.processes.server_node import ServerNode
 from dws.webserver.assembling import ASSEMBLIES_MAX
 from tests.client.test_upload_in_cluster import Cluster
 from tests.client.upload_by_hand import item

@@ -12,7 +12,7 @@ from dws.errors import NeverStored
 from dws.protocol.effects import Answer
 from dws.protocol.limits import CHUNK_BYTES, MIB
 from dws.protocol.messages import Error
-from dws.sim.options import Options
+from dws.sim.environment.options import Options
 from dws.sim.world import World
 from patterns.sim.network import Frames, Host
 from tests.client.upload_by_hand import item

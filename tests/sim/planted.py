@@ -925,8 +925,8 @@ def hunt(planted: Planted) -> dict[str, Any]:
     """Look for it, from its first seed on: what ended the first run that did not end well, played twice."""
     from scenarios import SCENARIOS
 
+    from dws.sim.environment.options import drawn
     from dws.sim.fuzz import OK, run
-    from dws.sim.options import drawn
     from dws.sim.oracle import Oracle
 
     scenario = SCENARIOS[planted.scenario]

@@ -20,12 +20,12 @@ from dws.protocol.effects import Answer
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Await, Hello, Outcome, Rebalance, Remove, RemovePage, Stored, encode
 from dws.sim.cluster import BEGIN_S
-from dws.sim.disks import DiskPage
-from dws.sim.nodes import CLIENTS_ENDPOINT, SERVERS_ENDPOINT
-from dws.sim.observer import DONE, FAILED, PUT, REMOVE, ClientCall
+from dws.sim.environment.disks import DiskPage
+from dws.sim.environment.observer import DONE, FAILED, PUT, REMOVE, ClientCall
+from dws.sim.environment.shared_store import HOST
+from dws.sim.processes.nodes import CLIENTS_ENDPOINT, SERVERS_ENDPOINT
+from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
-from dws.sim.server_node import ServerNode
-from dws.sim.shared_store import HOST
 from dws.sim.world import World
 from dws.stores.interface import DropRecords, OpResult, PageStoreOp
 

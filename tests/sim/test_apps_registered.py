@@ -4,8 +4,8 @@ import pytest
 
 from dws.client.operation import SimpleRequest
 from dws.protocol.messages import Apps, Drain
+from dws.sim.environment.options import Options, drawn
 from dws.sim.fuzz import OK, run, settle
-from dws.sim.options import Options, drawn
 from dws.sim.oracle import Oracle
 from dws.sim.world import World
 

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from dws.client.page_stream import StreamPage
 from dws.protocol.config import Config
-from dws.sim.client_node import ClientNode
-from dws.sim.options import REGIONS, Options
+from dws.sim.environment.options import REGIONS, Options
+from dws.sim.processes.client_node import ClientNode
 from dws.sim.scale import preload
 from dws.sim.world import World
 

@@ -11,7 +11,7 @@ from blake3 import blake3
 from dws.errors import Full, Stale
 from dws.protocol.limits import MANIFEST_BUCKETS, RECORD_FORMAT
 from dws.protocol.messages import Dropped, Record
-from dws.sim.disks import CatalogDisk, PageDisk
+from dws.sim.environment.disks import CatalogDisk, PageDisk
 from dws.stores.interface import (
     Blob,
     Decision,

@@ -17,9 +17,9 @@ import pytest
 from dws.balancer.ha.election import LeaderElection
 from dws.errors import ConfigError
 from dws.protocol.messages import Ping, encode
+from dws.sim.environment.observer import BrokenInvariant, ClientCall, SimObserver
+from dws.sim.environment.options import ETCD, FAULTS, OLD_CATALOG, Options, drawn
 from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, run, settle, unrest
-from dws.sim.observer import BrokenInvariant, ClientCall, SimObserver
-from dws.sim.options import ETCD, FAULTS, OLD_CATALOG, Options, drawn
 from dws.sim.oracle import Oracle
 from dws.sim.scale import preload
 from dws.sim.world import World

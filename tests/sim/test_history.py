@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from dws.sim.history import (
+from dws.sim.consistency.history import (
     ABANDONED,
     BATCH_WHOLE,
     LINEARIZABLE,
@@ -19,7 +19,7 @@ from dws.sim.history import (
     HistoryResult,
     check,
 )
-from dws.sim.operations import BadHistory, HistoryOp
+from dws.sim.consistency.operations import BadHistory, HistoryOp
 
 
 def get(a: float, b: float, **pages: int) -> HistoryOp:

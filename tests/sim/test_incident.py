@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 from msgspec import Raw
 
-import dws.sim.balancer_node
-import dws.sim.server_node
+import dws.sim.processes.balancer_node
+import dws.sim.processes.server_node
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.events import Unanswered
 from dws.balancer.members.health import Probe
@@ -34,8 +34,9 @@ from dws.recording.frames import (
     encode,
 )
 from dws.recording.recorder import Recorder
-from dws.sim import fuzz, options
-from dws.sim.disks import CatalogDisk, PageDisk
+from dws.sim import fuzz
+from dws.sim.environment import options
+from dws.sim.environment.disks import CatalogDisk, PageDisk
 from dws.sim.incident import Player, ReplayResult
 from dws.webserver.webserver import WebServer
 
@@ -79,10 +80,10 @@ class Recorded:
         self.sinks: list[MemorySink] = []
         self.recorders: list[Recorder] = []
         self.effects = 0
-        monkeypatch.setattr(dws.sim.balancer_node, "Balancer", self._balancer())
+        monkeypatch.setattr(dws.sim.processes.balancer_node, "Balancer", self._balancer())
         # As with --record, the balancer gets the catalog's entries and no saved replica map.
-        monkeypatch.setattr(dws.sim.balancer_node.SimBalancerNode, "load_catalog", lambda _, head, each: each)
-        monkeypatch.setattr(dws.sim.server_node, "WebServer", self._webserver())
+        monkeypatch.setattr(dws.sim.processes.balancer_node.SimBalancerNode, "load_catalog", lambda _, head, each: each)
+        monkeypatch.setattr(dws.sim.processes.server_node, "WebServer", self._webserver())
 
     def recorder(self, start: Any) -> Recorder:
         self.sinks.append(MemorySink())

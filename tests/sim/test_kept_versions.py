@@ -6,11 +6,11 @@ import pytest
 
 from dws.errors import ConfigError
 from dws.protocol.messages import Action
+from dws.sim.environment.observer import DONE, FAILED, READ_VERSION, ClientCall
+from dws.sim.environment.options import CLOCK, Options, drawn, mixes_in_history
+from dws.sim.environment.wall_clock import YEAR_S
 from dws.sim.fuzz import OK, run
-from dws.sim.observer import DONE, FAILED, READ_VERSION, ClientCall
-from dws.sim.options import CLOCK, Options, drawn, mixes_in_history
 from dws.sim.oracle import Oracle
-from dws.sim.wall_clock import YEAR_S
 from dws.sim.world import World
 
 

@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from dws.sim.options import Options
+from dws.sim.environment.options import Options
 from dws.sim.oracle import Oracle
 from dws.sim.world import World
 

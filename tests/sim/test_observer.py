@@ -3,8 +3,8 @@
 import pytest
 
 from dws.sim import fuzz
-from dws.sim.observer import SimObserver
-from dws.sim.options import Options
+from dws.sim.environment.observer import SimObserver
+from dws.sim.environment.options import Options
 from dws.sim.oracle import Oracle
 
 

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.protocol.messages import ABSENT, Applied, Drop, Dropped, Located, Outcome
-from dws.sim.observer import (
+from dws.sim.environment.observer import (
     CONFLICT,
     CRASHED,
     DONE,
@@ -21,10 +21,10 @@ from dws.sim.observer import (
     BrokenInvariant,
     ClientCall,
 )
-from dws.sim.options import Options
+from dws.sim.environment.options import Options
 from dws.sim.oracle import Oracle
+from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import RULES
-from dws.sim.server_node import ServerNode
 from dws.sim.world import World
 from dws.stores.interface import Damaged, Decision, SetAside
 

@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from dws.sim.environment.options import drawn
 from dws.sim.fuzz import OK, run
-from dws.sim.options import drawn
 from dws.sim.oracle import Oracle
 from dws.sim.rules import RULES
 from tests.sim.planted import CRASH, PLANTED, RESTLESS, ROOT, Planted, broken

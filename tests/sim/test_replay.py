@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from dws.sim.environment.observer import SimObserver
+from dws.sim.environment.options import drawn
 from dws.sim.fuzz import run
 from dws.sim.narrator import narrate
-from dws.sim.observer import SimObserver
-from dws.sim.options import drawn
 
 SEEDS = range(502, 504)
 #: Short runs; the first has all kinds of nodes.
@@ -42,7 +42,7 @@ def test_two_runs_tell_the_same_line_by_line_and_who_looks_on_changes_nothing(se
 def test_another_process_that_hashes_otherwise_plays_the_same() -> None:
     """Where the order of a set of names decided anything, digests would differ."""
     script = (
-        "import json\nfrom dws.sim.fuzz import run\nfrom dws.sim.options import drawn\n"
+        "import json\nfrom dws.sim.fuzz import run\nfrom dws.sim.environment.options import drawn\n"
         f"print(json.dumps([run(seed, drawn(seed, **said)).digest for seed, said in {SAID}.items()]))"
     )
     salt = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"

@@ -10,7 +10,7 @@ import pytest
 
 from dws.balancer.balancer import Balancer
 from dws.client.upload import PutBatch
-from dws.sim.options import Options
+from dws.sim.environment.options import Options
 from dws.sim.world import World
 from tests.client.upload_by_hand import item
 

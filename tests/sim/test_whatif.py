@@ -14,11 +14,11 @@ from dws.balancer.members.load import LoadTracker
 from dws.cli.program import program
 from dws.errors import ConfigError
 from dws.protocol.config import Config
-from dws.sim import layout
-from dws.sim.demand import RequestSchedule, generate, recorded, top_page_share
-from dws.sim.layout import PlacedBatch
-from dws.sim.queue_model import ServerQueues
-from dws.sim.whatif import PolicyResult, Study, StudyResult, run
+from dws.sim.studies import layout
+from dws.sim.studies.demand import RequestSchedule, generate, recorded, top_page_share
+from dws.sim.studies.layout import PlacedBatch
+from dws.sim.studies.queue_model import ServerQueues
+from dws.sim.studies.whatif import PolicyResult, Study, StudyResult, run
 
 
 def silent(what: str, share: float) -> None:

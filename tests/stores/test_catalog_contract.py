@@ -13,7 +13,7 @@ import pytest
 
 from dws.errors import Stale
 from dws.protocol.messages import Record
-from dws.sim.disks import CatalogDisk
+from dws.sim.environment.disks import CatalogDisk
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.interface import CatalogStore, Decision, KnownServer, RememberedBatch
 from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record

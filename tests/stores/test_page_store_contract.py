@@ -13,7 +13,7 @@ import pytest
 
 from dws.protocol import limits
 from dws.protocol.messages import Change
-from dws.sim.disks import PageDisk
+from dws.sim.environment.disks import PageDisk
 from dws.stores.interface import (
     Blob,
     Damaged,

@@ -1,7 +1,7 @@
 """Copying: a stored batch fetched from the server that has it, every byte of it checked.
 
 The jobs of one server (`CopyJobs`) run against a source whose answers a test may spoil; what they write
-goes to a disk of dws/sim/disks.py.
+goes to a disk of dws/sim/environment/disks.py.
 """
 
 from collections import deque
@@ -27,7 +27,7 @@ from dws.protocol.messages import (
     Record,
     ServerRef,
 )
-from dws.sim.disks import PageDisk
+from dws.sim.environment.disks import PageDisk
 from dws.stores.interface import OpResult
 from dws.webserver.copying import ChunkWrite
 from dws.webserver.effects import AskPeer, Report, Write

@@ -18,7 +18,7 @@ from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.limits import CHUNK_BYTES, MIB, VERIFY_MAX_BYTES
 from dws.protocol.messages import Dropped, Error, Record, Verified, Verify
 from dws.protocol.names import page_key
-from dws.sim.disks import DiskPage, PageDisk
+from dws.sim.environment.disks import DiskPage, PageDisk
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, Part, SetAside
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite

@@ -54,7 +54,7 @@ from dws.protocol.messages import (
     encode,
 )
 from dws.protocol.names import make_version, sums_digest
-from dws.sim.disks import PageDisk
+from dws.sim.environment.disks import PageDisk
 from dws.stores.interface import Blob, OpResult, Remember, StoreBatch
 from dws.webserver.effects import AnswerData, AskPeer, Inspect, Publish, Report, Write
 from dws.webserver.events import (

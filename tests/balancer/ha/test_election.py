@@ -22,7 +22,7 @@ from dws.balancer.ha.log import ALIVE, CLUSTER, LEADER, LOG, FollowerStatus, dec
 from dws.balancer.ha.log_writer import AHEAD_MAX
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import Error
-from dws.sim.shared_store import Items
+from dws.sim.environment.shared_store import Items
 from dws.stores.interface import Decision, LogStep, Position
 from dws.stores.shared_log import Delete, Put, ReadRange, Transacted, Transaction
 

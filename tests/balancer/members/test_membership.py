@@ -35,7 +35,7 @@ from dws.protocol.messages import (
     Sums,
     Welcome,
 )
-from dws.sim.disks import CatalogDisk
+from dws.sim.environment.disks import CatalogDisk
 from dws.stores.interface import CatalogHead, KnownServer
 from tests.balancer.desk import HASTY, Desk, Figure, batch_id, page, record
 

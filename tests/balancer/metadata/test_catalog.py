@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from dws.balancer.metadata.catalog import Catalog, HeldRecords
 from dws.protocol.messages import Record
 from dws.protocol.names import bucket_of, page_key, record_hash
-from dws.sim.disks import MASK_64
+from dws.sim.environment.disks import MASK_64
 from tests.balancer.desk import record
 
 NAMES = st.sampled_from(["/a", "/a/b", "/a/c", "/b", "/z"])

@@ -13,7 +13,7 @@ from dws.balancer.replica_map.saving import MapSaver, SaveSettings
 from dws.protocol.messages import Revision, encode
 from dws.protocol.releases import state_name
 from dws.protocol.temporary_pages import MULTIPART_PARTS
-from dws.sim.disks import CatalogDisk
+from dws.sim.environment.disks import CatalogDisk
 from dws.stores.interface import Decision, KnownServer, PageChange
 from tests.balancer.desk import record
 

@@ -12,7 +12,7 @@ from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, COUNTER_BITS, REBUILD_EPOCH_STEP
 from dws.protocol.messages import Drop, Record, Stat
 from dws.protocol.names import make_version
-from dws.sim.disks import CatalogDisk
+from dws.sim.environment.disks import CatalogDisk
 from tests.balancer.desk import HASTY, Desk, Figure, page, record
 
 MINUTE = HASTY.garbage_s

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from dws import errors
 from dws.protocol.config import Config
 from dws.sdk.client import PutResult, RemoveResult
-from dws.sim.operations import HistoryOp
+from dws.sim.consistency.operations import HistoryOp
 from loadgen.drill import cli, readback, workload
 from loadgen.drill.bodies import HEAD_BYTES, WrongBytesError, body, number_of
 from loadgen.drill.disks import StalledDisk, damage

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dws.sim.operations import OK, UNKNOWN, HistoryOp
+from dws.sim.consistency.operations import OK, UNKNOWN, HistoryOp
 from loadgen.drill.pair_faults import Put, is_named, judge_puts, puts_of
 from loadgen.drill.report import DrillReport, Round, round_text, to_json, to_text
 from loadgen.drill.transfers import Transfer, uneven

@@ -16,7 +16,7 @@ from msgspec import Struct
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.policy import choose_targets
 from dws.protocol.config import Config
-from dws.sim.demand import Progress
+from dws.sim.studies.demand import Progress
 
 #: Even a server that is saturated with reads gives this share of its bandwidth to repair, because its writer
 #: thread and its event loop alternate.

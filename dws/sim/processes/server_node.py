@@ -8,8 +8,16 @@ from dws.errors import TryAgain
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Log
 from dws.protocol.messages import Error, Fetch, Read, encode
-from dws.sim.disks import PageDisk
-from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, DiskWriter, Node, NodeEnvironment, SimService
+from dws.sim.environment.disks import PageDisk
+from dws.sim.processes.nodes import (
+    BEATS_PORT,
+    SERVERS_PORT,
+    Calls,
+    DiskWriter,
+    Node,
+    NodeEnvironment,
+    SimService,
+)
 from dws.stores.interface import OpResult
 from dws.webserver.copying import Question
 from dws.webserver.effects import (

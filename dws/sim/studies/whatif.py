@@ -17,8 +17,8 @@ from dws.balancer.members.policy import POLICIES, Policy
 from dws.errors import ConfigError
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES, SERVERS_MAX
-from dws.sim import layout
-from dws.sim.demand import (
+from dws.sim.studies import layout
+from dws.sim.studies.demand import (
     PAGES_MAX,
     REQUESTS_MAX,
     Progress,
@@ -27,8 +27,8 @@ from dws.sim.demand import (
     top_page_share,
     zipf_exponent,
 )
-from dws.sim.layout import PlacedBatch, RepairResult
-from dws.sim.queue_model import ServerQueues, percentile
+from dws.sim.studies.layout import PlacedBatch, RepairResult
+from dws.sim.studies.queue_model import ServerQueues, percentile
 
 COPIES_MAX: Final = 16
 #: By default a study generates this many requests, or _DURATION_S worth of requests if that is fewer.

@@ -8,7 +8,7 @@ from dws.client.balancers import PING_S, PROBE_S, SILENT_S, LeaderTracker
 from dws.client.operation import Directory, Operation, Send
 from dws.protocol import messages
 from dws.protocol.messages import Error, Ping, Relay, encode
-from dws.sim.nodes import CLIENTS_PORT, Calls, Node, NodeEnvironment
+from dws.sim.processes.nodes import CLIENTS_PORT, Calls, Node, NodeEnvironment
 from patterns.address import Address
 
 Finished = Callable[[Any], None]

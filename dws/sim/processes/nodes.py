@@ -11,10 +11,10 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from dws.balancer.core.effects import Rebuilt
 from dws.protocol.config import Config
-from dws.sim.disks import CatalogDisk
-from dws.sim.observer import SimObserver
-from dws.sim.shared_store import SharedStoreInMemory
-from dws.sim.topology import Topology
+from dws.sim.environment.disks import CatalogDisk
+from dws.sim.environment.observer import SimObserver
+from dws.sim.environment.shared_store import SharedStoreInMemory
+from dws.sim.environment.topology import Topology
 from dws.stores.interface import Decision
 from patterns.address import Address
 from patterns.fair import FairQueue

@@ -10,8 +10,8 @@ from dws.client.batching.shared_put import SharedPut
 from dws.client.operation import Operation, Send
 from dws.errors import DwsError
 from dws.protocol.messages import Reserve
-from dws.sim.client_node import ClientNode
-from dws.sim.nodes import NodeEnvironment
+from dws.sim.processes.client_node import ClientNode
+from dws.sim.processes.nodes import NodeEnvironment
 
 
 class ProgramNode(ClientNode):

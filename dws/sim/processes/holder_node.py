@@ -8,7 +8,7 @@ from dws.client.lookup import Lookup, pages_of
 from dws.client.operation import Directory, Operation, Send, SimpleRequest
 from dws.primitives.cache import ENTRY_BYTES, Cache, Section
 from dws.protocol.messages import Hold, Locate, Located
-from dws.sim.client_node import ClientNode
+from dws.sim.processes.client_node import ClientNode
 
 _CACHE_BYTES: Final = 1000 * ENTRY_BYTES
 

@@ -5,7 +5,7 @@ from copy import copy
 from random import Random
 
 from dws.errors import Full
-from dws.sim.disks import CatalogDisk
+from dws.sim.environment.disks import CatalogDisk
 from dws.stores.interface import CatalogHead, Decision, LogStep, Position, RememberedBatch
 
 

@@ -7,7 +7,7 @@ label and does not affect message latency.
 from random import Random
 from typing import Final
 
-from dws.sim.options import HOSTS, REGIONS, ROOMS, Options
+from dws.sim.environment.options import HOSTS, REGIONS, ROOMS, Options
 
 _SERVERS_PER_HOST: Final = 2
 _ROOMS: Final = 2

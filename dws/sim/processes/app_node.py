@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from dws.balancer.members.apps import AppRegistry
 from dws.protocol.messages import AppBeat, AppHello, Apps, AppWelcome, decode_server_reply, encode
-from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, Node, NodeEnvironment
+from dws.sim.processes.nodes import BEATS_PORT, SERVERS_PORT, Calls, Node, NodeEnvironment
 from patterns.address import Address
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM

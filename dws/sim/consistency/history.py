@@ -19,8 +19,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.sim.linearization import Search, TooManyStatesError, WriteIndex, latest_times
-from dws.sim.operations import FAILED, OK, HistoryOp, validate
+from dws.sim.consistency.linearization import Search, TooManyStatesError, WriteIndex, latest_times
+from dws.sim.consistency.operations import FAILED, OK, HistoryOp, validate
 
 #: Rules that a history can break.
 LINEARIZABLE: Final = "linearizable"

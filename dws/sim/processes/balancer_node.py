@@ -22,7 +22,9 @@ from dws.errors import Full
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Log
 from dws.protocol.messages import Located, Outcome, encode
-from dws.sim.nodes import (
+from dws.sim.environment.saved_map import SavedMap
+from dws.sim.environment.wall_clock import WallClock
+from dws.sim.processes.nodes import (
     BALANCER_HOST,
     BEATS_PORT,
     CLIENTS_PORT,
@@ -33,8 +35,6 @@ from dws.sim.nodes import (
     NodeEnvironment,
     SimService,
 )
-from dws.sim.saved_map import SavedMap
-from dws.sim.wall_clock import WallClock
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision
 from patterns.address import Address
 from patterns.jobs import HEADER_BYTES

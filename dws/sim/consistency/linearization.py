@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.sim.operations import FAILED, OK, UNKNOWN, HistoryOp
+from dws.sim.consistency.operations import FAILED, OK, UNKNOWN, HistoryOp
 
 
 class Counterexample(Struct):

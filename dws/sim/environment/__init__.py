@@ -1,0 +1,1 @@
+"""What simulated processes run on: their options, hosts, disks, clocks and etcd."""

@@ -1,0 +1,1 @@
+"""Simulated processes, each of which runs a production state machine."""

@@ -1,0 +1,1 @@
+"""What-if studies of load-balancing policies on a queueing model."""
