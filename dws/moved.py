@@ -23,6 +23,15 @@ _REGROUPED = {
         app_node balancer_node client_node holder_node nodes peer_node program_node server_node""",
     ("dws.sim", "dws.sim.studies"): "demand layout queue_model whatif",
     ("dws.sim", "dws.sim.consistency"): "history linearization operations",
+    ("dws.s3", "dws.s3.wire"): """
+        arguments bodies checksums chunks conditions cors errors form_parser json_documents metadata names
+        part_layout periods signatures signatures_v2 tags targets upload_checks version_ids xml""",
+    ("dws.s3", "dws.s3.auth"): "access_keys anonymous authentication form_policy permissions",
+    ("dws.s3", "dws.s3.context"): "locks object_cache request responses spans storage",
+    ("dws.s3", "dws.s3.operations"): """
+        acls attributes bucket_cors bucket_lifecycle bucket_lock bucket_settings bucket_versioning buckets
+        copies deletes form_upload listing multipart objects policies reading retention tagging
+        unsupported upload_expiry version_listing visibility""",
 }  # fmt: skip
 
 #: Several new modules are separated by spaces.
@@ -233,9 +242,9 @@ MOVED = {
     "dws.replication": "dws.balancer.requests.placement",
     "dws.report": "dws.balancer.status",
     "dws.requests": "dws.balancer.requests.batch",
-    "dws.s3.answers": "dws.s3.responses",
+    "dws.s3.answers": "dws.s3.context.responses",
     "dws.s3.door": "dws.s3.gateway",
-    "dws.s3.known": "dws.s3.object_cache",
+    "dws.s3.known": "dws.s3.context.object_cache",
     "dws.scrubbing": "dws.webserver.readback",
     "dws.shortage": "dws.balancer.replication.under_replicated",
     "dws.sim.belief": "dws.sim.metadata_checks",

@@ -135,7 +135,7 @@ def _token(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") ->
 
 
 def _access_key(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:
-    from dws.s3.access_keys import issue
+    from dws.s3.auth.access_keys import issue
 
     access_key, secret_key = issue(Grant(write, read, until), secret)
     return {"access_key": access_key, "secret_key": secret_key}

@@ -10,15 +10,15 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from dws.httpd.exchange import Exchange
-from dws.s3.buckets import LIST_PARAMETERS
-from dws.s3.checksums import SDK_ALGORITHM
-from dws.s3.copies import COPY_SOURCE
-from dws.s3.errors import S3Error
+from dws.s3.auth.permissions import Permissions
+from dws.s3.operations.buckets import LIST_PARAMETERS
+from dws.s3.operations.copies import COPY_SOURCE
 from dws.s3.parameter_checks import unknown_parameter
-from dws.s3.permissions import Permissions
-from dws.s3.storage_classes import STORAGE_CLASS
-from dws.s3.targets import Target, target_of
 from dws.s3.virtual_hosts import VirtualHosts
+from dws.s3.wire.checksums import SDK_ALGORITHM
+from dws.s3.wire.errors import S3Error
+from dws.s3.wire.storage_classes import STORAGE_CLASS
+from dws.s3.wire.targets import Target, target_of
 
 #: Clients probably mean the endpoint by these names, even if a bucket has the same name.
 _ENDPOINT_NAMES: Final = ("dws", "minio")

@@ -18,16 +18,16 @@ from dws.http.content.builtin_pages import RETRY_AFTER
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.writer import ClientGone
-from dws.s3 import cors
 from dws.s3.addressing import Addressing
-from dws.s3.authentication import Authenticator
-from dws.s3.bodies import RawBody, UploadLimits
-from dws.s3.errors import S3Error, s3_error
-from dws.s3.form_parser import Form, form_of
-from dws.s3.form_policy import check_policy
-from dws.s3.request import S3Request
-from dws.s3.targets import READS, Target
-from dws.s3.xml import DECLARATION
+from dws.s3.auth.authentication import Authenticator
+from dws.s3.auth.form_policy import check_policy
+from dws.s3.context.request import S3Request
+from dws.s3.wire import cors
+from dws.s3.wire.bodies import RawBody, UploadLimits
+from dws.s3.wire.errors import S3Error, s3_error
+from dws.s3.wire.form_parser import Form, form_of
+from dws.s3.wire.targets import READS, Target
+from dws.s3.wire.xml import DECLARATION
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule
 

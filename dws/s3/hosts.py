@@ -11,9 +11,9 @@ from ipaddress import ip_address
 from typing import Final
 
 from dws.protocol.addresses import host_name
-from dws.s3.errors import S3Error
-from dws.s3.request import S3Request
-from dws.s3.storage import Storage
+from dws.s3.context.request import S3Request
+from dws.s3.context.storage import Storage
+from dws.s3.wire.errors import S3Error
 from dws.tenancy.validation import is_dns_bucket
 
 USE_PATH_STYLE: Final = (

@@ -7,12 +7,12 @@ unknown precondition may be all that protects an object. Both are refused before
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from dws.s3.checksums import CHECKSUM_PREFIX, checksum_fields
-from dws.s3.errors import S3Error
-from dws.s3.request import S3Request
-from dws.s3.responses import OWNER_ID
-from dws.s3.upload_checks import OBJECT_SIZE
-from dws.s3.write_headers import unknown_header
+from dws.s3.context.request import S3Request
+from dws.s3.context.responses import OWNER_ID
+from dws.s3.wire.checksums import CHECKSUM_PREFIX, checksum_fields
+from dws.s3.wire.errors import S3Error
+from dws.s3.wire.upload_checks import OBJECT_SIZE
+from dws.s3.wire.write_headers import unknown_header
 
 #: In the parameters of an operation: any parameter with a value is ignored, such as a cache buster.
 ANY_WITH_VALUE: Final = "*"

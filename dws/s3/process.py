@@ -35,18 +35,18 @@ from dws.runtime.endpoints import announce, withdraw
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.runtime.processes import AccessLogSettings
 from dws.s3.addressing import Addressing
-from dws.s3.anonymous import AnonymousReads
-from dws.s3.authentication import Authenticator
-from dws.s3.bodies import UploadLimits
+from dws.s3.auth.anonymous import AnonymousReads
+from dws.s3.auth.authentication import Authenticator
+from dws.s3.context.object_cache import ObjectCache
+from dws.s3.context.spans import SpanReader
+from dws.s3.context.storage import Storage
 from dws.s3.gateway import S3Gateway
 from dws.s3.hosts import HostCheck
-from dws.s3.object_cache import ObjectCache
-from dws.s3.operations import Operations
-from dws.s3.reading import ObjectReader
-from dws.s3.spans import SpanReader
-from dws.s3.storage import Storage
-from dws.s3.targets import READS
+from dws.s3.operations.reading import ObjectReader
+from dws.s3.routing import Operations
 from dws.s3.virtual_hosts import VirtualHosts
+from dws.s3.wire.bodies import UploadLimits
+from dws.s3.wire.targets import READS
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.config_watch import ConfigWatch

@@ -16,8 +16,8 @@ from fsspec.tests import abstract
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES, LIST_MAX_ENTRIES
-from dws.s3.checksums import CHECKSUM_NAMES
-from dws.s3.metadata import ETAG
+from dws.s3.wire.checksums import CHECKSUM_NAMES
+from dws.s3.wire.metadata import ETAG
 from tests.cluster.conftest import ClusterUnderTest, close_shared_clients, running_cluster
 
 pytestmark = pytest.mark.slow

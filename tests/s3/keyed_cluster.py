@@ -16,7 +16,7 @@ from botocore.credentials import Credentials
 
 import dws
 from dws.auth.keys import ClusterKeys
-from dws.s3.access_keys import issue
+from dws.s3.auth.access_keys import issue
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from dws.tenancy.records import Grant

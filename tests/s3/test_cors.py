@@ -2,8 +2,8 @@
 
 import pytest
 
-from dws.s3.bucket_cors import parse_rules
-from dws.s3.errors import S3Error
+from dws.s3.operations.bucket_cors import parse_rules
+from dws.s3.wire.errors import S3Error
 from dws.tenancy.records import Bucket, CorsRule
 from tests.s3.visits import KEYS, Visit, signed
 

@@ -9,8 +9,8 @@ import pytest
 
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.names import KEY_USE_PREFIX
-from dws.s3.operations import OPERATIONS
-from dws.s3.unsupported import UNSUPPORTED
+from dws.s3.operations.unsupported import UNSUPPORTED
+from dws.s3.routing import OPERATIONS
 from tests.s3.keyed_cluster import (
     KeyedCluster,
     Response,

@@ -15,9 +15,9 @@ import pytest
 from dws import errors
 from dws.auth.sealing import seal
 from dws.protocol.limits import MIB
-from dws.s3.access_keys import issue
-from dws.s3.bodies import UploadLimits
-from dws.s3.errors import S3Error, s3_error
+from dws.s3.auth.access_keys import issue
+from dws.s3.wire.bodies import UploadLimits
+from dws.s3.wire.errors import S3Error, s3_error
 from dws.tenancy.records import AccessKey, Grant
 from tests.s3.visits import (
     CHUNKS,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dws.s3.bucket_lifecycle import parse_rules, rule_xml
-from dws.s3.errors import S3Error
+from dws.s3.operations.bucket_lifecycle import parse_rules, rule_xml
+from dws.s3.wire.errors import S3Error
 from dws.tenancy.records import LifecycleRule
 
 DAY_S = 86_400

@@ -19,16 +19,16 @@ from dws.httpd.request_fields import HeaderFields
 from dws.primitives.cache import Cache
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Record
-from dws.s3 import object_cache
-from dws.s3.checksums import digest_of
-from dws.s3.errors import S3Error
+from dws.s3.context import object_cache
+from dws.s3.context.responses import Result, respond_when_done
 from dws.s3.hosts import suspected_buckets
-from dws.s3.metadata import overrides_of, sent_metadata
-from dws.s3.multipart import named_parts
-from dws.s3.names import is_bucket, key_of, name_of, span_of
-from dws.s3.responses import Result, respond_when_done
-from dws.s3.upload_checks import check_object
-from dws.s3.xml import fields, parse
+from dws.s3.operations.multipart import named_parts
+from dws.s3.wire.checksums import digest_of
+from dws.s3.wire.errors import S3Error
+from dws.s3.wire.metadata import overrides_of, sent_metadata
+from dws.s3.wire.names import is_bucket, key_of, name_of, span_of
+from dws.s3.wire.upload_checks import check_object
+from dws.s3.wire.xml import fields, parse
 from dws.tenancy.records import Bucket
 from tests.balancer.desk import record
 

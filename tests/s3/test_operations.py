@@ -22,7 +22,7 @@ from botocore.exceptions import ClientError
 
 import dws
 from dws.protocol.limits import MIB
-from dws.s3.names import PARTS, UPLOADS
+from dws.s3.wire.names import PARTS, UPLOADS
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.http.real_cluster import RealCluster, eventually

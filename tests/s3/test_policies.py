@@ -2,9 +2,9 @@
 
 import pytest
 
-from dws.s3.errors import S3Error
-from dws.s3.permissions import Permissions
-from dws.s3.policies import public_prefixes
+from dws.s3.auth.permissions import Permissions
+from dws.s3.operations.policies import public_prefixes
+from dws.s3.wire.errors import S3Error
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket
 from tests.tenancy.test_config import stored

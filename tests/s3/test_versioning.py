@@ -16,7 +16,7 @@ from dws.errors import Conflict
 from dws.primitives.years import years_after
 from dws.protocol.limits import MIB
 from dws.protocol.names import format_version
-from dws.s3.names import PARTS
+from dws.s3.wire.names import PARTS
 from dws.tenancy.records import LifecycleRule, LockSettings
 from tests.s3.boto import Api, code, connect, failure
 from tests.s3.keyed_cluster import KeyedCluster, keyed_cluster, new_name

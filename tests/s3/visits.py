@@ -16,13 +16,13 @@ from botocore.credentials import Credentials
 from dws.auth.keys import ClusterKeys
 from dws.httpd.parser import RequestParser
 from dws.protocol.limits import MIB
-from dws.s3.access_keys import issue
 from dws.s3.addressing import Addressing
-from dws.s3.authentication import Authenticator
-from dws.s3.bodies import UploadLimits
+from dws.s3.auth.access_keys import issue
+from dws.s3.auth.authentication import Authenticator
+from dws.s3.context.request import S3Request
 from dws.s3.gateway import S3Gateway
-from dws.s3.request import S3Request
 from dws.s3.virtual_hosts import VirtualHosts
+from dws.s3.wire.bodies import UploadLimits
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, Bucket, Grant
 

@@ -1,0 +1,1 @@
+"""Who sent an S3 request, and how a denied request is answered."""

@@ -1,0 +1,1 @@
+"""What every S3 operation works with: its request, its response and the cluster."""

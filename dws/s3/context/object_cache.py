@@ -1,0 +1,91 @@
+"""The current version and metadata of S3 objects, cached so that a repeated read needs no lookup.
+
+Entries are trusted only under a lease, during which the balancer delays writes until this process is
+notified. `find` therefore never returns a version that was replaced before the call began. Because leases
+slow writers down, none is taken while each object is read only once, as during a restore. A change
+of a version's lock or tags ends its entry like any other write. Requests for a version id do not come here.
+"""
+
+from sys import getsizeof
+from typing import Final
+
+from msgspec import Struct
+
+from dws.client.download import replaced
+from dws.client.lookup import LocatedPage, Lookup
+from dws.http.content.conditional import http_date, page_type
+from dws.primitives.cache import Cache, Section
+from dws.protocol.limits import KIB
+from dws.protocol.messages import Record, Revision, View
+from dws.s3.context.locks import lock_headers
+from dws.s3.wire.metadata import etag_of, stored_metadata
+from dws.s3.wire.storage_classes import restore_headers
+from dws.s3.wire.tags import TAG_COUNT, stored_tags
+from dws.s3.wire.version_ids import VERSION_ID, id_of
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.lease_keeper import LeaseKeeper
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+
+#: Estimated memory of the Python objects of one entry, and of one header field, without their text.
+_ENTRY_BYTES: Final = KIB
+_FIELD_BYTES: Final = 200
+
+
+class CachedObject(Struct, frozen=True, gc=False):
+    """A version of an S3 object, and the headers of a response that contains the whole object."""
+
+    page: LocatedPage
+    record: Record
+    fields: dict[str, str]
+    lookup: Lookup
+
+
+class ObjectCache:
+    def __init__(self, cache: Cache, lease: LeaseKeeper, lookups: LookupBatcher, client: AsyncClient) -> None:
+        self._client = client
+        self._objects: Section[str, CachedObject] = Section(cache)
+        self._lease = lease
+        self._lookups = lookups
+
+    async def find(self, name: str, *, is_versioned: bool = False) -> CachedObject | None:
+        """Return the current version of the object with this page name, or None. Raises DwsError."""
+        cached = self._objects.get(name)
+        if cached is not None and (VERSION_ID in cached.fields) == is_versioned:
+            if self._lease.covers((cached.lookup,)):
+                return cached
+        lookup = await self._lookups.locate(name)
+        if (page := lookup.pages.get(name)) is None:
+            return None
+        record = await self._lookups.record(page)
+        fields = fields_of(record, await self._revision(page) if is_versioned else None)
+        size_bytes = _ENTRY_BYTES + 2 * (getsizeof(name) + len(record.packed_extra))
+        size_bytes += _FIELD_BYTES * len(fields)
+        cached = CachedObject(page, record, fields, lookup)
+        if page.holders:
+            self._objects.put(name, cached, size_bytes)
+        return cached
+
+    async def _revision(self, page: LocatedPage) -> Revision:
+        found = await self._client.find_version(page.name, page.version, View.LISTED)
+        if found is None:
+            raise replaced(page.name)
+        return found.revision
+
+    def forget(self, name: str) -> None:
+        """Drop an object's entry, because the version that it describes could not be read."""
+        self._objects.drop(name)
+
+
+def fields_of(record: Record, revision: Revision | None) -> dict[str, str]:
+    """Return the headers of a response with a whole object. `revision` is None without versioning."""
+    fields = stored_metadata(record).pairs | {
+        "etag": f'"{etag_of(record)}"',
+        "last-modified": http_date(record.modified // 1),
+        "content-type": page_type(record),
+        "content-length": str(record.size),
+        "accept-ranges": "bytes",
+        **restore_headers(record),
+    }
+    if tags := stored_tags(record):
+        fields[TAG_COUNT] = str(len(tags))
+    return fields | {VERSION_ID: id_of(revision)} | lock_headers(revision.lock) if revision else fields

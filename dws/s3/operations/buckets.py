@@ -1,0 +1,178 @@
+"""S3 bucket operations. A bucket is a top-level folder.
+
+A named access key creates a private bucket, whose settings let it exist while empty. Any other sender creates
+a folder without settings, for which a hidden marker page does the same.
+"""
+
+from typing import Final
+from urllib.parse import quote
+
+from dws.errors import Conflict, Refused
+from dws.protocol.messages import View
+from dws.s3.context.request import S3Request
+from dws.s3.context.responses import OWNER, respond_xml
+from dws.s3.context.storage import Storage
+from dws.s3.operations.acls import asks_for_public
+from dws.s3.operations.bucket_settings import change_settings, retry_conflicts
+from dws.s3.operations.tagging import replace_bucket_tags
+from dws.s3.operations.visibility import may_change, publish
+from dws.s3.wire.arguments import parse_token, parse_uint, token_after
+from dws.s3.wire.errors import S3Error
+from dws.s3.wire.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
+from dws.s3.wire.tags import BUCKET_TAGS_MAX, parse_tag_set
+from dws.s3.wire.xml import XML_MAX_BYTES, element, escaped, fields, parse_document, timestamp
+from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.records import Bucket, LockSettings
+from dws.tenancy.validation import is_bucket
+
+#: The query parameters of ListBuckets.
+LIST_PARAMETERS: Final = ("prefix", "max-buckets", "continuation-token", "bucket-region")
+
+_LOCK_ENABLED: Final = "x-amz-bucket-object-lock-enabled"
+_BUCKETS_MAX: Final = 10_000
+
+
+async def list_buckets(storage: Storage, request: S3Request) -> None:
+    """List the buckets of which the access key may read at least a part."""
+    permissions, query = request.permissions, request.query
+    prefix, after = query.get("prefix", ""), parse_token(query.get("continuation-token", ""))
+    limit = parse_uint("max-buckets", query["max-buckets"]) if "max-buckets" in query else None
+    if limit is not None and not 1 <= limit <= _BUCKETS_MAX:
+        raise S3Error("InvalidArgument", f"max-buckets must be from 1 to {_BUCKETS_MAX:,}, got {limit:,}")
+    # A folder that was never written through S3 has no marker page, so its creation time is unknown.
+    created = {folder: 0.0 async for folder in storage.folders("/")}
+    created |= {
+        each.name: each.created_at for each in permissions.config.buckets.values() if not each.removed_at
+    }
+    created |= {each.name.removeprefix(BUCKETS): each.modified async for each in storage.client.list(BUCKETS)}
+    names = sorted(it for it in created if it > after and it.startswith(prefix) and is_bucket(it))
+    # A gateway without a region accepts any region, so its buckets count as being in each of them.
+    is_in_region = not storage.region or query.get("bucket-region", storage.region) == storage.region
+    names = list(filter(permissions.allows_part_of, names)) if is_in_region else []
+    listed, region = names[:limit], storage.region or None
+    entries = (
+        element("Bucket", fields(Name=name, CreationDate=timestamp(created[name]), BucketRegion=region))
+        for name in listed
+    )
+    token = token_after(listed[-1]) if len(listed) < len(names) else None
+    tail = fields(ContinuationToken=token, Prefix=query.get("prefix"))
+    respond_xml(request, "ListAllMyBucketsResult", OWNER, element("Buckets", *entries), tail)
+
+
+async def create_bucket(storage: Storage, request: S3Request) -> None:
+    """Create a bucket, ignoring the region. An existing bucket is not an error, as rclone expects."""
+    wants_lock = request.headers.get(_LOCK_ENABLED, "false").lower()
+    if wants_lock not in ("true", "false"):
+        raise S3Error("InvalidArgument", f"{_LOCK_ENABLED} must be true or false, got {wants_lock[:40]!r}")
+    lock = LockSettings() if wants_lock == "true" else None
+    body = await request.body.whole(XML_MAX_BYTES)
+    # An upload of an XML file with the bucket in Host must not look successful.
+    document = parse_document(body, "CreateBucketConfiguration", "CreateBucketConstraint") if body else None
+    tag_set = None if document is None else document.find("Tags")
+    tags = () if tag_set is None else parse_tag_set(tag_set, BUCKET_TAGS_MAX)
+    bucket, permissions, wants_public = request.bucket, request.permissions, asks_for_public(request)
+    # A removed bucket keeps some of its settings.
+    before, is_new = permissions.config.buckets.get(bucket) or Bucket(bucket), False
+    if permissions.named_key is None:
+        permissions.check(bucket, writes=True)
+    if permissions.config.bucket(bucket) is None and not await storage.is_marked(bucket):
+        is_new = not await storage.has_pages(bucket)
+        if is_new:
+            permissions.check(bucket, writes=True)
+            check_new_bucket(bucket)
+        if permissions.named_key is None:
+            await storage.mark(bucket)
+            if is_new and lock is not None:
+                await change_settings(
+                    storage, request, lambda it: None if it.object_lock else HistoryChange(object_lock=lock)
+                )
+        elif is_new:
+            await _create_private(storage, bucket, lock, permissions.author)
+    if is_new and tags:
+        await replace_bucket_tags(storage, request, tags)
+    if is_new and wants_public and may_change(permissions, before):
+        await publish(storage, request, [""])
+    settings = (await storage.current_config()).bucket(bucket) or Bucket(bucket)
+    if lock is not None and settings.object_lock is None:
+        raise _exists(
+            bucket, "without Object Lock: enable versioning, and then use PutObjectLockConfiguration"
+        )
+    if wants_public and permissions.named_key is not None and not settings.public:
+        raise _exists(bucket, "without the ACL public-read: use PutBucketAcl")
+    if tags and permissions.named_key is not None and tags != settings.tags:
+        raise _exists(bucket, "with other tags: use PutBucketTagging")
+    request.respond(200, [("location", f"/{quote(bucket)}")])
+
+
+def _exists(bucket: str, how: str) -> S3Error:
+    return S3Error("BucketAlreadyOwnedByYou", f"the bucket {bucket!r} already exists {how}")
+
+
+async def _create_private(storage: Storage, bucket: str, lock: LockSettings | None, author: str) -> None:
+    try:
+        await storage.client.create_bucket(bucket, object_lock=lock, by=author)
+    except (Conflict, Refused):
+        # Parallel uploads of one client may all try to create the bucket.
+        if (await storage.current_config()).bucket(bucket) is None:
+            raise
+
+
+async def head_bucket(storage: Storage, request: S3Request) -> None:
+    await storage.require_bucket(request.bucket)
+    request.respond(200, [("x-amz-bucket-region", storage.region)] if storage.region else [])
+
+
+async def get_location(storage: Storage, request: S3Request) -> None:
+    await storage.require_bucket(request.bucket)
+    # S3 reports its default region as an empty location.
+    respond_xml(
+        request, "LocationConstraint", "" if storage.region == "us-east-1" else escaped(storage.region)
+    )
+
+
+async def delete_bucket(storage: Storage, request: S3Request) -> None:
+    """Delete an empty bucket and its incomplete multipart uploads. Its history stays."""
+    bucket = request.bucket
+
+    async def attempt(config: ClusterConfig) -> None:
+        await storage.require_bucket(bucket)
+        if (settings := config.bucket(bucket)) is not None:
+            _check_may_delete(request, settings)
+        await _check_empty(storage, settings or Bucket(bucket))
+        await storage.remove_below(f"{UPLOADS}{bucket}/")
+        await storage.remove_below(f"{PARTS}{bucket}/")
+        if settings is not None:
+            await storage.client.remove_bucket(bucket, by=request.permissions.author)
+
+    await retry_conflicts(storage, bucket, attempt)
+    await storage.unmark(bucket)
+    request.respond(204)
+
+
+async def _check_empty(storage: Storage, settings: Bucket) -> None:
+    if await storage.has_pages(settings.name):
+        content = "objects,"
+    elif settings.versioning and await storage.client.has_versions(f"/{settings.name}/", View.LISTED):
+        content = "object versions or delete markers,"
+    else:
+        return
+    text = f"the bucket {settings.name!r} still contains {content} or website releases that S3 listings hide"
+    raise S3Error("BucketNotEmpty", text)
+
+
+def _check_may_delete(request: S3Request, settings: Bucket) -> None:
+    """Raise S3Error if the sender may not remove what an administrator has set."""
+    permissions = request.permissions
+    key, domains = permissions.named_key, permissions.config.domains.values()
+    host = next((it.host for it in domains if top_folder(it.prefix) == settings.name), "")
+    has = f"the bucket {settings.name!r} has"
+    if key is None and settings.is_managed:
+        text = f"{has} settings, so only a named access key or `dws bucket rm` can delete it"
+        raise S3Error("AccessDenied", text)
+    retention = settings.object_lock is not None and settings.object_lock.mode
+    for name, value in (("domain", host), ("quota", settings.quota_bytes), ("default retention", retention)):
+        if value and not permissions.is_admin:
+            raise S3Error("AccessDenied", f"{has} a {name}, so only an admin key can delete it")
+    if host:
+        raise S3Error("InvalidBucketState", f"{has} a domain; first remove it with `dws domain rm {host}`")

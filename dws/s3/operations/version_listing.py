@@ -1,0 +1,102 @@
+"""ListObjectVersions. It never shows the versions that only a bucket's history keeps."""
+
+from typing import Final
+
+from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
+from dws.protocol.messages import PageVersion, Revision, View
+from dws.protocol.names import is_in_releases
+from dws.s3.context.request import S3Request
+from dws.s3.context.responses import OWNER, respond_xml
+from dws.s3.context.storage import Storage
+from dws.s3.operations.listing import (
+    ListingRange,
+    after_releases,
+    folder_xml,
+    head_xml,
+    list_page,
+    object_xml,
+    requested_range,
+)
+from dws.s3.wire.arguments import key_encoder
+from dws.s3.wire.errors import S3Error
+from dws.s3.wire.names import key_of
+from dws.s3.wire.version_ids import LATEST, id_of, parse_id
+from dws.s3.wire.xml import element, fields, timestamp
+
+#: The most balancer requests for one response. Each examines a few thousand pages.
+_REQUESTS_MAX: Final = 1_000
+
+#: A version, a delete marker, or the name of a folder.
+_Entry = PageVersion | str
+
+
+async def list_versions(storage: Storage, request: S3Request) -> None:
+    query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
+    marker, id_marker = query.get("key-marker", ""), query.get("version-id-marker", "")
+    after_version = parse_id(id_marker)
+    if id_marker and not marker:
+        raise S3Error("InvalidArgument", "version-id-marker requires a key-marker")
+    if request.settings.versioning:
+        entries, is_truncated = await _versions(storage, requested_range(request, marker), after_version)
+    else:
+        entries, is_truncated = await _null_versions(storage, request, marker)
+    markers = fields(KeyMarker=encode(marker), VersionIdMarker=id_marker)
+    if is_truncated:
+        last = entries[-1]
+        markers += fields(
+            NextKeyMarker=encode(key_of(bucket, _name(last))),
+            NextVersionIdMarker=None if isinstance(last, str) else id_of(last.revision),
+        )
+    keyed = [(encode(key_of(bucket, _name(it))), it) for it in entries]
+    versions = [_version_xml(key, it) for key, it in keyed if not isinstance(it, str)]
+    folders = [folder_xml(key) for key, it in keyed if isinstance(it, str)]
+    respond_xml(request, "ListVersionsResult", markers, head_xml(request, is_truncated), *versions, *folders)
+
+
+async def _null_versions(storage: Storage, request: S3Request, marker: str) -> tuple[list[_Entry], bool]:
+    """List a bucket without versioning, in which each object has one version."""
+    listing, _ = await list_page(storage, request, marker)
+    versions = [PageVersion(it.name, Revision(it.version), it, it.version, True) for it in listing.records]
+    return _merged(versions, listing.folders), listing.more
+
+
+async def _versions(storage: Storage, wanted: ListingRange, after_version: int) -> tuple[list[_Entry], bool]:
+    """Return the entries of one response in order, and True if more follow."""
+    prefix, after, delimiter, limit = wanted
+    if not limit or len(prefix) > NAME_MAX_BYTES:
+        return [], False
+    if delimiter and after.startswith(prefix) and (cut := after.find(delimiter, len(prefix))) >= 0:
+        # A marker inside a folder continues after that folder.
+        after, after_version = after[: cut + len(delimiter)], LATEST
+    entries: list[_Entry] = []
+    for _ in range(_REQUESTS_MAX):
+        # One entry beyond the limit shows whether the response is the last one.
+        reply = await storage.client.version_listing(
+            prefix, view=View.LISTED, after=after, after_version=after_version, delimiter=delimiter,
+            limit=min(limit + 1 - len(entries), LIST_MAX_ENTRIES),
+        )  # fmt: skip
+        entries += [it for it in _merged(reply.versions, reply.folders) if not is_in_releases(_name(it))]
+        if len(entries) > limit or not reply.more:
+            return entries[:limit], len(entries) > limit
+        after = after_releases(reply.after)
+        after_version = reply.after_version if after == reply.after else LATEST
+    if entries:
+        return entries, True
+    text = "the listing would skip over too many deleted objects or website releases: use a longer prefix"
+    raise S3Error("InvalidArgument", text)
+
+
+def _merged(versions: list[PageVersion], folders: list[str]) -> list[_Entry]:
+    entries: list[_Entry] = [*versions, *folders]
+    return sorted(entries, key=_name)
+
+
+def _name(entry: _Entry) -> str:
+    return entry if isinstance(entry, str) else entry.name
+
+
+def _version_xml(key: str, entry: PageVersion) -> str:
+    details = fields(VersionId=id_of(entry.revision), IsLatest=entry.is_latest) + OWNER
+    if entry.record is None:
+        return element("DeleteMarker", fields(Key=key, LastModified=timestamp(entry.revision.since)), details)
+    return object_xml("Version", key, entry.record, details)

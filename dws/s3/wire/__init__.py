@@ -1,0 +1,1 @@
+"""The formats of the S3 protocol: parsing, validation and encoding."""
