@@ -32,7 +32,7 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
     "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.console",
-    "dws.filesystem", "dws.backup", "dws.cli",
+    "dws.filesystem", "dws.backup", "dws.gateway", "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
@@ -46,7 +46,7 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https"),
-    ("http", "apps", "backup"), ("s3", "console", "filesystem"), ("cli",),
+    ("gateway", "apps", "backup"), ("http", "s3"), ("console", "filesystem"), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 

@@ -15,7 +15,7 @@ from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor import is_emptied
 from dws.diagnostics.doctor_balancers import relay_text
 from dws.errors import ConfigError, DwsError, NotFound
-from dws.http.content.urls import candidates
+from dws.gateway.content.urls import candidates
 from dws.protocol.messages import (
     AWAY,
     DEAD,

@@ -20,7 +20,7 @@ from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError
-from dws.http.sites import checks as site_checks
+from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ import click
 
 from dws.cli import output
 from dws.diagnostics.findings import Finding
-from dws.http.sites import checks as site_checks
+from dws.gateway.sites import checks as site_checks
 from dws.protocol.limits import KIB
 from dws.sdk.file_scan import PlannedFile
 

@@ -11,8 +11,8 @@ from dws.cli import output
 from dws.cli.batching import grouped_by_size
 from dws.cli.session import Session
 from dws.errors import IntegrityError, NotFound, Unavailable
-from dws.http.auth.basic_auth import AuthFiles, AuthRule, Passwords, auth_rule_for, headers_files_for
-from dws.http.sites.rules import FILE_MAX_BYTES, Rules
+from dws.gateway.auth.basic_auth import AuthFiles, AuthRule, Passwords, auth_rule_for, headers_files_for
+from dws.gateway.sites.rules import FILE_MAX_BYTES, Rules
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.write_order import is_headers_file
 

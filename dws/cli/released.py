@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from dws.cli import output
 from dws.errors import BadName, DwsError, NotFound
-from dws.http.content.release_affinity import Visitor, releases_for
+from dws.gateway.content.release_affinity import Visitor, releases_for
 from dws.protocol.names import RELEASES_FOLDER, is_in_releases, name_error, site_of
 from dws.protocol.releases import (
     Release,

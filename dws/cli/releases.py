@@ -17,7 +17,7 @@ from dws.cli.uploads import tree_options
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.errors import DwsError
-from dws.http.sites import checks as site_checks
+from dws.gateway.sites import checks as site_checks
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.tenancy.records import Domain

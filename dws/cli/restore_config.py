@@ -20,7 +20,7 @@ from dws.cli.restore_plan import DAMAGED, EXPIRED, KEPT, REFUSED, SAME, STORE, P
 from dws.cli.session import Session
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
-from dws.http.auth.basic_auth import headers_files_for
+from dws.gateway.auth.basic_auth import headers_files_for
 from dws.primitives.packed_list import PackedList
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, Record

@@ -13,7 +13,7 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.undo_notes import UndoNote
 from dws.errors import DwsError
-from dws.http.sites import checks as site_checks
+from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.sdk.file_scan import PlannedFile, scan

@@ -9,7 +9,7 @@ from dws.console.assets import Assets
 from dws.console.requests.responses import INERT, send_error, send_json, status_of
 from dws.console.services.links import LINKS
 from dws.errors import DwsError
-from dws.http.auth.permission import HttpError
+from dws.gateway.auth.permission import HttpError
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange

@@ -22,8 +22,8 @@ from dws.console.services.site_runner import SiteRunner
 from dws.console.services.traffic import TrafficHistory
 from dws.console.services.traffic_sampler import sample_traffic
 from dws.errors import ConfigError
-from dws.http.auth.key_use import KeyUseLog
-from dws.http.auth.permission import Permission
+from dws.gateway.auth.key_use import KeyUseLog
+from dws.gateway.auth.permission import Permission
 from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.uploads import UploadHandler
 from dws.httpd.access_log import AccessLog, access_log_of

@@ -20,13 +20,11 @@ import msgspec
 
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.auth.keyring import Keyring
-from dws.http.app_proxy.reservations import AppReservations
-from dws.http.app_proxy.router import AppRouter
-from dws.http.auth.key_use import KeyUseLog
-from dws.http.auth.permission import Permission
-from dws.http.content import builtin_pages
-from dws.http.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
-from dws.http.content.urls import (
+from dws.gateway.auth.key_use import KeyUseLog
+from dws.gateway.auth.permission import Permission
+from dws.gateway.content import builtin_pages
+from dws.gateway.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
+from dws.gateway.content.urls import (
     HEALTH,
     HEALTH_PATHS,
     TLS_ASK,
@@ -35,6 +33,8 @@ from dws.http.content.urls import (
     is_reserved,
     normalize_path,
 )
+from dws.http.app_proxy.reservations import AppReservations
+from dws.http.app_proxy.router import AppRouter
 from dws.http.deploys import DeployHandler
 from dws.http.static.pipeline import READS, Pipeline
 from dws.http.uploads import UploadHandler

@@ -13,11 +13,11 @@ from typing import Final
 from msgspec import Struct
 
 from dws.auth.keyring import keyring_of
+from dws.gateway.auth.csrf import own_hosts
+from dws.gateway.content.local_store import LocalStore
 from dws.http.application import Application
-from dws.http.auth.csrf import own_hosts
 from dws.http.monitoring.loop_lag import LoopLag
 from dws.http.monitoring.usage_reports import VisitReporter
-from dws.http.static.local_store import LocalStore
 from dws.http.static.pipeline import Pipeline
 from dws.http.static.routes import PageTarget
 from dws.httpd.access_log import access_log_of

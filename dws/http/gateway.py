@@ -25,10 +25,10 @@ from msgspec import Struct
 
 from dws.auth.keyring import Keyring, keyring_of
 from dws.errors import DwsError
+from dws.gateway.auth.csrf import own_hosts
+from dws.gateway.content.builtin_pages import JSON_HEADERS
+from dws.gateway.content.urls import INDEX, TLS_ASK, WHY, name_error_status, page_name_error
 from dws.http.application import Application
-from dws.http.auth.csrf import own_hosts
-from dws.http.content.builtin_pages import JSON_HEADERS
-from dws.http.content.urls import INDEX, TLS_ASK, WHY, name_error_status, page_name_error
 from dws.http.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
 from dws.http.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
 from dws.http.monitoring.routes import PATHS as MONITORING_PATHS

@@ -38,8 +38,8 @@ from dws.errors import (
     Unavailable,
     Unreachable,
 )
-from dws.http.auth.permission import HttpError, Permission
-from dws.http.content.conditional import etag_matches_page, etags_of, parse_http_date
+from dws.gateway.auth.permission import HttpError, Permission
+from dws.gateway.content.conditional import etag_matches_page, etags_of, parse_http_date
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader, too_large
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange

@@ -13,8 +13,8 @@ from contextlib import closing, nullcontext
 from typing import Final
 
 from dws.errors import DwsError
-from dws.http.auth import csrf
-from dws.http.content.builtin_pages import RETRY_AFTER
+from dws.gateway.auth import csrf
+from dws.gateway.content.builtin_pages import RETRY_AFTER
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.writer import ClientGone

@@ -15,11 +15,11 @@ from msgspec import Struct
 
 from dws.auth.keyring import keyring_of
 from dws.errors import ConfigError, DwsError
-from dws.http.auth.csrf import own_hosts
-from dws.http.auth.key_use import KeyUseLog
-from dws.http.content.builtin_pages import RETRY_AFTER
-from dws.http.sites.site_files import SiteFiles
-from dws.http.static.bodies import Bodies
+from dws.gateway.auth.csrf import own_hosts
+from dws.gateway.auth.key_use import KeyUseLog
+from dws.gateway.content.bodies import Bodies
+from dws.gateway.content.builtin_pages import RETRY_AFTER
+from dws.gateway.sites.site_files import SiteFiles
 from dws.httpd.access_log import AccessLog, access_log_of
 from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.exchange import Exchange

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dws import errors
-from dws.http.sites import checks as site_checks
-from dws.http.sites.rules import FILE_MAX_BYTES
+from dws.gateway.sites import checks as site_checks
+from dws.gateway.sites.rules import FILE_MAX_BYTES
 from tests.cli.fake_client import FakeClient, Run
 
 PASSWORD = "/*\r\n  basic-auth: ann:secret\r\n"
@@ -84,5 +84,5 @@ def test_it_ends_at_a_page_that_cannot_be_read(client: FakeClient) -> None:
 
 
 def test_it_needs_no_http_library() -> None:
-    code = "import sys; sys.modules.update(granian=None, werkzeug=None); import dws.http.sites.checks"
+    code = "import sys; sys.modules.update(granian=None, werkzeug=None); import dws.gateway.sites.checks"
     assert subprocess.run([sys.executable, "-c", code], timeout=120, check=False).returncode == 0

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 import dws
 from dws.cli.program import program
-from dws.http.auth.basic_auth import auth_rule_for
-from dws.http.sites.rules import Rules
+from dws.gateway.auth.basic_auth import auth_rule_for
+from dws.gateway.sites.rules import Rules
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk import calls
 from dws.sdk.transport.thread_runner import Runner

@@ -8,7 +8,7 @@ from itertools import count
 import psutil
 import pytest
 
-from dws.http.static.bodies import PAGE_MAX
+from dws.gateway.content.bodies import PAGE_MAX
 from loadgen.http_scenario import Links
 from loadgen.slowdown import slowed_down
 from tests.http.real_cluster import WITHIN_S, RealCluster, eventually

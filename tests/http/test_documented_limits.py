@@ -4,9 +4,9 @@ import re
 from pathlib import Path
 
 from dws.auth import tokens
+from dws.gateway.content import bodies
 from dws.http import uploads
 from dws.http.monitoring import routes
-from dws.http.static import bodies
 from dws.httpd import parser, server, writer
 from dws.protocol.limits import CACHE_BYTES, KIB, MIB, NAME_MAX_BYTES
 

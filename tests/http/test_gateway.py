@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import zmq
 
-from dws.http.content.builtin_pages import code, not_found
+from dws.gateway.content.builtin_pages import code, not_found
 from dws.protocol import messages
 from dws.protocol.messages import (
     Because,

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import psutil
 import pytest
 
-from dws.http.static.bodies import TEXT_MAX
+from dws.gateway.content.bodies import TEXT_MAX
 from dws.protocol.limits import CACHE_BYTES, KIB, MIB
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.test_proxy_gateway import ask

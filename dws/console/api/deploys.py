@@ -13,7 +13,7 @@ from dws.console.api.sites import SiteName, SiteRelease, release_document
 from dws.console.services.spool import receive_files
 from dws.deploy.site import DeployResult, Site
 from dws.deploy.store import MESSAGE_MAX_CHARS
-from dws.http.sites import checks
+from dws.gateway.sites import checks
 from dws.httpd.budget import Claim
 from dws.sdk.file_scan import PlannedFile
 from dws.tenancy.records import Domain

@@ -12,7 +12,7 @@ from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters, version_in
 from dws.deploy.blobs import ordinary_pages
 from dws.errors import IntegrityError, NotFound, Refused
-from dws.http.auth.basic_auth import states_above
+from dws.gateway.auth.basic_auth import states_above
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version, site_name_error, site_of

@@ -4,9 +4,9 @@ from typing import Final
 
 from dws.auth.access_keys import UnknownKey
 from dws.console.requests.caller import LOCAL_USER, Caller
-from dws.http.auth import csrf
-from dws.http.auth.access import extract_token, is_bearer
-from dws.http.auth.permission import HttpError, Permission, authorization
+from dws.gateway.auth import csrf
+from dws.gateway.auth.access import extract_token, is_bearer
+from dws.gateway.auth.permission import HttpError, Permission, authorization
 from dws.httpd.exchange import Exchange
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.records import TOKEN_PREFIX, BadToken

@@ -1,6 +1,6 @@
 """The sender of an API request, and what its access key allows.
 
-The grants are those of the HTTP gateway (dws/http/auth/access.py). Each check also validates the name, and
+The grants are those of the HTTP gateway (dws/gateway/auth/access.py). Each check also validates the name, and
 rejects the internal pages of the cluster and of releases. Checks raise HttpError or BadName.
 """
 
@@ -10,8 +10,8 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import BadName
-from dws.http.auth.access import Credential, check_grant
-from dws.http.auth.permission import HttpError
+from dws.gateway.auth.access import Credential, check_grant
+from dws.gateway.auth.permission import HttpError
 from dws.protocol.names import RESERVED_PREFIX, SITE_DEPTH_MAX, check_path, checked_site
 from dws.protocol.releases import DEPLOY
 from dws.tenancy.records import ROOT, AccessKey, Grant

@@ -21,7 +21,7 @@ from dws.auth.keyring import Keyring
 from dws.console.requests.parameters import query_of
 from dws.console.requests.responses import INERT
 from dws.errors import NotFound
-from dws.http.auth.permission import HttpError
+from dws.gateway.auth.permission import HttpError
 from dws.httpd.exchange import Exchange
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.content_types import content_type

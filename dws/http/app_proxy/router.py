@@ -19,11 +19,11 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from dws.errors import BadRequest, DwsError, Unreachable
+from dws.gateway.content import builtin_pages
+from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
 from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
 from dws.http.app_proxy.websocket_tunnel import Tunnel
-from dws.http.content import builtin_pages
-from dws.http.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS

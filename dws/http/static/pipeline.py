@@ -24,20 +24,20 @@ from typing import Final, Protocol
 from dws.client.download import replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
+from dws.gateway.auth.permission import HttpError, Permission, authorization, has_access_key, send_error
+from dws.gateway.content import builtin_pages
+from dws.gateway.content.bodies import PAGE_MAX, Bodies
+from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.gateway.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
+from dws.gateway.content.encodings import accepted_encodings
+from dws.gateway.content.local_store import LocalStore
+from dws.gateway.content.release_affinity import visitor_of
+from dws.gateway.content.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.gateway.sites.domains import redirect_domain
+from dws.gateway.sites.site_files import SiteFiles
 from dws.http.app_proxy.router import AppRoute, AppRouter
 from dws.http.app_proxy.translate import is_websocket_upgrade
-from dws.http.auth.permission import HttpError, Permission, authorization, has_access_key, send_error
-from dws.http.content import builtin_pages
-from dws.http.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
-from dws.http.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
-from dws.http.content.encodings import accepted_encodings
-from dws.http.content.release_affinity import visitor_of
-from dws.http.content.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
-from dws.http.sites.domains import redirect_domain
-from dws.http.sites.site_files import SiteFiles
 from dws.http.static.attribution import assign_site, site_of_host
-from dws.http.static.bodies import PAGE_MAX, Bodies
-from dws.http.static.local_store import LocalStore
 from dws.http.static.resolver import Resolver
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey, Variant, route_bytes, variant_bytes
 from dws.http.static.variants import VariantSelector, is_in_future, response_headers

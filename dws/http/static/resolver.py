@@ -9,14 +9,14 @@ from typing import Final
 
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
-from dws.http.app_proxy.router import AppRouter
-from dws.http.auth.basic_auth import AuthFiles, auth_rule_for
-from dws.http.auth.permission import HttpError
-from dws.http.content import builtin_pages
-from dws.http.content.builtin_pages import PAGE_HEADERS
-from dws.http.content.conditional import private_headers
-from dws.http.content.release_affinity import NEW_VISITOR, Visitor
-from dws.http.content.urls import (
+from dws.gateway.auth.basic_auth import AuthFiles, auth_rule_for
+from dws.gateway.auth.permission import HttpError
+from dws.gateway.content import builtin_pages
+from dws.gateway.content.bodies import Bodies
+from dws.gateway.content.builtin_pages import PAGE_HEADERS
+from dws.gateway.content.conditional import private_headers
+from dws.gateway.content.release_affinity import NEW_VISITOR, Visitor
+from dws.gateway.content.urls import (
     INDEX,
     VERSIONS,
     WHY,
@@ -29,11 +29,11 @@ from dws.http.content.urls import (
     page_name_error,
     parse_version_path,
 )
-from dws.http.sites.listing import hide_protected, list_folder, render_listing
-from dws.http.sites.rules import NO_RULES, Redirect, Rules
-from dws.http.sites.site_files import SiteFiles
-from dws.http.sites.site_view import Found, SiteView
-from dws.http.static.bodies import Bodies
+from dws.gateway.sites.listing import hide_protected, list_folder, render_listing
+from dws.gateway.sites.rules import NO_RULES, Redirect, Rules
+from dws.gateway.sites.site_files import SiteFiles
+from dws.gateway.sites.site_view import Found, SiteView
+from dws.http.app_proxy.router import AppRouter
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, url_path
 from dws.primitives.cache import Cache, Section

@@ -8,12 +8,12 @@ from typing import Final
 from msgspec import Struct
 
 from dws.client.lookup import LocatedPage, Lookup
+from dws.gateway.auth.basic_auth import AuthFiles, AuthRule
+from dws.gateway.content.conditional import ConditionResult, Representation
+from dws.gateway.content.release_affinity import Visitor
+from dws.gateway.sites.rules import Rules
+from dws.gateway.sites.site_view import ReleasedFile
 from dws.http.app_proxy.router import AppRoute
-from dws.http.auth.basic_auth import AuthFiles, AuthRule
-from dws.http.content.conditional import ConditionResult, Representation
-from dws.http.content.release_affinity import Visitor
-from dws.http.sites.rules import Rules
-from dws.http.sites.site_view import ReleasedFile
 from dws.httpd.headers import Headers, ResponseHead
 
 #: The approximate memory of the Python objects of a route, of a located page, and of a header or cookie.

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
-from dws.http.auth.basic_auth import auth_rule_for, names_above
-from dws.http.content.conditional import (
+from dws.gateway.auth.basic_auth import auth_rule_for, names_above
+from dws.gateway.content.bodies import PAGE_MAX, TEXT_MAX, Bodies
+from dws.gateway.content.conditional import (
     ConditionResult,
     add_vary,
     as_precompressed,
@@ -22,13 +23,12 @@ from dws.http.content.conditional import (
     private_headers,
     representation_of,
 )
-from dws.http.content.encodings import is_compressible
-from dws.http.content.stored_headers import stored_headers
-from dws.http.content.urls import SUFFIXES, page_name_error, uncompressed
-from dws.http.sites.rules import NO_RULES
-from dws.http.sites.site_files import SiteFiles
-from dws.http.sites.site_view import Pages, ReleasedFile
-from dws.http.static.bodies import PAGE_MAX, TEXT_MAX, Bodies
+from dws.gateway.content.encodings import is_compressible
+from dws.gateway.content.stored_headers import stored_headers
+from dws.gateway.content.urls import SUFFIXES, page_name_error, uncompressed
+from dws.gateway.sites.rules import NO_RULES
+from dws.gateway.sites.site_files import SiteFiles
+from dws.gateway.sites.site_view import Pages, ReleasedFile
 from dws.http.static.routes import PageTarget, Route, RouteKey, Variant
 from dws.httpd.headers import Headers
 from dws.protocol.messages import Record

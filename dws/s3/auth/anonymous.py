@@ -7,11 +7,11 @@ from sys import getsizeof
 from typing import Final, NamedTuple
 
 from dws.client.lookup import Lookup
-from dws.http.auth.basic_auth import auth_rule_for
-from dws.http.content.release_affinity import NEW_VISITOR
-from dws.http.content.urls import is_rules_file
-from dws.http.sites.site_files import SiteFiles
-from dws.http.sites.site_view import SiteView
+from dws.gateway.auth.basic_auth import auth_rule_for
+from dws.gateway.content.release_affinity import NEW_VISITOR
+from dws.gateway.content.urls import is_rules_file
+from dws.gateway.sites.site_files import SiteFiles
+from dws.gateway.sites.site_view import SiteView
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import KIB
 from dws.protocol.names import name_error, reservation_name

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage, Lookup
-from dws.http.content.conditional import http_date, page_type
+from dws.gateway.content.conditional import http_date, page_type
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import KIB
 from dws.protocol.messages import Record, Revision, View

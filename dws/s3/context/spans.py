@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.client.download import LocatePages, replaced
 from dws.errors import NotFound
-from dws.http.static.bodies import Bodies
+from dws.gateway.content.bodies import Bodies
 from dws.protocol.messages import Span
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from dws.errors import TryAgain, Unreachable
-from dws.http.content.conditional import http_date
+from dws.gateway.content.conditional import http_date
 from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
 from dws.s3.context.request import S3Request
 from dws.s3.context.spans import SpanReader

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from dws.http.content.conditional import http_date
+from dws.gateway.content.conditional import http_date
 from dws.protocol.messages import Record
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import respond_xml

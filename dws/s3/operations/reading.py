@@ -11,8 +11,8 @@ from typing import Final
 from dws.client.download import Replaced, replaced
 from dws.client.lookup import LocatedPage, NotInSync
 from dws.errors import TryAgain, Unreachable
-from dws.http.content.conditional import ConditionResult, Headers, content_range, http_date
-from dws.http.static.bodies import PAGE_MAX, Bodies, TooManyStreams
+from dws.gateway.content.bodies import PAGE_MAX, Bodies, TooManyStreams
+from dws.gateway.content.conditional import ConditionResult, Headers, content_range, http_date
 from dws.httpd.writer import send_stream
 from dws.protocol.messages import NULL_VERSION, Record, Span
 from dws.s3.auth.anonymous import AnonymousReads

@@ -6,7 +6,7 @@ shorten it, and takes effect when a client next uses or lists the upload.
 
 import time
 
-from dws.http.content.conditional import http_date
+from dws.gateway.content.conditional import http_date
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import MULTIPART_KEEP_S
 from dws.tenancy.records import Bucket, LifecycleRule

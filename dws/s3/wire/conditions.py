@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from dws.http.content.conditional import (
+from dws.gateway.content.conditional import (
     ConditionResult,
     Representation,
     evaluate_conditions,

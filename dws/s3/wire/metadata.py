@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.http.content.stored_headers import DECLARED_TYPE, STORED_HEADERS
+from dws.gateway.content.stored_headers import DECLARED_TYPE, STORED_HEADERS
 from dws.httpd.headers import is_header
 from dws.httpd.request_fields import HeaderFields
 from dws.protocol.extras import TAGS

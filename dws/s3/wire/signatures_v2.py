@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Final
 
-from dws.http.content.conditional import parse_http_date
+from dws.gateway.content.conditional import parse_http_date
 from dws.httpd.exchange import Exchange
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.metadata import OVERRIDES

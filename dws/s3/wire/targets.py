@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from dws.http.content.stored_headers import STORED_HEADERS
+from dws.gateway.content.stored_headers import STORED_HEADERS
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import is_header
 from dws.s3.wire.errors import S3Error

@@ -12,9 +12,9 @@ import pytest
 from dws.auth.keys import ClusterKeys, Secret
 from dws.auth.tokens import TOKEN_MAX_CHARS, BadToken, Grant, check, issue
 from dws.errors import ConfigError
-from dws.http.auth.access import Credential, Refusal, check_access, is_bearer
-from dws.http.auth.permission import HttpError, Permission
-from dws.http.content.urls import names_read_by, normalize_path
+from dws.gateway.auth.access import Credential, Refusal, check_access, is_bearer
+from dws.gateway.auth.permission import HttpError, Permission
+from dws.gateway.content.urls import names_read_by, normalize_path
 from dws.httpd.request_fields import HeaderFields
 from dws.protocol.names import normalize_prefix
 from dws.tenancy.config import ClusterConfig

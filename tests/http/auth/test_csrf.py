@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.http.auth.csrf import csrf_error, own_hosts
+from dws.gateway.auth.csrf import csrf_error, own_hosts
 from dws.protocol.addresses import host_name
 
 PUBLIC = ["https://www.example.org", "http://Pages.Example.org:8080/"]

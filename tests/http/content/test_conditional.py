@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import astuple, replace
 
-from dws.http.content.conditional import (
+from dws.gateway.content.conditional import (
     ConditionResult,
     Representation,
     etag_matches_page,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.http.content.release_affinity import cookie_for, releases_for, set_cookie, visitor_of
+from dws.gateway.content.release_affinity import cookie_for, releases_for, set_cookie, visitor_of
 from dws.httpd.request_fields import known_fields
 from dws.protocol.releases import Release, SiteState
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.http.content.urls import is_reserved, name_error_status, normalize_path, page_name_error
+from dws.gateway.content.urls import is_reserved, name_error_status, normalize_path, page_name_error
 from dws.httpd.headers import url_path
 from dws.protocol.limits import NAME_MAX_BYTES
 

@@ -24,9 +24,9 @@ import dws
 from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.auth.tokens import Grant, issue
+from dws.gateway.content import bodies
+from dws.gateway.sites.site_view import SiteView
 from dws.http.gateway import Gateway
-from dws.http.sites.site_view import SiteView
-from dws.http.static import bodies
 from dws.httpd.connection import Connection
 from dws.httpd.service import HttpService
 from dws.httpd.trusted_proxies import TrustedProxies

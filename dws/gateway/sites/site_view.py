@@ -15,8 +15,8 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from dws.client.lookup import LocatedPage, Lookup
-from dws.http.auth.basic_auth import AuthFiles, auth_rule_for, names_above, states_above
-from dws.http.content.release_affinity import (
+from dws.gateway.auth.basic_auth import AuthFiles, auth_rule_for, names_above, states_above
+from dws.gateway.content.release_affinity import (
     Visitor,
     choice_expiry,
     cookie_for,
@@ -25,10 +25,10 @@ from dws.http.content.release_affinity import (
     releases_for,
     set_cookie,
 )
-from dws.http.content.urls import HEADERS, STATE, SUFFIXES, is_rules_file
-from dws.http.sites.listing import Folder, list_release_folder
-from dws.http.sites.rules import NO_RULES, FolderRules, Rules
-from dws.http.sites.site_files import SiteFiles, rules_files_of
+from dws.gateway.content.urls import HEADERS, STATE, SUFFIXES, is_rules_file
+from dws.gateway.sites.listing import Folder, list_release_folder
+from dws.gateway.sites.rules import NO_RULES, FolderRules, Rules
+from dws.gateway.sites.site_files import SiteFiles, rules_files_of
 from dws.httpd.headers import NO_STORE, Headers, url_path
 from dws.protocol.names import name_error
 from dws.protocol.releases import PREVIEW, Release, SiteState, state_name

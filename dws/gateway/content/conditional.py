@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from werkzeug.datastructures import ETags
 from werkzeug.http import parse_date, parse_etags
 
-from dws.http.content.encodings import ENCODINGS, is_compressible
-from dws.http.content.stored_headers import DECLARED_TYPE
+from dws.gateway.content.encodings import ENCODINGS, is_compressible
+from dws.gateway.content.stored_headers import DECLARED_TYPE
 from dws.httpd.request_fields import KnownFields, text_of
 from dws.protocol.messages import Record
 from dws.protocol.names import is_content_type

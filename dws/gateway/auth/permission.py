@@ -6,8 +6,8 @@ from typing import Self
 
 from dws.auth.keyring import Keyring
 from dws.errors import ConfigError
-from dws.http.auth import access, csrf
-from dws.http.auth.access import Credential, Refusal, Verify
+from dws.gateway.auth import access, csrf
+from dws.gateway.auth.access import Credential, Refusal, Verify
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
 from dws.runtime.optional_dependencies import has_tokens, how_to_install

@@ -10,9 +10,9 @@ from typing import Final
 
 from dws.client.lookup import LocatedPage
 from dws.errors import TryAgain
-from dws.http.content.conditional import is_utf8, with_charset
-from dws.http.content.encodings import compress
-from dws.http.static.local_store import LocalStore
+from dws.gateway.content.conditional import is_utf8, with_charset
+from dws.gateway.content.encodings import compress
+from dws.gateway.content.local_store import LocalStore
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
 from dws.sdk.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, image_type, is_text

@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from dws.http.auth.access import Refusal
-from dws.http.auth.path_patterns import Pattern, RuleIndex
-from dws.http.content.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
+from dws.gateway.auth.access import Refusal
+from dws.gateway.auth.path_patterns import Pattern, RuleIndex
+from dws.gateway.content.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.names import SITE_DEPTH_MAX, name_error
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.diagnostics.doctor import Finding
 from dws.errors import DwsError, NotFound
-from dws.http.auth.basic_auth import DEPTH_MAX
-from dws.http.sites.rules import FILE_MAX_BYTES, Rules
+from dws.gateway.auth.basic_auth import DEPTH_MAX
+from dws.gateway.sites.rules import FILE_MAX_BYTES, Rules
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.file_scan import PlannedFile
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder

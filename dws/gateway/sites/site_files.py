@@ -10,9 +10,9 @@ from typing import Final, TypeVar
 
 from dws.client.lookup import LocatedPage
 from dws.errors import OverBound, Unavailable
-from dws.http.auth.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, headers_files_for
-from dws.http.content.urls import HEADERS
-from dws.http.sites.rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
+from dws.gateway.auth.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, headers_files_for
+from dws.gateway.content.urls import HEADERS
+from dws.gateway.sites.rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.releases import (

@@ -7,9 +7,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.http.auth.basic_auth import AuthFiles, auth_rule_for
-from dws.http.content import builtin_pages
-from dws.http.content.urls import INDEX, is_rules_file
+from dws.gateway.auth.basic_auth import AuthFiles, auth_rule_for
+from dws.gateway.content import builtin_pages
+from dws.gateway.content.urls import INDEX, is_rules_file
 from dws.httpd.headers import url_path
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Listing, Record

@@ -1,0 +1,1 @@
+"""The common base of the HTTP gateway, the S3 gateway and the console."""
