@@ -7,7 +7,7 @@ if __name__ == "__main__":
     interrupts.begin("run_cluster.py: interrupted")
 
 from dws.cli import exits
-from dws.cli.whole_cluster import run
+from dws.cli.nodes.whole_cluster import run
 
 
 def main() -> None:

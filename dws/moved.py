@@ -38,6 +38,19 @@ _REGROUPED = {
         builtin_pages conditional encodings release_affinity stored_headers urls""",
     ("dws.http.sites", "dws.gateway.sites"): "checks domains listing rules site_files site_view",
     ("dws.http.static", "dws.gateway.content"): "bodies local_store",
+    ("dws.cli", "dws.sdk"): "batching",
+    ("dws.cli", "dws.cli.files"): "downloads mirror pages password_changes removal undo_notes uploads",
+    ("dws.cli", "dws.cli.versions"): "history prompts purge undo",
+    ("dws.cli", "dws.cli.deploys"): "certificate_wait releases site_urls sites",
+    ("dws.cli", "dws.cli.tenancy"): """
+        access_keys audit bucket_retention buckets certificates credential_files domains token""",
+    ("dws.cli", "dws.cli.backups"): """
+        backup backup_locks restore restore_config restore_locks restore_plan restore_versions""",
+    ("dws.cli", "dws.cli.diagnostics"): """
+        app_findings cluster doctor release_findings tenancy_findings trace trace_text""",
+    ("dws.cli", "dws.cli.nodes"): """
+        https_settings keys maintenance node_settings rebalance serve whole_cluster""",
+    ("dws.cli", "dws.cli.simulation"): "fuzz incident replay scale sim whatif",
 }  # fmt: skip
 
 #: Several new modules are separated by spaces.
@@ -92,7 +105,7 @@ MOVED = {
     "dws.catalog": "dws.balancer.metadata.catalog",
     "dws.choices": "dws.balancer.requests.lookup",
     "dws.cli.front": "dws.settings.parsers",
-    "dws.cli.groups": "dws.cli.batching",
+    "dws.cli.groups": "dws.sdk.batching",
     "dws.cli.site_checks": "dws.gateway.sites.checks",
     "dws.client.apps": "dws.diagnostics.app_summary",
     "dws.client.balancer_findings": "dws.diagnostics.doctor_balancers",

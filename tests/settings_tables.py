@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from dws.cli.whole_cluster import run
+from dws.cli.nodes.whole_cluster import run
 from dws.protocol.config import Config
 from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, DECLARATIONS, ROLES, Setting, as_text
 

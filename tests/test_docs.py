@@ -24,9 +24,9 @@ from blake3 import blake3
 
 import dws
 from dws.cli import exits
+from dws.cli.nodes.whole_cluster import run as run_cluster
 from dws.cli.program import program
 from dws.cli.settings import FILE_VARIABLE, SETTINGS, Settings
-from dws.cli.whole_cluster import run as run_cluster
 from loadgen.cli import cli as loadgen
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -19,7 +19,7 @@ def test_status(run: Run) -> None:
 
 
 def test_status_tells_of_repair() -> None:
-    from dws.cli.cluster import status_text
+    from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
     assert "repair" not in status_text(told)
@@ -38,7 +38,7 @@ def test_status_tells_of_repair() -> None:
 
 
 def test_status_tells_of_places_and_hot_pages() -> None:
-    from dws.cli.cluster import status_text
+    from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
     assert "place" not in status_text(told)
@@ -55,7 +55,7 @@ def test_status_tells_of_places_and_hot_pages() -> None:
 
 
 def test_status_names_servers_that_cannot_talk() -> None:
-    from dws.cli.cluster import status_text
+    from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
     told.pairs = [SilentPair("web-1", "web-2", 40.0)]
@@ -65,7 +65,7 @@ def test_status_names_servers_that_cannot_talk() -> None:
 
 
 def test_status_tells_of_balancers() -> None:
-    from dws.cli.cluster import status_text
+    from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
     assert "balancers" not in status_text(told)
@@ -88,7 +88,7 @@ def test_status_tells_of_balancers() -> None:
 
 
 def test_the_watch_says_when_it_has_lost_touch(run: Run, client: FakeClient) -> None:
-    from dws.cli.cluster import StatusWatch
+    from dws.cli.diagnostics.cluster import StatusWatch
 
     now = [100.0]
     watch = StatusWatch(Session(client.connect), clock=lambda: now[0])
@@ -103,7 +103,7 @@ def test_the_watch_says_when_it_has_lost_touch(run: Run, client: FakeClient) -> 
 
 
 def test_status_tells_of_apps() -> None:
-    from dws.cli.cluster import status_text
+    from dws.cli.diagnostics.cluster import status_text
 
     told = FakeClient().status()
     assert "prefix" not in status_text(told)
@@ -123,7 +123,7 @@ def test_status_tells_of_apps() -> None:
 
 
 def test_status_groups_the_nodes_by_version() -> None:
-    from dws.cli.cluster import status_text
+    from dws.cli.diagnostics.cluster import status_text
 
     status = FakeClient().status()
     status.dws_version = "0.3.0"

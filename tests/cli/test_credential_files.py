@@ -4,7 +4,7 @@ from io import BytesIO
 
 import pytest
 
-from dws.cli.credential_files import read_credentials
+from dws.cli.tenancy.credential_files import read_credentials
 from dws.errors import ConfigError
 
 SECRET = "s3/cr+et;=="

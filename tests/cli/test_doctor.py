@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from dws import errors
-from dws.cli import doctor as command
+from dws.cli.diagnostics import doctor as command
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.diagnostics import doctor as diagnosis

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws import errors
-from dws.cli import downloads
+from dws.cli.files import downloads
 from tests.cli.fake_client import FakeClient, Run, tree
 
 

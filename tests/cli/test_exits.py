@@ -155,7 +155,7 @@ def test_usage_errors_of_a_context_name_the_help() -> None:
 def test_put_does_not_take_a_destination_for_the_whole_disk(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dws.cli.uploads.scan", lambda *_, **__: pytest.fail("it looks for files"))
+    monkeypatch.setattr("dws.cli.files.uploads.scan", lambda *_, **__: pytest.fail("it looks for files"))
     result = run("put", "site", "/")
     assert result.exit_code == 2
     assert "--to /" in result.stderr

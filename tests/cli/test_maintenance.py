@@ -33,7 +33,7 @@ def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         return cast(ClusterStatus, next_one)
 
     monkeypatch.setattr(client, "status", status)
-    monkeypatch.setattr("dws.cli.maintenance._POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("dws.cli.nodes.maintenance._POLL_INTERVAL_S", 0.0)
     return told
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dws import errors
-from dws.cli import pages
+from dws.cli.files import pages
 from tests.cli.fake_client import FakeClient, Run, tree
 
 MIRROR = ("put", "site", "--to", "/x", "--delete")

@@ -68,7 +68,7 @@ LOADGEN = "from loadgen.__main__ import program; program()"
         ("import dws", "", f"{LIBRARIES} click dws.errors inspect pathlib re typing"),
         (DWS, "--version", f"{LIBRARIES} click dws.errors inspect json pathlib"),
         (LOADGEN, "--version", f"{LIBRARIES} click dws.errors inspect json pathlib"),
-        (DWS, "--help", f"{LIBRARIES} dws.cli.pages dws.cli.settings json"),
+        (DWS, "--help", f"{LIBRARIES} dws.cli.files.pages dws.cli.settings json"),
         (DWS, "ls --help", f"{LIBRARIES} dws.cli.settings json"),
     ],
 )
@@ -102,7 +102,7 @@ def test_completion_loads_no_command() -> None:
         [sys.executable, "-c", code], cwd=ROOT, env=environ, capture_output=True, text=True, check=False
     )
     assert done.stdout.split() == ["plain,stat", "plain,status"]
-    assert set(done.stderr.split()) & {*LIBRARIES.split(), "dws.cli.pages", "dws.cli.cluster"} == set()
+    assert set(done.stderr.split()) & {*LIBRARIES.split(), "dws.cli.files.pages", "dws.cli.diagnostics.cluster"} == set()
 
 
 def test_the_version_is_told_without_click_as_click_tells_it(

@@ -29,7 +29,7 @@ def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         return cast(ClusterStatus, next_one)
 
     monkeypatch.setattr(client, "status", status)
-    monkeypatch.setattr("dws.cli.rebalance._POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("dws.cli.nodes.rebalance._POLL_INTERVAL_S", 0.0)
     return told
 
 

@@ -3,8 +3,8 @@
 import click
 import pytest
 
-from dws.cli.token import token
-from dws.cli.uploads import put
+from dws.cli.files.uploads import put
+from dws.cli.tenancy.token import token
 
 
 def keep_s(text: str) -> float:

@@ -13,7 +13,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dws import errors
-from dws.cli import exits, trace_text
+from dws.cli import exits
+from dws.cli.diagnostics import trace_text
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.protocol.limits import MIB

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from dws.cli import backup as backup_command
+from dws.cli.backups import backup as backup_command
 from dws.cli.program import program
 from dws.errors import Full, TimedOut
 from dws.protocol.extras import TAGS

@@ -8,7 +8,7 @@ from typing import Any
 import click
 import pytest
 
-from dws.cli.serve import serve
+from dws.cli.nodes.serve import serve
 from dws.cli.settings import SETTINGS, Settings
 from dws.settings.declarations import ROLES
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from dws.apps.node import AppNodeSettings
-from dws.cli.node_settings import resolve
-from dws.cli.serve import serve
+from dws.cli.nodes.node_settings import resolve
+from dws.cli.nodes.serve import serve
 from dws.cli.session import Session
 from dws.cli.settings import Settings
 from dws.console.process import ConsoleSettings

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dws.cli.node_settings import build, resolve
+from dws.cli.nodes.node_settings import build, resolve
 from dws.cli.session import Session
 from dws.cli.settings import Settings
 from dws.errors import ConfigError

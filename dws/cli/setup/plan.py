@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.auth.keys import admin_key
-from dws.cli.https_settings import https_settings
+from dws.cli.nodes.https_settings import https_settings
 from dws.cli.settings import SYSTEM_FILE, Settings
 from dws.cli.setup import services, settings_file, system
 from dws.cli.setup.options import address_towards, webserver_name

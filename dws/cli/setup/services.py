@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from dws.cli.https_settings import gateway_port, https_settings
-from dws.cli.node_settings import Values, resolve
+from dws.cli.nodes.https_settings import gateway_port, https_settings
+from dws.cli.nodes.node_settings import Values, resolve
 from dws.cli.session import Session
 from dws.cli.settings import Settings
 from dws.cli.setup import system

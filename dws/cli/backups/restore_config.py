@@ -1,0 +1,387 @@
+"""The part of `dws restore` that restores the configuration, the audit log, ACME state and key use.
+
+Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets come
+before all pages, so that no private page is ever public. Their quotas come after the pages, because a bucket
+may hold more than its quota. So do access keys and domains, which give access to the pages.
+
+A restored bucket deletes nothing that its folder already has, and its history begins with the restore.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.backup.archive import Archive, BackupEntry
+from dws.cli import output
+from dws.cli.backups.restore_plan import (
+    DAMAGED,
+    EXPIRED,
+    KEPT,
+    REFUSED,
+    SAME,
+    STORE,
+    PlannedRestore,
+    WarnOnce,
+)
+from dws.cli.session import Session
+from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
+from dws.errors import IntegrityError, Refused
+from dws.gateway.auth.basic_auth import headers_files_for
+from dws.primitives.packed_list import PackedList
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import ABSENT, Record
+from dws.protocol.names import (
+    AUDIT_PREFIX,
+    CONFIG_PREFIX,
+    RELEASES_FOLDER,
+    RESERVED_PREFIX,
+    S3_BUCKETS,
+    UNLISTED_PREFIXES,
+    is_in_releases,
+)
+from dws.protocol.roles import WRITE
+from dws.sdk.audited import OLD_BALANCER, put_audited
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+from dws.sdk.write_order import is_headers_file
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.bucket_history import HistoryChange, changed
+from dws.tenancy.config import ClusterConfig, is_in_site, is_public, is_public_page, top_folder
+from dws.tenancy.history import can_have_history, folder_of, history_of
+from dws.tenancy.records import (
+    ROOT,
+    AccessKey,
+    Bucket,
+    Domain,
+    HostCertificate,
+    LockSettings,
+    bucket_page,
+    extra_of,
+    page_of,
+    setting_of,
+)
+from dws.tenancy.validation import is_bucket
+
+#: This many records fit in one put, even with the largest user metadata.
+_BATCH_PAGES: Final = 100
+_NEEDS_ADMIN: Final = "that requires the admin role, but your key is for write"
+
+
+class ConfigRestore:
+    """A restore of one backup's configuration. Run `before_pages`, restore the pages, then run `after_pages`.
+
+    Args:
+        is_wanted: Returns True for the names that the user has asked to restore.
+    """
+
+    def __init__(
+        self, session: Session, client: Client, archive: Archive, backup: str,
+        is_wanted: Callable[[str], bool], dry_run: bool,
+    ) -> None:  # fmt: skip
+        self._key = session.key
+        self._client = client
+        self._archive = archive
+        self._backup = backup
+        self._is_wanted = is_wanted
+        self._dry_run = dry_run
+        self._entries: dict[str, BackupEntry] = {}
+        self._logs = {prefix: PackedList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
+        self._headers_files: set[str] = set()
+        for entry in archive.entries(backup):
+            self._note(entry)
+        self._saved = ClusterConfig(map(_record_of, self._entries.values())).buckets
+        self._wanted_buckets: list[str] = []
+        self._buckets: dict[str, Bucket] = {}
+        """The cluster's buckets after `before_pages`."""
+        self._warn_once = WarnOnce()
+        self.unusable_keys: list[str] = []
+        """The names of the restored access keys whose secrets this cluster cannot decrypt."""
+
+    def _note(self, entry: BackupEntry) -> None:
+        """Remember an entry if it is needed later, because each pass over a large manifest takes long."""
+        name = entry.name
+        if is_headers_file(name):
+            self._headers_files.add(name)
+        if name.startswith(CONFIG_PREFIX):
+            self._entries[name] = entry
+        elif name.startswith(UNLISTED_PREFIXES) and self._is_wanted(name):
+            self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)
+
+    def before_pages(self) -> Iterator[PlannedRestore]:
+        """Store the missing settings of the wanted buckets, and of those that have wanted pages."""
+        self._buckets = ClusterConfig(self._client.list(CONFIG_PREFIX)).buckets
+        if not self._saved:
+            return
+        names = filter(self._is_wanted, (entry.name for entry in self._archive.versions(self._backup)))
+        folders = set(filter(None, map(self._folder_of, names))) - {ROOT}
+        self._wanted_buckets = [
+            name
+            for name in self._saved
+            if name in folders or self._is_wanted(bucket_page(name)) or self._is_wanted(f"/{name}/")
+        ]
+        actions = {name: self._bucket_action(self._saved[name]) for name in self._wanted_buckets}
+        missing = {name: self._saved[name] for name, action in actions.items() if action == STORE}
+        planned = self._buckets | missing
+        new = {name: _lifted(self._adapted(bucket, planned)) for name, bucket in missing.items()}
+        # A folder that was private through the backup's `/` needs a setting of its own if `/` is public here.
+        for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
+            if is_public(planned, name) and not is_public(self._saved, name):
+                new[name] = replace(new.get(name) or Bucket(name, created_at=time.time()), public=False)
+        refused = self._store_config({page_of(bucket): extra_of(bucket) for bucket in new.values()})
+        self._buckets |= {name: bucket for name, bucket in new.items() if page_of(bucket) not in refused}
+        self._warn_of_expiry()
+        for name, action in actions.items():
+            yield self._outcome(bucket_page(name), action, refused)
+
+    def object_lock(self, name: str) -> LockSettings | None:
+        """Return the Object Lock settings that apply to a page after `before_pages`, or None."""
+        bucket = self._buckets.get(folder_of(name))
+        return bucket.object_lock if bucket and bucket.object_lock and can_have_history(name) else None
+
+    def withholds(self, name: str) -> bool:
+        """Return True, with one warning per bucket, if a page that was private would be public here."""
+        if is_headers_file(name):  # it is never served, and its passwords may protect pages of other buckets
+            return False
+        if self._loses_passwords(name):
+            self._warn_once(
+                f"the pages of the bucket {top_folder(name)!r} are not restored, because it is not a site"
+                " here and would ignore the passwords in its _headers files; run `dws bucket set` with"
+                " --site, or use --allow-public to restore them anyway"
+            )
+            return True
+        folders = [self._folder_of(name)]
+        if name.startswith(RELEASES_FOLDER):  # a site at `/` can have files in every bucket
+            folders += self._saved.keys() - self._buckets.keys()
+        for folder in filter(None, folders):
+            if _is_readable(self._buckets, folder, name) and not _is_readable(self._saved, folder, name):
+                self._warn_once(
+                    f"the pages of the bucket {folder!r} are not restored, because they were private in the"
+                    " backup and would be public here; use --allow-public to restore them anyway"
+                )
+                return True
+        return False
+
+    def _loses_passwords(self, name: str) -> bool:
+        """Return True if the backup has a `_headers` file above a page, and it would have no effect here."""
+        if is_in_site(self._buckets, name) or not is_in_site(self._saved, name) or is_in_releases(name):
+            return False
+        return any(it in self._headers_files and it.count("/") > 1 for it in headers_files_for(name))
+
+    def after_pages(self) -> Iterator[PlannedRestore]:
+        """Put the quotas in force, and store all other records that are missing."""
+        if self._entries:
+            current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
+            self._apply_quotas(current)
+            yield from self._keys_and_domains(current)
+        for prefix, entries in self._logs.items():
+            for batch in output.grouped(entries, _BATCH_PAGES):
+                yield from self._store_log(batch, needs_admin=prefix != AUDIT_PREFIX)
+
+    def _folder_of(self, name: str) -> str:
+        """Return the top-level folder, or ROOT, whose settings protect a page. An internal page has none."""
+        if name.startswith(RESERVED_PREFIX):
+            return name.removeprefix(S3_BUCKETS) if name.startswith(S3_BUCKETS) else ""
+        folder = top_folder(name)
+        is_in_folder = name.count("/") > 1 and not name.startswith(RELEASES_FOLDER)
+        return folder if is_in_folder or folder in self._saved else ROOT
+
+    def _bucket_action(self, saved: Bucket) -> str:
+        if saved.name in self._buckets:
+            own = replace(self._buckets[saved.name], history_since=saved.history_since)
+            return SAME if own in (saved, _lifted(saved)) else KEPT
+        # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
+        would_publish = (saved.public or saved.public_prefixes) and not is_public(self._buckets, saved.name)
+        return KEPT if would_publish and self._client.listing(f"/{saved.name}/", limit=1).records else STORE
+
+    def _adapted(self, saved: Bucket, planned: Mapping[str, Bucket]) -> Bucket:
+        """Return the settings to store for a missing bucket. `planned` has all buckets after the restore."""
+        name, bucket, now = saved.name, saved, time.time()
+        keep_s = history_of(planned, name).keep_s
+        inherited_s = history_of(self._buckets, name).keep_s
+        if inherited_s > keep_s:
+            self._warn_once(f"the bucket {name!r} keeps the history of /, which is longer than in the backup")
+        # The bucket may also have inherited its history from a `/` that is not restored.
+        longest_s = max(inherited_s, history_of(self._saved, name).keep_s)
+        if longest_s > keep_s:
+            bucket = changed(saved, HistoryChange(longest_s), self._buckets, now)
+        elif saved.history_since:
+            # An undo to a time before the restore would remove all restored pages, so it must be refused.
+            since = history_of(self._buckets, name).complete_since(now)
+            bucket = replace(saved, history_since=now if since is None else since)
+        if saved.lifecycle and self._client.listing(f"/{name}/", limit=1).records:
+            self._warn_once(
+                f"the lifecycle rules of the bucket {name!r} are not restored, because they could remove the"
+                " pages that its folder already has; set them with `dws bucket set`"
+            )
+            return replace(bucket, lifecycle=())
+        return bucket
+
+    def _warn_of_expiry(self) -> None:
+        """Warn of the lifecycle rules that remove restored pages at once, because their date has passed."""
+        for name in self._wanted_buckets:
+            for rule in history_of(self._buckets, name).lifecycle:
+                if 0 < rule.expire_at <= time.time():
+                    prefix = f"/{name}/{rule.prefix}"
+                    self._warn_once(f"a lifecycle rule whose date has passed removes all pages of {prefix}")
+
+    def _apply_quotas(self, current: Mapping[str, Record]) -> None:
+        """Replace the lifted quotas with those of the backup, also if an interrupted restore left them."""
+        buckets = ClusterConfig(current.values()).buckets
+        extras = {
+            bucket_page(name): extra_of(replace(buckets[name], quota_bytes=self._saved[name].quota_bytes))
+            for name in self._wanted_buckets
+            if name in buckets and buckets[name].quota_bytes == LIFTED_QUOTA_BYTES
+        }
+        self._store_config(extras, {page: current[page].version for page in extras}, "quota of ")
+
+    def _keys_and_domains(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
+        buckets = set(map(bucket_page, self._saved))
+        wanted = {
+            name: it for name, it in self._entries.items() if self._is_wanted(name) and name not in buckets
+        }
+        same = {
+            name for name, it in self._entries.items() if name in current and current[name].extra == it.extra
+        }
+        # The same credential may have been imported, and even revoked, under another name.
+        taken_ids = ClusterConfig(record for name, record in current.items() if name not in same).keys
+        actions, keys = {}, {}
+        for name, entry in wanted.items():
+            setting = setting_of(_record_of(entry))
+            if isinstance(setting, AccessKey):
+                keys[name] = setting
+            is_taken = name in current or (name in keys and keys[name].id in taken_ids)
+            actions[name] = SAME if name in same else KEPT if is_taken else STORE
+        contents = {}
+        for name in (name for name in wanted if actions[name] == STORE):
+            if (content := self._content_of(wanted[name])) is None:
+                actions[name] = DAMAGED
+            else:
+                contents[name] = content
+        refused = self._store_config({name: wanted[name].extra for name in contents}, contents=contents)
+        for name, action in actions.items():
+            yield self._outcome(name, action, refused)
+        restored = [key for name, key in keys.items() if actions[name] != KEPT and name not in refused]
+        for finding in foreign_key_findings(
+            restored, self._key.server.decode() if self._key else "", time.time()
+        ):
+            self.unusable_keys.append(finding.where)
+            output.warn(output.printable(f"{finding.where}: {finding.text}; {finding.next}"))
+
+    def _content_of(self, entry: BackupEntry) -> bytes | None:
+        """Return a page's content from the backup, or None, with a warning, if it is damaged."""
+        try:
+            return self._archive.read(entry.digest) if entry.size else b""
+        except IntegrityError as error:
+            output.warn(f"{output.printable(entry.name)}: {error}")
+            return None
+
+    def _outcome(self, page: str, action: str, refused: Iterable[str]) -> PlannedRestore:
+        if action == KEPT:
+            output.say(f"dws: keeping the cluster's {_description(self._entries[page])}, not the backup's")
+        return PlannedRestore(self._entries[page], REFUSED if page in refused else action)
+
+    def _store_config(
+        self,
+        extras: Mapping[str, Mapping[str, str]],
+        versions: Mapping[str, int] | None = None,
+        what: str = "",
+        contents: Mapping[str, bytes] | None = None,
+    ) -> set[str]:
+        """Store configuration pages with an audit entry, and return the names of those that were refused.
+
+        A page must have its version in `versions`, or else must not exist. Otherwise this raises Conflict.
+        """
+
+        def put(pages: Sequence[str]) -> None:
+            detail = what + ", ".join(page.removeprefix(CONFIG_PREFIX) for page in pages)
+            complete(
+                put_audited(
+                    calls_of(self._client), {page: (contents or {}).get(page, b"") for page in pages},
+                    AuditEntry(time.time(), "", "restore", f"backup {self._backup}", detail),
+                    conditions={page: (versions or {}).get(page, ABSENT) for page in pages},
+                    extras={page: extras[page] for page in pages},
+                )
+            )  # fmt: skip
+
+        refused: set[str] = set()
+        for pages in output.grouped(list(extras), _BATCH_PAGES):
+            if not self._try(put, pages, needs_admin=True):
+                refused.update(pages)
+        return refused
+
+    def _store_log(self, entries: Sequence[BackupEntry], needs_admin: bool) -> list[PlannedRestore]:
+        """Store the missing ones among these audit entries, certificate orders or records of key use."""
+        plan, sources = {}, {}
+        for entry, page in zip(entries, self._client.stat([it.name for it in entries]), strict=True):
+            action = SAME if page else EXPIRED if 0 < entry.expires <= time.time() else STORE
+            if action == STORE:
+                if (content := self._content_of(entry)) is None:
+                    action = DAMAGED
+                else:
+                    sources[entry.name] = content
+            plan[entry.name] = PlannedRestore(entry, action)
+
+        def put(names: Sequence[str]) -> None:
+            self._client.put(
+                sources,
+                conditions=dict.fromkeys(names, ABSENT),
+                modified={name: plan[name].entry.modified for name in names},
+                expires={name: plan[name].entry.expires for name in names},
+                extras={name: plan[name].entry.extra for name in names},
+            )
+
+        if sources and not self._try(put, list(sources), needs_admin):
+            for name in sources:
+                plan[name].action = REFUSED
+        # An audit entry past its retention is not worth reporting, and --permanent does not bring it back.
+        return [page for page in plan.values() if page.action != EXPIRED]
+
+    def _try(self, put: Callable[[Sequence[str]], None], names: Sequence[str], needs_admin: bool) -> bool:
+        """Call `put` unless this is a dry run. Return False, with a warning, if the pages are refused."""
+        try:
+            if self._is_balancer_old:
+                raise Refused(OLD_BALANCER)
+            if needs_admin and self._key and self._key.role == WRITE:
+                raise Refused(_NEEDS_ADMIN)
+            if not self._dry_run:
+                put(names)
+        except Refused as error:
+            self._warn_once(f"cannot restore the configuration: {error}")
+            return False
+        return True
+
+    @cached_property
+    def _is_balancer_old(self) -> bool:
+        return not self._client.status().dws_version
+
+
+def _is_readable(buckets: Mapping[str, Bucket], folder: str, name: str) -> bool:
+    """Return True if the settings of `folder` let anyone read a page that they apply to."""
+    return is_public_page(buckets, name) if top_folder(name) == folder else is_public(buckets, folder)
+
+
+def _lifted(bucket: Bucket) -> Bucket:
+    return replace(bucket, quota_bytes=LIFTED_QUOTA_BYTES) if bucket.quota_bytes else bucket
+
+
+def _record_of(entry: BackupEntry) -> Record:
+    """Return the part of a page's metadata from which its bucket, access key or domain is decoded."""
+    return Record(
+        entry.name, 0, b"", entry.size, b"", b"", "", entry.modified, 0, packed_extra=pack_extra(entry.extra)
+    )
+
+
+def _description(entry: BackupEntry) -> str:
+    match setting_of(_record_of(entry)):
+        case Bucket(name):
+            return f"settings for the bucket {name!r}"
+        case AccessKey(name):
+            return f"record of the access key {name!r}"
+        case Domain(host):
+            return f"record of the domain {host!r}"
+        case HostCertificate(host):
+            return f"record of the certificate for {host!r}"
+    return output.printable(entry.name)

@@ -1,0 +1,1 @@
+"""The commands that deploy sites and manage their releases."""

@@ -1,0 +1,54 @@
+"""The wait for a new domain's certificate, so that the URL which `dws deploy --domain` prints works."""
+
+import time
+from collections.abc import Iterable
+from typing import Final
+
+from dws.cli import output
+from dws.cli.session import Session
+from dws.cli.tenancy.certificates import explain_certificates
+from dws.errors import DwsError
+from dws.tenancy.certificates import CertificateInfo, CertificateState
+from dws.tenancy.validation import checked_host
+
+_TIMEOUT_S: Final = 30.0
+_POLL_S: Final = 0.5
+
+
+def wait_for_certificates(session: Session, domains: Iterable[str]) -> None:
+    """Wait until the first order for each domain has ended, and warn about those without a certificate.
+
+    Does nothing unless this host's settings say that the gateway orders certificates. An error is only a
+    warning, because the deploy has succeeded.
+    """
+    hosts = set(map(checked_host, domains))
+    if not (hosts and session.settings.of("gateway").get("serve.acme")):
+        return
+    try:
+        infos = _settled(session, hosts)
+    except DwsError as error:
+        output.warn(f"could not look up the site's certificates: {error}")
+        return
+    for info in infos:
+        if info.certificate is None:
+            output.warn(f"{info.host} has no certificate yet, so HTTPS fails for it; see `dws domain ls`")
+    explain_certificates(infos)
+
+
+def _settled(session: Session, hosts: set[str]) -> list[CertificateInfo]:
+    deadline, is_first = time.monotonic() + _TIMEOUT_S, True
+    with session.client() as client:
+        while True:
+            infos = [info for info in client.certificates() if info.host in hosts]
+            awaited = [info.host for info in infos if _is_awaited(info)]
+            if not awaited or time.monotonic() > deadline:
+                return infos
+            if is_first:
+                output.say(f"dws: waiting for the certificate of {', '.join(awaited)}")
+            is_first = False
+            time.sleep(_POLL_S)
+
+
+def _is_awaited(info: CertificateInfo) -> bool:
+    """Return True if an order is running or about to start. For a wildcard, `reason` says that none will."""
+    return info.state in (CertificateState.NONE, CertificateState.PENDING) and not info.reason

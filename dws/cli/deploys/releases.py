@@ -1,0 +1,350 @@
+"""The `dws deploy`, `releases`, `release` and `rollback` commands, which switch whole sites atomically."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import click
+
+from dws.cli import exits, exposure, output, released, times
+from dws.cli.deploys.certificate_wait import wait_for_certificates
+from dws.cli.deploys.site_urls import SiteUrls
+from dws.cli.files.uploads import tree_options
+from dws.cli.local_path import LocalPath
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
+from dws.deploy.release_files import ReleaseFile
+from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
+from dws.errors import DwsError
+from dws.gateway.sites import checks as site_checks
+from dws.protocol.names import checked_site
+from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
+from dws.tenancy.records import Domain
+
+_MESSAGE_SHOWN_CHARS: Final = 60
+_NUMBER: Final = click.IntRange(min=1)
+
+
+def _grace_seconds(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
+    if text is None:
+        return None
+    seconds = times.seconds_up_to(GRACE_MAX_S, "365d", least_s=0)(context, parameter, text)
+    return seconds and times.keep_seconds(context, parameter, text)  # a unit is required, except for 0
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws deploy site --to /blog             publish the directory site/ atomically
+  dws deploy site --to /blog --preview   upload it and print a preview URL
+  dws deploy site --to /blog --preview-name feature/x -m "New menu"
+  dws deploy site --to /shop --domain shop.example.org
+  dws deploy site --to / --keep 3 --grace 12h
+  dws deploy site --to /blog --gateway https://dws.example.org
+"""
+)
+@click.argument("directory", metavar="DIR", type=LocalPath(path_type=Path, exists=True, file_okay=False))
+@click.option("--to", metavar="SITE", required=True, help="Path prefix of the site, such as /blog or /.")
+@click.option("--preview", is_flag=True, help="Do not activate the release; print a secret preview URL.")
+@click.option(
+    "--preview-name", metavar="NAME",
+    help="Deploy a preview that replaces the one of this name, such as a branch, and keeps its URL.",
+)  # fmt: skip
+@click.option("-m", "--message", metavar="TEXT", default="", help="A description to store with the release.")
+@click.option(
+    "--domain", "domains", metavar="HOST", multiple=True,
+    help="Serve the site on this host name. A new top-level folder becomes a private bucket. Requires the"
+    " admin role, and does not work with --gateway. Repeatable.",
+)  # fmt: skip
+@click.option(
+    "--keep", metavar="N", type=click.IntRange(1, KEEP_MAX),
+    help="Number of releases to keep, including the active one.  [default: unchanged; initially 10]",
+)  # fmt: skip
+@click.option(
+    "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
+    help="How long a replaced release's files stay available to browsers that already loaded one of its"
+    " pages.  [default: unchanged; initially 3d]",
+)  # fmt: skip
+@tree_options
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@gateway_option
+@json_option
+@client_options
+@pass_session
+def deploy(
+    session: Session, /, directory: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
+    follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
+    message: str, domains: tuple[str, ...],
+) -> int:  # fmt: skip
+    """Deploy a directory as a new release of a site.
+
+    Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
+    the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
+    in `dws put`.
+
+    Pages previously stored under SITE with `dws put` stay in place and become its first release. Later puts
+    into the site are stored, but visitors do not see them while a deployed release is active.
+    """
+    if no_hidden:
+        exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
+    with _site(session, to) as site:
+        prefix, plan = site.prefix, site.scan(directory, follow_links=follow_links, exclude=exclude)
+        sites = site_checks.local_sites(session.settings.get("sites") | {"": prefix})
+        if not exposure.review(plan, prefix, sites, may_ask=not (yes or session.json), command="deploy"):
+            return exits.FAILED
+        with ProgressBar("deploy") as bar:
+            result = site.deploy(
+                plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
+                preview=preview if preview_name is None else preview_name,
+            )  # fmt: skip
+        serving = _domains_after_deploy(site)
+    wait_for_certificates(session, domains)
+    urls = SiteUrls(session, prefix, serving)
+    _report(session, prefix, result, urls)
+    if urls.is_port_guessed:
+        output.say("if the gateway has another scheme or port, set DWS_PUBLIC_URL to its URL")
+    _report_side_effects(result, message)
+    for host in site_checks.unserved_hosts(plan, prefix, serving):
+        output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")
+    if not session.gateway:
+        with session.client() as client:
+            names = (file.name for file in plan)
+            released.warn_if_nested(client, prefix, names, is_new=not result.before.releases)
+    return exits.OK
+
+
+def _domains_after_deploy(site: Site) -> list[Domain]:
+    """Return a site's domains. An error is only a warning, because the deploy has succeeded."""
+    try:
+        return site.domains()
+    except DwsError as error:
+        output.warn(f"could not look up the site's domains: {error}")
+        return []
+
+
+def _report(session: Session, site: str, result: DeployResult, urls: SiteUrls) -> None:
+    """Print the release that a deploy made, and where to find it."""
+    made, state = result.release, result.after
+    previous = state.kept_release(made.number).previous
+    if session.json:
+        sent = {"sent_files": result.sent_files, "sent_bytes": result.sent_bytes, "urls": urls.live()}
+        return output.emit_json(_release_json(made, urls) | _change_json(site, state.shown, previous) | sent)
+    title = output.printable(f"release {made.number} of {site}/")
+    size = f"{output.counted(made.files, 'file')}, {output.bytes_text(made.size_bytes)}"
+    size += f"; sent {output.counted(result.sent_files, 'file')}, {output.bytes_text(result.sent_bytes)}"
+    size += " including the manifest"
+    if made.preview_path:
+        output.data(f"{title} is a preview: {size}\n{output.printable(urls.preview(made.preview_path))}")
+        if not (urls.gateway or urls.live()):
+            output.say("this path works on any host of the site; set DWS_PUBLIC_URL to print its public URL")
+        return output.say(output.printable(f"run `dws release {site}/ {made.number}` to activate it"))
+    if result.is_new:
+        output.data(f"{title} is active{_in_place_of(previous)}: {size}")
+    else:
+        output.data(f"{title} is active, and has these files already")
+    for url in urls.live():
+        output.data(output.printable(url))
+    if result.is_new and (old := state.release(previous)) and not old.manifest:
+        pages = output.pages_text(old.files)
+        fate = "kept, but not served after the grace period"
+        output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
+
+
+def _report_side_effects(result: DeployResult, message: str) -> None:
+    before, state, made = result.before, result.after, result.release
+    if result.lost_front_page:
+        output.warn(
+            f"release {made.number} has no index.html, although the site had one, so it has no front page."
+            f" Is this the right directory?{'' if made.preview_path else ' To undo, run `dws rollback`'}"
+        )
+    if message and not result.is_new:
+        output.say("the message was not stored, because no release was made")
+    if gone := sorted({each.number for each in before.kept} - {each.number for each in state.kept}):
+        output.say(f"removed old releases: {', '.join(map(str, gone))}")
+    if (before.keep, before.grace_s) != (state.keep, state.grace_s):
+        output.say(f"from now on {_policy_text(state)}")
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws releases /blog
+  dws releases /blog 7 --files
+  dws releases /blog --download site       download the active release
+  dws releases /blog --remove-preview feature/x
+"""
+)
+@click.argument("prefix", metavar="SITE")
+@click.argument("which", metavar="[RELEASE]", required=False)
+@click.option("--files", "lists_files", is_flag=True, help="List the files of RELEASE.")
+@click.option(
+    "--download", "directory", metavar="DIR", type=LocalPath(file_okay=False, path_type=Path),
+    help="Write the files of RELEASE to a new or empty directory.",
+)  # fmt: skip
+@click.option("--remove-preview", "preview", metavar="NAME", help="Remove a preview, by its name or number.")
+@gateway_option
+@json_option
+@client_options
+@pass_session
+def releases(
+    session: Session, /, prefix: str, which: str | None, lists_files: bool, directory: Path | None,
+    preview: str | None,
+) -> None:  # fmt: skip
+    """List the releases of a site.
+
+    RELEASE is a release number or a preview's name, and defaults to the active release. --files and
+    --download do not work with --gateway.
+    """
+    if lists_files + (directory is not None) + (preview is not None) > 1:
+        raise click.UsageError("use only one of --files, --download and --remove-preview")
+    if which is not None and not lists_files and directory is None:
+        raise click.UsageError("RELEASE requires --files or --download")
+    with _site(session, prefix) as site:
+        if lists_files:
+            _report_files(session, site.files(which))
+        elif directory is not None:
+            _report_download(session, site.download(directory, which), directory)
+        elif preview is not None:
+            _report_removal(session, site.prefix, site.remove_preview(preview))
+        else:
+            _list_releases(session, site)
+
+
+def _list_releases(session: Session, site: Site) -> None:
+    state = site.state()
+    infos = site.describe(state)
+    urls = SiteUrls(session, site.prefix, site.domains() if any(it.preview_path for it in infos) else [])
+    if session.json:
+        return output.emit_json_list([_release_json(each, urls) for each in infos])
+    headings = [">release", "state", "made (UTC)", "by", ">files", ">bytes", "key", "message", "name", ""]
+    rows = (
+        (
+            str(it.number), it.state, output.time_text(it.made_at), it.by or "(put)", f"{it.files:,}",
+            output.bytes_text(it.size_bytes), it.key_name, _summary(it.message), it.preview_name,
+            it.preview_path and urls.preview(it.preview_path),
+        )
+        for it in infos
+    )  # fmt: skip
+    output.data(output.table(headings, rows))
+    output.say(_policy_text(state))
+
+
+def _summary(message: str) -> str:
+    """Return the start of a message's first line, with an ellipsis if there is more."""
+    start = message.strip().partition("\n")[0][:_MESSAGE_SHOWN_CHARS]
+    return start if start == message.strip() else f"{start}..."
+
+
+def _report_files(session: Session, files: list[ReleaseFile]) -> None:
+    if session.json:
+        fields = ({"path": it.path, "bytes": it.size, "digest": it.digest.hex()} for it in files)
+        return output.emit_json_list(fields)
+    output.data(output.table([">bytes", "path"], ((f"{it.size:,}", it.path) for it in files)))
+
+
+def _report_download(session: Session, files: list[ReleaseFile], directory: Path) -> None:
+    size_bytes = sum(file.size for file in files)
+    if session.json:
+        return output.emit_json({"files": len(files), "bytes": size_bytes})
+    size = f"{output.counted(len(files), 'file')}, {output.bytes_text(size_bytes)}"
+    output.data(output.printable(f"downloaded {size} to {directory}"))
+
+
+def _report_removal(session: Session, site: str, number: int) -> None:
+    if session.json:
+        return output.emit_json({"site": site or "/", "removed": number})
+    output.data(output.printable(f"removed preview {number} of {site}/"))
+
+
+@click.command(epilog="\b\nExamples:\n  dws release /blog 7\n  dws release 7\n")
+@click.argument("words", metavar="[SITE] N", nargs=-1, required=True)
+@gateway_option
+@json_option
+@client_options
+@pass_session
+def release(session: Session, /, words: tuple[str, ...]) -> None:
+    """Activate a preview or another release of a site.
+
+    SITE is optional if only one site in the cluster has releases. It is always required with --gateway.
+    """
+    prefixes, last = words[:-1], words[-1]
+    if not (last.isdecimal() and int(last)):
+        raise click.UsageError(
+            "the last argument must be a release number from `dws releases`, as in `dws release /blog 7`"
+        )
+    number = int(last)
+    if not prefixes and not session.gateway:
+        with session.client() as client:
+            prefixes = released.all_sites(client)
+    if len(prefixes) != 1:
+        raise click.UsageError(f"specify exactly one site, as in `dws release /blog {number}`")
+    with _site(session, prefixes[0]) as site:
+        _report_activation(session, site.prefix, site.release(number))
+
+
+@click.command(epilog="\b\nExamples:\n  dws rollback /blog\n  dws rollback /blog 4\n")
+@click.argument("prefix", metavar="SITE")
+@click.argument("number", metavar="[N]", type=_NUMBER, required=False)
+@click.option(
+    "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
+    help="Serve files of replaced releases for at most this long, for this rollback only; 0 stops at once.",
+)  # fmt: skip
+@gateway_option
+@json_option
+@client_options
+@pass_session
+def rollback(session: Session, /, prefix: str, number: int | None, grace_s: float | None) -> None:
+    """Roll a site back to an earlier release.
+
+    N defaults to the release that was active before the current one. A rollback does not wait for a running
+    deploy.
+    """
+    with _site(session, prefix) as site:
+        _report_activation(session, site.prefix, site.rollback(number, grace_s=grace_s))
+
+
+def _report_activation(session: Session, site: str, change: Activation) -> None:
+    if session.json:
+        return output.emit_json(_change_json(site, change.shown, change.previous))
+    text = " already" if change.shown == change.previous else _in_place_of(change.previous)
+    output.data(output.printable(f"release {change.shown} of {site}/ is active{text}"))
+
+
+@contextmanager
+def _site(session: Session, prefix: str) -> Iterator[Site]:
+    prefix = f"{checked_site(prefix)}/"
+    if session.gateway:
+        token, timeout_s = session.settings.get("token"), session.timeout_s or GATEWAY_TIMEOUT_S
+        yield Site.via_gateway(session.gateway, prefix, token, timeout_s=timeout_s, on_notice=_notify)
+    else:
+        with session.client() as client:
+            yield Site(client, prefix, on_notice=_notify)
+
+
+def _notify(line: str) -> None:
+    output.say(f"dws: {output.printable(line)}")
+
+
+def _release_json(release: ReleaseInfo, urls: SiteUrls) -> dict[str, object]:
+    """Return a release in the form that `--json` prints."""
+    return {
+        "release": release.number, "state": release.state, "made": release.made_at, "by": release.by,
+        "files": release.files, "bytes": release.size_bytes,
+        "preview": urls.preview(release.preview_path) if release.preview_path else None,
+        "preview_name": release.preview_name or None, "key": release.key_name or None,
+        "message": release.message,
+    }  # fmt: skip
+
+
+def _change_json(site: str, shown: int, previous: int) -> dict[str, object]:
+    return {"site": site or "/", "shown": shown or None, "previous": previous or None}
+
+
+def _policy_text(state: SiteState) -> str:
+    grace = f"a grace period of {output.duration_text(state.grace_s)}" if state.grace_s else "no grace period"
+    return f"the site keeps {output.counted(state.keep, 'release')}, with {grace}"
+
+
+def _in_place_of(number: int) -> str:
+    return f" in place of release {number}" if number else ""

@@ -1,0 +1,1 @@
+"""The commands that upload, download, list and remove files."""

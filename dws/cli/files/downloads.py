@@ -1,0 +1,242 @@
+"""The `dws get` command, which downloads pages to files or to standard output.
+
+Files appear atomically: each is written under a temporary name, and renamed once its digest is verified.
+"""
+
+import os
+import secrets
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from io import BufferedIOBase
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
+
+import click
+
+from dws.cli import exits, output, released, times, trees
+from dws.cli.files.pages import pages_within
+from dws.cli.local_path import PATH_TEXT
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session, client_options, pass_session
+from dws.errors import NotFound
+from dws.primitives.digest_set import DigestSet
+from dws.primitives.packed_list import PackedList
+from dws.protocol.limits import KIB
+from dws.protocol.names import format_version, page_key
+from dws.sdk.batching import get_batch, grouped_by_size
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+#: The largest timestamp that ext4 can store, in the year 2446.
+_MTIME_MAX: Final = 15_032_385_535.0
+
+
+class PageFile(NamedTuple):
+    """A page to download and its target file. `size` is -1 if it is unknown."""
+
+    name: str
+    size: int
+    path: str  # relative to the target directory
+    modified: float = 0.0  # modification time to set on the file; 0 if unknown
+    version: int = 0  # 0 for the current one
+
+
+class _Plan(NamedTuple):
+    """The pages to download into a directory, apart from the `unfit` ones. `pages` is iterated repeatedly."""
+
+    directory: Path
+    pages: Iterable[PageFile]
+    unfit: set[trees.Target]
+
+    def wanted(self) -> Iterator[PageFile]:
+        return (page for page in self.pages if (page.name, page.path) not in self.unfit)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws get /docs/intro.html              write intro.html
+  dws get /index.html -o -              print it
+  dws get /a.css /b.css -o styles/      write styles/a.css, styles/b.css
+  dws get -r / -o site                  download all pages into site/
+  dws get -r /docs -o manual            download the pages under /docs/ into manual/
+  dws get -r / -o site --skip-unfit     skip the page /a if /a/b also exists
+  dws get /shop/prices.csv --at 2h      download the page as it was two hours ago
+  dws get /shop/prices.csv --version 3.17
+"""
+)
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@click.option("-r", "--recursive", is_flag=True, help="Download all pages under each NAME into a directory.")
+@click.option(
+    "-o", "--output", "to", metavar="PATH", type=PATH_TEXT, help="Target file or directory, or - for stdout."
+)
+@click.option("--skip-unfit", is_flag=True, help="Skip pages that cannot be saved as files, with a warning.")
+@click.option("--at", metavar="TIME", callback=times.moment, help=f"Get an earlier time, {times.EXAMPLES}.")
+@click.option("--version", metavar="V", callback=times.version, help="Get this version of one page.")
+@client_options
+@pass_session
+def get(
+    session: Session, /, names: tuple[str, ...], recursive: bool, to: str | None, skip_unfit: bool,
+    at: float | None, version: int,
+) -> int:  # fmt: skip
+    """Download pages to files or to standard output.
+
+    Each page is read from the least loaded server that stores it. By default, the file is named after the
+    last segment of the page name. An existing file is replaced atomically, after the download is complete and
+    its checksum is verified. With -r, files get the modification time of their pages.
+
+    If some pages cannot be saved as files, they are listed and nothing is written. This happens if a name is
+    too long, or if both /a and /a/b exist, so that `a` would be both a file and a directory. Use --skip-unfit
+    to download the other pages.
+
+    --at and --version read from the bucket's history; see `dws history`.
+    """
+    for name in names:
+        trees.check_name_or_prefix(name, recursive)
+    if recursive and to == "-":
+        raise click.UsageError("-r cannot write to standard output; pass a directory to -o")
+    if version and (recursive or at is not None or len(set(names)) > 1):
+        raise click.UsageError("--version requires exactly one page, and cannot be combined with -r or --at")
+    if at is not None:
+        trees.reject_tenancy_history(names)
+    _check_target(names, recursive, to)
+    is_past = bool(version) or at is not None
+    with session.client() as client, exits.looking_in_history() if is_past else nullcontext():
+        released.note_active_release(client, names)
+        versions = {} if recursive else {name: _version_of(client, name, at, version) for name in names}
+        if to == "-":
+            return _to_stdout(client, [(name, versions[name]) for name in names])
+        with ProgressBar("find the pages") as bar:
+            if len(versions) == 1 and to is not None and not to.endswith("/") and not Path(to).is_dir():
+                [(name, version)] = versions.items()
+                plan = _Plan(Path(), [PageFile(name, -1, to, version=version)], set())
+            else:
+                pages = _tree(client, names, at, bar) if recursive else _files(versions)
+                bar.begin("check the paths", trees.PASSES * len(pages), unit="check")
+                plan = _checked_plan(Path(to or "."), pages, skip_unfit, bar)
+            count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
+            bar.begin("get", count, total)
+            missing = _write_all(client, plan, bar)
+    if recursive:
+        for name in missing:
+            output.warn(f"{output.printable(name)} was removed during the download")
+        written = output.pages_text(count - len(missing))
+        output.say(f"wrote {written}, {output.bytes_text(total)}, below {to or '.'}")
+        return exits.OK
+    return output.report_missing(missing)
+
+
+def _version_of(client: "Client", name: str, at: float | None, version: int) -> int:
+    """Return the version that --at or --version selects, or 0 for the current one. Raises NotFound."""
+    if version and client.find_version(name, version) is None:
+        raise NotFound(f"there is no version {format_version(version)} of {name}")
+    return version if at is None else client.version_at(name, at).version
+
+
+def _check_target(names: Sequence[str], recursive: bool, to: str | None) -> None:
+    if to is not None and to != "-" and Path(to).exists() and not Path(to).is_dir():
+        if recursive or len(set(names)) > 1:
+            what = "-r" if recursive else f"downloading {len(set(names)):,} pages"
+            raise click.UsageError(f"-o {to} is a file, but {what} requires a new or existing directory")
+
+
+def _files(versions: dict[str, int]) -> list[PageFile]:
+    """Map each of these pages to a file that is named after the page's last segment."""
+    return [PageFile(name, -1, name.rpartition("/")[2], version=it) for name, it in versions.items()]
+
+
+def _tree(
+    client: "Client", prefixes: Sequence[str], at: float | None, bar: ProgressBar
+) -> PackedList[PageFile]:
+    """Map every page under the prefixes to its path below the prefix."""
+    pages = PackedList(list[PageFile])
+    seen = DigestSet()
+    for prefix in prefixes:
+        for it in bar.counting(pages_within(client, prefix, at=at)):
+            path = trees.relative(it.name, prefix)
+            if len(prefixes) == 1 or seen.add(page_key(f"{it.name}\0{path}")):
+                pages.append(PageFile(it.name, it.size, path, it.modified, 0 if at is None else it.version))
+    if not pages:
+        raise NotFound(f"no pages found under {', '.join(prefixes)}")
+    return pages
+
+
+def _checked_plan(directory: Path, pages: Iterable[PageFile], skip_unfit: bool, bar: ProgressBar) -> _Plan:
+    def targets() -> Iterator[trees.Target]:
+        return ((page.name, page.path) for page in bar.counting(pages))
+
+    return _Plan(directory, pages, trees.unfit_targets(targets, directory, skip_unfit=skip_unfit))
+
+
+def _write_all(client: "Client", plan: _Plan, bar: ProgressBar) -> list[str]:
+    """Download the pages to their files, and return the names of the pages that do not exist."""
+    missing: list[str] = []
+    for group in grouped_by_size(plan.wanted()):
+        # A batch can only read current versions.
+        if len(group) > 1 and not group[0].version and (pages := get_batch(client, group, bar)):
+            for page in group:
+                with atomic_file(plan.directory / page.path, page.modified) as file:
+                    file.write(pages[page.name])
+        else:
+            for page in group:
+                try:
+                    with atomic_file(plan.directory / page.path, page.modified) as file:
+                        client.download(page.name, file, on_progress=bar, version=page.version)
+                except NotFound:
+                    missing.append(page.name)
+        bar.advance(len(group), sum(max(0, page.size) for page in group))
+    return missing
+
+
+@contextmanager
+def atomic_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
+    """Open a temporary file that replaces `target` if the block succeeds, and is deleted if it fails.
+
+    The file's modification time is set to `modified` if that is in range; an upload can specify any time.
+    """
+    if not (folder := target.parent).is_dir():
+        folder.mkdir(parents=True, exist_ok=True)
+    if target.exists() and not target.is_file():
+        # Write directly to a device or pipe. Renaming would replace it with a regular file.
+        with target.open("wb") as file:
+            yield file
+        return
+    # tempfile would create the file with mode 0600, but a download should follow the user's umask.
+    partial = folder / f".dws-{secrets.token_hex(8)}.part"
+    try:
+        with partial.open("xb") as file:
+            yield file
+        if 0 < modified < _MTIME_MAX:
+            os.utime(partial, (modified, modified))
+        os.replace(partial, target)
+    except BaseException:
+        partial.unlink(missing_ok=True)
+        raise
+
+
+def _to_stdout(client: "Client", pages: Sequence[tuple[str, int]]) -> int:
+    stdout = sys.stdout.buffer
+    sink = TerminalWarner(stdout) if stdout.isatty() else stdout
+    for name, version in pages:
+        client.download(name, cast(BinaryIO, sink), version=version)
+    stdout.flush()
+    return exits.OK
+
+
+class TerminalWarner(BufferedIOBase):
+    """A stream that writes to a terminal, and prints a warning if the data starts with binary content."""
+
+    def __init__(self, terminal: IO[bytes]) -> None:
+        self._terminal = terminal
+        self._first = True
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: bytes | bytearray | memoryview, /) -> int:  # type: ignore[override]
+        if self._first and b"\0" in bytes(data[: 4 * KIB]):
+            output.warn("this page is binary and may garble the terminal; use -o FILE to save it to a file")
+        self._first = False
+        return self._terminal.write(data)

@@ -1,0 +1,134 @@
+"""`dws put --delete`, which makes the pages under a prefix mirror a local directory.
+
+A page is removed only if it still has the version that it had during the comparison, so pages that other
+clients store in the meantime are kept.
+"""
+
+from collections.abc import Container, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+from blake3 import blake3
+
+from dws.cli import output, released
+from dws.cli.files import pages
+from dws.cli.files.undo_notes import UndoNote, prepare_note
+from dws.cli.session import Session
+from dws.errors import DwsError
+from dws.protocol.messages import Record
+from dws.protocol.names import RESERVATIONS_PREFIX, TENANCY_PREFIXES
+from dws.sdk.file_scan import PlannedFile
+from dws.sdk.ignore_patterns import IgnorePatterns
+
+
+def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, asks: bool) -> None:
+    """Raise UsageError for arguments with which --delete could remove pages by accident."""
+    if len(paths) != 1 or not Path(paths[0]).is_dir():
+        raise click.UsageError("--delete requires exactly one source, and it must be an existing directory")
+    if to is None:
+        raise click.UsageError("--delete requires --to PREFIX; use --to / to mirror the whole cluster")
+    if condition is not None:
+        raise click.UsageError("--delete cannot be combined with --if-absent or --if-version")
+    if asks and not pages.has_terminal():
+        raise click.UsageError("put --delete needs confirmation, but stdin is not a terminal; pass --yes")
+
+
+class Difference(NamedTuple):
+    """The difference between the local files to store and the pages under a prefix."""
+
+    prefix: str
+    plan: Sequence[PlannedFile]
+    kept: dict[str, Record]
+    """The stored pages that --delete keeps, by name: those with a local file, and those that are excluded."""
+    surplus: list[Record]
+
+    def confirm(self) -> bool:
+        if not self.surplus:
+            return True
+        stored, removed = (output.pages_text(len(each)) for each in (self.plan, self.surplus))
+        if click.confirm(f"store {stored}, and remove {removed} below {self.prefix}?", err=True):
+            return True
+        output.say("nothing was stored or removed")
+        return False
+
+    def undo_note(self, session: Session) -> UndoNote:
+        """Return the note on how to undo the whole upload. It is empty if no page will be removed."""
+        if not self.surplus:
+            return UndoNote()
+        with session.client() as client:
+            return prepare_note(session, client, [self.prefix], [record.name for record in self.surplus])
+
+    def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
+        """Remove the stored pages in `names` that have no local file, and return how many were removed.
+
+        If that fails, print a warning that begins with `warning_start`, such as "all files were stored, but".
+        """
+        versions = {record.name: record.version for record in self.surplus if record.name in names}
+        if not versions:
+            return 0
+        try:
+            with session.client() as client:
+                return client.remove(list(versions), conditions=versions, **session.timeout_options()).removed
+        except DwsError:
+            output.warn(
+                f"{warning_start} not all of {output.pages_text(len(versions))} were removed; "
+                "run the same command again to continue"
+            )
+            raise
+
+    def show(self, session: Session) -> None:
+        if session.json:
+            return output.emit_json_list(self._actions())
+        counts = dict.fromkeys(("store", "leave", "remove"), 0)
+        for each in self._actions():
+            counts[each["action"]] += 1
+            source = f"{each['path']} → " if each["path"] else ""
+            output.data(output.printable(f"{each['action']:<7} {source}{each['name']}"))
+        output.say(
+            "would " + ", ".join(f"{what} {output.pages_text(count)}" for what, count in counts.items())
+        )
+
+    def _actions(self) -> Iterator[dict[str, Any]]:
+        planned = set()
+        for name, path, size in self.plan:
+            planned.add(name)
+            action = "leave" if _is_same(self.kept.get(name), path, size) else "store"
+            yield {"action": action, "name": name, "path": str(path), "size": size}
+        for record in self.kept.values():
+            if record.name not in planned:
+                yield {"action": "leave", "name": record.name, "path": None, "size": record.size}
+        for record in self.surplus:
+            yield {"action": "remove", "name": record.name, "path": None, "size": record.size}
+
+
+def compare(
+    session: Session, plan: Sequence[PlannedFile], directory: str, to: str, exclude: Sequence[str]
+) -> Difference:
+    """Compare the local files in `plan` with the pages under the prefix `to`.
+
+    Raise DwsError instead of removing pages if the directory has no files: it may be an unmounted disk.
+    """
+    prefix = to.rstrip("/") + "/"
+    planned, excluded = {page.name for page in plan}, IgnorePatterns(exclude)
+    kept, surplus = {}, []
+    with session.client() as client:
+        for record in released.without_releases(client.list(prefix)):
+            if record.name in planned or excluded.covers(record.name.removeprefix(prefix)):
+                kept[record.name] = record
+            elif not record.name.startswith((RESERVATIONS_PREFIX, *TENANCY_PREFIXES)):
+                surplus.append(record)
+    if surplus and not plan:
+        raise DwsError(
+            f"{directory} has no files to store; refusing to remove all {output.pages_text(len(surplus))} "
+            f"under {prefix}. If you want that, run: dws rm -r {prefix}"
+        )
+    return Difference(prefix, plan, kept, surplus)
+
+
+def _is_same(record: Record | None, path: Path, size: int) -> bool:
+    """Return True if the page exists and has the same content as the file."""
+    if record is None or record.size != size:
+        return False
+    digest: bytes = blake3().update_mmap(path).digest()
+    return digest == record.digest

@@ -1,0 +1,275 @@
+"""The `dws ls`, `dws stat` and `dws rm` commands."""
+
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dws.cli import exits, output, times, trees
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.errors import NotFound, Refused
+from dws.protocol.limits import LOCATE_MAX_NAMES
+from dws.protocol.names import format_version, is_in_releases
+from dws.protocol.places import is_configured
+
+if TYPE_CHECKING:
+    from dws.protocol.messages import Holder, PageStat, Record
+    from dws.sdk.client import Client
+
+
+def record_json(record: "Record") -> dict[str, Any]:
+    """Return a page's metadata in the form that `--json` prints."""
+    return {
+        "name": record.name,
+        "version": format_version(record.version),
+        "size": record.size,
+        "digest": record.digest.hex(),
+        "content_type": record.content_type,
+        "modified": record.modified,
+        "expires": record.expires or None,
+        "extra": record.extra,
+    }
+
+
+def pages_within(
+    client: "Client", prefix: str, with_releases: bool = False, at: float | None = None
+) -> "Iterator[Record]":
+    """Yield the page named `prefix`, if any, and all pages under it, by default except deployed releases.
+
+    The cluster's configuration and audit log are included only if `prefix` names them. With `at`, yield the
+    pages of that Unix time.
+    """
+    # Imported late, so that `--help` does not load msgspec.
+    from dws.cli import released
+
+    stem = prefix.rstrip("/")
+    if stem and stem == prefix:
+        yield from _page_named(client, stem, at)
+    if not stem and at is not None:
+        output.warn_of_no_history(client.folders_without_history(at))
+    records = client.list(stem + "/", at=at)
+    if not stem:
+        records = (record for record in records if not trees.is_tenancy_name(record.name))
+    yield from records if with_releases or is_in_releases(stem) else released.without_releases(records)
+
+
+def _page_named(client: "Client", name: str, at: float | None) -> "Iterator[Record]":
+    if at is None:
+        yield from (page.record for page in client.stat([name]) if page is not None)
+        return
+    # The bucket /shop/ may have a history while the top-level file /shop has none. If neither has one,
+    # listing the folder raises the error.
+    with suppress(NotFound, Refused):
+        yield client.version_at(name, at)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws ls                     list all pages
+  dws ls /docs               list /docs and the pages under /docs/
+  dws ls -l /docs            include size, modification time and version
+  dws ls /docs --at 2h       list the pages of two hours ago
+  dws ls --json | jq '.[].name'
+"""
+)
+@click.argument("prefix", default="/")
+@click.option("-l", "--long", is_flag=True, help="Also show size, time, version, content type and expiry.")
+@click.option("--at", metavar="TIME", callback=times.moment, help=f"List an earlier time, {times.EXAMPLES}.")
+@json_option
+@client_options
+@pass_session
+def ls(session: Session, /, prefix: str, long: bool, at: float | None) -> None:
+    """List pages, sorted by name.
+
+    The pages that store buckets, access keys and domains are listed only with the prefix /_dws/config.
+    """
+    from dws.cli import released
+
+    trees.check_name_or_prefix(prefix, is_prefix=True)
+    if at is not None:
+        trees.reject_tenancy_history([prefix])
+    with session.client() as client, ProgressBar("ls", prints_data=True) as bar:
+        released.note_active_release(client, [prefix.rstrip("/")])
+        records = bar.counting(pages_within(client, prefix, at=at))
+        if session.json:
+            output.emit_json_list(map(record_json, records))
+        else:
+            output.data_lines(_long_line(it) if long else output.printable(it.name) for it in records)
+
+
+def _long_line(record: "Record") -> str:
+    when, version = output.time_text(record.modified), format_version(record.version)
+    kind, name = output.printable(record.content_type), output.printable(record.name)
+    expires = f"  (expires {output.time_text(record.expires)})" if record.expires else ""
+    return f"{record.size:>14,}  {when:<19}  {version:>10}  {kind:<24}  {name}{expires}"
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws stat /index.html
+  dws stat --json /index.html /logo.svg
+  dws stat -r --json / | jq '.[] | select(.copies < 2).name'
+"""
+)
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@click.option("-r", "--recursive", is_flag=True, help="Show all pages under each NAME.")
+@json_option
+@client_options
+@pass_session
+def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
+    """Show the metadata of pages and the servers that store them.
+
+    `copies` counts only copies on live servers. If a page does not exist, the others are still shown and the
+    exit code is 3.
+    """
+    from dws.cli import released
+
+    for name in names:
+        trees.check_name_or_prefix(name, recursive)
+    missing: list[str] = []
+
+    def found() -> "Iterator[PageStat]":
+        for name, page in _stats(client, _all_within(client, names) if recursive else names):
+            if page is not None:
+                yield page
+            elif not recursive:
+                missing.append(name)
+
+    with session.client() as client, ProgressBar("stat", prints_data=True) as bar:
+        released.note_active_release(client, names)
+        if session.json:
+            output.emit_json_list(map(_stat_json, bar.counting(found())))
+        else:
+            output.data_lines(map(_stat_text, bar.counting(found())))
+    return output.report_missing(missing)
+
+
+def has_terminal() -> bool:
+    """Return True if stdin is a terminal, so that the user can be prompted."""
+    return sys.stdin.isatty()
+
+
+def _all_within(client: "Client", prefixes: Sequence[str], with_releases: bool = True) -> Iterator[str]:
+    """Yield the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
+    earlier: set[str] = set()
+    is_empty = True
+    for prefix in prefixes:
+        for record in pages_within(client, prefix, with_releases):
+            if not (earlier and _is_within_any(record.name, earlier)):
+                is_empty = False
+                yield record.name
+        earlier.add(prefix)
+        earlier.add(prefix.rstrip("/") + "/")
+    if is_empty:
+        raise NotFound(f"no pages found under {', '.join(prefixes)}")
+
+
+def _is_within_any(name: str, prefixes: set[str]) -> bool:
+    """Return True if `name` is in `prefixes`, or if listing a folder in `prefixes` includes it."""
+    folders = {name[: index + 1] for index, letter in enumerate(name) if letter == "/"}
+    if trees.is_tenancy_name(name):
+        folders.remove("/")
+    return name in prefixes or not folders.isdisjoint(prefixes)
+
+
+def _stats(client: "Client", names: Iterable[str]) -> "Iterator[tuple[str, PageStat | None]]":
+    for group in output.grouped(names, LOCATE_MAX_NAMES):
+        yield from zip(group, client.stat(group), strict=True)
+
+
+def _stat_json(page: "PageStat") -> dict[str, Any]:
+    holders = [{"name": each.name, "state": each.state, "place": each.place} for each in page.holders]
+    return record_json(page.record) | {"copies": page.live_copies, "holders": holders}
+
+
+def _holder_text(holder: "Holder") -> str:
+    label = "place" if is_configured(holder.place) else "host"
+    where = f", {label} {holder.place}" if holder.place else ""
+    return f"{holder.name} ({holder.state}{where})"
+
+
+def _stat_text(page: "PageStat") -> str:
+    record = page.record
+    holders = ", ".join(map(_holder_text, page.holders)) or "none known"
+    expires = f"  expires   {output.time_text(record.expires)}\n" if record.expires else ""
+    extra = "".join(f"  extra     {output.printable(': '.join(pair))}\n" for pair in record.extra.items())
+    return (
+        f"{output.printable(record.name)}\n"
+        f"  version   {format_version(record.version)}\n"
+        f"  size      {record.size:,} bytes\n"
+        f"  digest    {record.digest.hex()}\n"
+        f"  type      {output.printable(record.content_type)}\n"
+        f"  modified  {output.time_text(record.modified)}\n"
+        f"{expires}{extra}"
+        f"  copies    {page.live_copies}: {output.printable(holders)}"
+    )
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws rm /old.html
+  dws rm -r /docs            remove /docs and the pages under /docs/, after confirmation
+  dws rm -r --yes /          remove all pages
+"""
+)
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@click.option("-r", "--recursive", is_flag=True, help="Remove all pages under each NAME.")
+@click.option("--releases", "with_releases", is_flag=True, help="With -r, also remove deployed releases.")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@json_option
+@client_options
+@pass_session
+def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releases: bool, yes: bool) -> int:
+    """Remove pages.
+
+    Up to 1,000 pages are removed atomically. If a page does not exist, it is reported, the others are still
+    removed, and the exit code is 3. Releases created by `dws deploy` are kept unless you pass --releases.
+    Buckets, access keys, domains and the audit log are always kept.
+
+    In a bucket with history, it prints the command that undoes the removal.
+    """
+    from dws.cli import released
+    from dws.cli.files.removal import Removal
+    from dws.cli.files.undo_notes import prepare_note
+
+    for name in names:
+        trees.check_name_or_prefix(name, recursive)
+    if with_releases and not recursive:
+        raise click.UsageError("--releases requires -r")
+    trees.reject_tenancy_names(names)
+    released.reject_release_names(name for name in names if not (with_releases and released.is_folder(name)))
+    if recursive and not yes and not has_terminal():
+        raise click.UsageError("rm -r needs confirmation, but stdin is not a terminal; pass --yes")
+    with session.client() as client:
+        if recursive:
+            with ProgressBar("find the pages") as bar:
+                found = Removal(bar.counting(_all_within(client, names, with_releases)))
+            count = output.pages_text(len(found))
+            if not yes and not click.confirm(f"remove {count} within {', '.join(names)}?", err=True):
+                output.say("nothing was removed")
+                return exits.FAILED
+        else:
+            found = Removal(name for name, page in _stats(client, dict.fromkeys(names)) if page is not None)
+        with ProgressBar("check the history"):
+            note = prepare_note(session, client, names, found)
+        with note.shown_on_failure():
+            removed = found.run(session, client)
+        if found:
+            with ProgressBar("check the sites", len(found)) as bar:
+                released.warn_if_hidden(client, bar.counting(found))
+        else:
+            released.note_active_release(client, names)
+    existing = set(names if recursive else found)
+    missing = [name for name in dict.fromkeys(names) if name not in existing]
+    if session.json:
+        output.emit_json({"removed": removed, "missing": missing} | note.json)
+    else:
+        output.data(f"removed {output.pages_text(removed)}")
+    note.show()
+    return output.report_missing(missing)

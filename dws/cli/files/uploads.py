@@ -1,0 +1,303 @@
+"""The `dws put` command, which uploads files and directories as pages."""
+
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from dws.cli import exits, exposure, output, released, times, trees
+from dws.cli.files import mirror, password_changes
+from dws.cli.files.undo_notes import UndoNote
+from dws.cli.local_path import PATH_TEXT
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.errors import DwsError
+from dws.gateway.sites import checks as site_checks
+from dws.protocol.messages import ABSENT
+from dws.protocol.names import check_name, format_version, parse_version
+from dws.sdk.file_scan import PlannedFile, scan
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Progress
+
+_DOMAINS_TIMEOUT_S: Final = 3.0
+
+
+def tree_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Add the options that select which files of a directory are uploaded."""
+    follow_links = click.option("--follow-links", is_flag=True, help="Follow symbolic links.")
+    exclude = click.option(
+        "--exclude", metavar="GLOB", multiple=True,
+        help="Skip files that match this .gitignore-style pattern; repeatable.",
+    )  # fmt: skip
+    no_hidden = click.option(
+        "--no-hidden", is_flag=True, help="Skip names that start with a dot, except .well-known."
+    )
+    return follow_links(exclude(no_hidden(command)))
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws put index.html                     store /index.html
+  dws put site --to /                    store the contents of site/ as /index.html, …
+  dws put a.css img --to /static         store a.css and the contents of img/ under /static
+  dws put site --to /docs --dry-run      show the page name that each file would get
+  dws put site --to /docs --delete       also remove pages under /docs/ that have no local file
+  dws put site --no-hidden               skip .git, .env and other hidden files
+  dws put site --exclude '*.psd' --exclude /drafts
+  dws put site --to /preview --keep 30d  expire the pages in 30 days, unless they are put again
+  date | dws put - --to /now.txt         store standard input
+  dws put index.html --if-version 3.17   store only if the page is still at version 3.17
+"""
+)
+@click.argument("paths", metavar="PATH...", type=PATH_TEXT, nargs=-1, required=True)
+@click.option("--to", metavar="PREFIX", help="Target prefix, or the page name if PATH is -.  [default: /]")
+@tree_options
+@click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@click.option("--copies", metavar="N", help="Number of replicas.  [env DWS_COPIES; default: the cluster's]")
+@click.option(
+    "--keep",
+    "keep_s",
+    metavar="TIME",
+    callback=times.page_lifetime,
+    help="Remove the pages after this time, such as 12h or 30d.  [default: never]",
+)
+@click.option("--if-absent", is_flag=True, help="Store only if none of the pages exists.")
+@click.option("--if-version", metavar="V", help="Store only if the page is at version V (single page only).")
+@click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
+@json_option
+@client_options
+@pass_session
+def put(
+    session: Session, /, paths: tuple[str, ...], to: str | None, follow_links: bool, exclude: tuple[str, ...],
+    delete: bool, yes: bool, copies: str | None, if_absent: bool, if_version: str | None, dry_run: bool,
+    keep_s: float | None, no_hidden: bool,
+) -> int:  # fmt: skip
+    """Upload files and directories as pages.
+
+    A file is stored under the prefix with its own name. A directory's contents are stored under the prefix,
+    as with `cp -r dir/. prefix`. Pages are sent in atomic batches of up to 1,000 pages and 64 MiB. When the
+    command returns, each page is on two servers by default. Unchanged pages are not uploaded again.
+
+    If there are invalid page names, or symbolic links without --follow-links, they are listed and nothing is
+    uploaded.
+
+    --exclude uses .gitignore syntax: '*.bak' matches at any depth, /drafts only at the top level, and build/
+    only directories. '!keep.bak' includes a file that an earlier pattern excluded.
+
+    Hidden files are uploaded with a warning. Invalid lines in _headers and _redirects also cause a warning.
+    On a terminal, you must confirm before a .env file or a private key is uploaded.
+
+    Pages put into a deployed site are stored, but visitors do not see them while a deployed release is
+    active.
+
+    Every put resets the expiry of its pages, including unchanged ones. Without --keep, they never expire.
+
+    --delete removes pages after all files are stored, in atomic batches of up to 1,000. It keeps pages that
+    match --exclude or --no-hidden, and the page named PREFIX itself. With --dry-run, it lists the pages that
+    would be stored, left unchanged and removed.
+
+    _headers files, which can set Basic-Auth passwords, are stored first and removed last. If the upload takes
+    a password off some pages, those are replaced or removed first, so their old content is never public.
+    """
+    if "/" in paths[1:]:
+        raise click.UsageError("/ as a source would upload every file on this host; did you mean --to /?")
+    condition = _condition(if_absent, if_version)
+    if delete:
+        mirror.check_usage(paths, to, condition, asks=not (yes or dry_run))
+    to = "/" if to is None else to
+    options: dict[str, Any] = session.timeout_options() | _copies(session, copies)
+    if keep_s is not None:
+        options["keep_s"] = keep_s
+    if "-" in paths:
+        if len(paths) > 1:
+            raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
+        _put_stdin(session, to, condition, options, dry_run)
+        return exits.OK
+    if no_hidden:
+        exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
+    plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
+    released.reject_release_names(page.name for page in plan)
+    if if_version and len(plan) != 1:
+        raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
+    may_ask = not (yes or dry_run or session.json)
+    if not exposure.review(plan, to, _sites(session, (page.name for page in plan)), may_ask=may_ask):
+        return exits.FAILED
+    change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
+    if change is not None and no_hidden:
+        exposure.warn_of_kept(change.kept.keys() - {page.name for page in plan}, to)
+    if dry_run:
+        if change is None:
+            _show_plan(session, plan)
+        else:
+            change.show(session)
+        return exits.OK
+    if change is not None and not yes and not change.confirm():
+        return exits.FAILED
+    note = UndoNote() if change is None else change.undo_note(session)
+    with note.shown_on_failure():
+        info = _apply(session, plan, change, condition, options)
+    _report(session, info | note.json, keep_s)
+    note.show()
+    return exits.OK
+
+
+def _apply(
+    session: Session,
+    plan: Sequence[PlannedFile],
+    change: mirror.Difference | None,
+    condition: int | None,
+    options: dict[str, Any],
+) -> dict[str, Any]:
+    """Upload the files, remove the pages that --delete selected, and return a summary of the result."""
+    surplus = {record.name for record in change.surplus} if change else set()
+    # Pages whose Basic-Auth password this upload removes go first, so that their old content is never public.
+    # With --if-absent, nothing is replaced or removed.
+    first = set() if condition == ABSENT else password_changes.losing_protection(session, plan, surplus)
+    if change is None:
+        return _store(session, plan, first, condition, options)
+    removed = change.remove(session, first, "no file was stored, and")
+    info = _store(session, plan, first, condition, options)
+    removed += change.remove(session, surplus - first, "all files were stored, but")
+    return info | {"removed": removed}
+
+
+def _store(
+    session: Session,
+    plan: Sequence[PlannedFile],
+    first: set[str],
+    condition: int | None,
+    options: dict[str, Any],
+) -> dict[str, Any]:
+    if len(plan) == 1:
+        [page] = plan
+        options["modified"] = {page.name: page.path.stat().st_mtime}
+        return _put_one(session, page.name, page.path, condition, options)
+    return _put_many(session, plan, first, options | {"if_absent": condition == ABSENT})
+
+
+def _put_one(
+    session: Session, name: str, source: Any, condition: int | None, options: dict[str, Any]
+) -> dict[str, Any]:
+    """Upload one page from a file or stream, and return the result, including the page's new version."""
+    conditions = None if condition is None else {name: condition}
+    with session.client() as client, ProgressBar("put") as bar:
+        result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
+        released.warn_if_hidden(client, [name])
+    # An unchanged page keeps its existing version.
+    version = {} if result.skipped else {"version": format_version(result.version)}
+    return _summary(1, result.bytes, len(result.skipped), result.copies) | version
+
+
+def _put_many(
+    session: Session, plan: Sequence[PlannedFile], first: set[str], options: dict[str, Any]
+) -> dict[str, Any]:
+    """Upload many files in concurrent batches, starting with those named in `first`.
+
+    Each batch is atomic, but the whole upload is not. After a failure, a warning says how many were stored.
+    """
+    stages = [page for page in plan if page.name in first], [page for page in plan if page.name not in first]
+    stored = skipped = 0
+
+    def progress(update: "Progress") -> None:
+        nonlocal stored
+        stored = bar.done + update.pages_done
+        bar(update)
+
+    bar = ProgressBar("put", len(plan), sum(page.size for page in plan))
+    with session.client() as client, bar:
+        try:
+            for files in stages:
+                result = client.upload_files(files, on_progress=progress, **options)
+                bar.advance(result.pages, result.bytes)
+                skipped += result.skipped
+        except DwsError:
+            if stored:
+                output.warn(
+                    f"at least {stored:,} of {output.pages_text(len(plan))} were stored before this failed;"
+                    " run the same command again to upload only the rest"
+                )
+            raise
+        released.warn_if_hidden(client, (page.name for page in plan))
+    return _summary(bar.done, bar.done_bytes, skipped, result.copies)
+
+
+def _put_stdin(
+    session: Session, name: str, condition: int | None, options: dict[str, Any], dry_run: bool
+) -> None:
+    if name.endswith("/"):
+        raise click.UsageError("- (standard input) requires a full page name: --to /name")
+    check_name(name)
+    released.reject_release_names([name])
+    trees.reject_tenancy_names([name])
+    if dry_run:
+        return output.data(f"- → {name}")
+    _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))
+    if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
+        with session.client() as client:
+            for finding in site_checks.check_pages(client, [name], _sites(session, [name])):
+                output.warn(exposure.finding_line(finding))
+
+
+def _sites(session: Session, names: Iterable[str]) -> site_checks.Sites:
+    """Return the sites. Ask the cluster for its domains and buckets only if they matter to one of `names`."""
+    setting: dict[str, str] = session.settings.get("sites")
+    sites = site_checks.local_sites(setting)
+    if not any(name.count("/") > 1 for name in filter(site_checks.is_rules_file, names)):
+        return sites
+    try:
+        with session.client(timeout_s=_DOMAINS_TIMEOUT_S) as client:
+            return site_checks.cluster_sites(client, setting)
+    except DwsError as error:
+        # A dry run works without a cluster, and a real upload fails later with its own error.
+        output.warn(f"could not look up the cluster's domains: {error}")
+        return sites
+
+
+def _summary(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[str, Any]:
+    """Return the result of a put in the form that `--json` prints."""
+    return {"pages": pages, "bytes": total_bytes, "skipped": skipped, "copies": copies}
+
+
+def _report(session: Session, info: dict[str, Any], keep_s: float | None) -> None:
+    if session.json:
+        return output.emit_json(info)
+    stored = f"stored {output.pages_text(info['pages'])}, {output.bytes_text(info['bytes'])}"
+    unchanged = f", {info['skipped']:,} of them unchanged" if info["skipped"] else ""
+    version = f", version {info['version']}" if "version" in info else ""
+    removed = f"; removed {output.pages_text(info['removed'])}" if "removed" in info else ""
+    kept = f", kept until {output.time_text(time.time() + keep_s)} UTC" if keep_s else ""
+    output.data(f"{stored}{unchanged}, copies {info['copies']}/{info['copies']}{version}{kept}{removed}")
+
+
+def _condition(if_absent: bool, if_version: str | None) -> int | None:
+    if if_absent and if_version:
+        raise click.UsageError("--if-absent and --if-version are mutually exclusive")
+    if if_version:
+        try:
+            return parse_version(if_version)
+        except ValueError as error:
+            raise click.UsageError(f"--if-version: {error}") from None
+    return ABSENT if if_absent else None
+
+
+def _copies(session: Session, flag: str | None) -> dict[str, int]:
+    """Return {"copies": N} if a flag or setting gives the number of replicas, and {} otherwise."""
+    if flag is None and not session.settings.is_set("config.copies"):
+        return {}
+    return {"copies": session.settings.config({"copies": flag}).copies}
+
+
+def _show_plan(session: Session, plan: Sequence[PlannedFile]) -> None:
+    if session.json:
+        return output.emit_json_list(
+            {"name": page.name, "path": str(page.path), "size": page.size} for page in plan
+        )
+    for page in plan:
+        output.data(output.printable(f"{page.path} → {page.name}"))
+    total = output.bytes_text(sum(page.size for page in plan))
+    output.say(f"would store {output.pages_text(len(plan))}, {total}")

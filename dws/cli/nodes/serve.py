@@ -1,0 +1,398 @@
+"""`dws serve`: run one node in the foreground until it is stopped."""
+
+import logging
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import click
+
+from dws.cli.local_path import LocalPath
+from dws.cli.nodes.https_settings import gateway_port, https_settings
+from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
+from dws.cli.session import Session, pass_session
+from dws.errors import ConfigError
+from dws.https.settings import HttpsSettings
+from dws.primitives.units import parse_duration
+from dws.protocol.addresses import host_error, is_loopback, is_wildcard
+from dws.protocol.names import normalize_prefix
+from dws.runtime.child_command import decode_argument
+from dws.runtime.optional_dependencies import has_s3, has_tokens, how_to_install, is_installed
+from dws.supervisor.options import check_announced, check_private
+
+if TYPE_CHECKING:
+    from dws.nodes.recording import RecordSettings
+
+_Command = TypeVar("_Command", bound=Callable[..., object])
+
+_S3_PORT: Final = 9000
+_CONSOLE_PORT: Final = 9001
+
+#: The read end of a pipe that the parent process holds open. The node exits when the pipe closes.
+_lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=True)
+
+
+def _child_options(command: _Command) -> _Command:
+    """Add SETTINGS, --log-level and --lifeline to an internal command that runs a node's child process."""
+    return click.argument("settings")(click.option("--log-level", default="info")(_lifeline_option(command)))
+
+
+@click.group()
+def serve() -> None:
+    """Run a single node.
+
+    To run a whole cluster on one host, use `dws cluster run`.
+    """
+
+
+@serve.command(
+    epilog="""\b
+Examples:
+  dws serve balancer --data /var/lib/dws/balancer
+  dws serve balancer --data ./balancer --bind 192.0.2.10 --copies 3 --set dead_s=30
+  dws serve balancer --data ./balancer --rebuild     after the catalog was lost
+  dws serve balancer --data ./balancer --bind 192.0.2.11 \\
+      --peers etcd://192.0.2.11:2379,192.0.2.12:2379,192.0.2.13:2379
+"""
+)
+@click.option("--rebuild", is_flag=True, help="Rebuild the catalog from the pages on the web servers.")
+@node_options("balancer")
+@_lifeline_option
+@pass_session
+def balancer(session: Session, /, rebuild: bool, lifeline: int | None, pairs: tuple[str, ...]) -> int:
+    """Run the balancer.
+
+    It uses three consecutive ports: for clients, for web servers and for heartbeats. Its data directory holds
+    the catalog. If the catalog is lost or replaced with an old copy, the web servers refuse the balancer
+    until it is started with --rebuild. Removed pages may then reappear.
+    """
+    values = resolve(session, "balancer", pairs)
+    record = _recording(session, values)
+    _check_storage_node(values)
+    # Unlike a web server, the balancer announces its address to nobody, so it may bind to 0.0.0.0.
+    check_announced(values["advertise"])
+    check_private(values["config"], values["keys"])
+    _prepare_process(values["log_level"], lifeline)
+    from dws.nodes.balancer import BalancerSettings
+    from dws.nodes.balancer import serve as run
+
+    name = values["name"] or socket.gethostname()
+    return run(build(BalancerSettings, values, name=name, rebuild=rebuild, record=record))
+
+
+@serve.command(
+    epilog="""\b
+Examples:
+  dws serve webserver --name web-1 --data /var/lib/dws/web-1
+  dws serve webserver --name web-2 --data ./web-2 --bind 0.0.0.0 \\
+      --advertise 192.0.2.12 --balancer tcp://192.0.2.10:5600 --quota 200GiB
+  dws serve webserver --name web-3 --data ./web-3 --http-port 8081
+"""
+)
+# Accepted for compatibility with existing scripts. It has no effect: every web server serves the whole site.
+@click.option("--gateway", hidden=True, expose_value=False)
+@node_options("webserver")
+@_lifeline_option
+@pass_session
+def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
+    """Run a web server.
+
+    It stores pages in its data directory, which also holds its permanent identity in the cluster.
+    """
+    values = resolve(session, "webserver", pairs)
+    record = _recording(session, values)
+    if not values["name"]:
+        raise click.UsageError("a web server needs a name: use --name web-1 or DWS_NAME")
+    _check_storage_node(values)
+    check_announced(values["advertise"] or values["bind"])
+    check_http_files(values)
+    _prepare_process(values["log_level"], lifeline, values["balancer"])
+    from dws.nodes.endpoint_process import HttpSettings
+    from dws.nodes.webserver import WebServerSettings
+    from dws.nodes.webserver import serve as run
+
+    http = build(HttpSettings, values, port=values["http_port"])
+    return run(build(WebServerSettings, values, http=http, record=record))
+
+
+@serve.command(
+    epilog="""\b
+Examples:
+  dws serve gateway
+  dws serve gateway --bind :: --keys /etc/dws/keys --acme admin@example.org     HTTPS on port 443
+  dws serve gateway --port 80 --bind 0.0.0.0 --advertise www.example.org --balancer tcp://192.0.2.10:5600
+  dws serve gateway --mode proxy --public-url https://www.example.org --site www.example.org=/www
+"""
+)
+@node_options("gateway")
+@_lifeline_option
+@pass_session
+def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
+    """Run an HTTP gateway, the entry point for browsers.
+
+    The dashboard is at /_dws/. Gateways are stateless, so you can run any number of them. With --data, the
+    gateway writes its URL to node.json in that directory, and saves the cluster's certificates there.
+    """
+    values = resolve(session, "gateway", pairs)
+    https = https_settings("gateway", values, has_keys=values["keys"] is not None)
+    port = gateway_port(values["port"], values, https)
+    if https.is_https and not values["advertise"] and is_wildcard(values["bind"]):
+        # Visitors come by the names on the certificates, so this name matters only for the log.
+        values["advertise"] = socket.gethostname()
+    check_announced(values["advertise"] or values["bind"])
+    check_http_files(values)
+    _prepare_process(values["log_level"], lifeline, values["balancer"])
+    _warn_if_unreachable(https, values["bind"])
+    from dws.http.gateway import GatewaySettings
+    from dws.http.gateway import serve as run
+
+    return run(build(GatewaySettings, values, name=values["name"] or "gateway", port=port, https=https))
+
+
+@serve.command(
+    epilog="""\b
+Examples:
+  dws serve s3
+  dws serve s3 --bind 192.0.2.10 --keys /etc/dws/keys --tls-cert tls.pem --tls-key tls.key
+"""
+)
+@node_options("s3")
+@_lifeline_option
+@pass_session
+def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
+    """Run an S3 gateway. Buckets are top-level folders, and objects are pages.
+
+    Create access keys with `dws access-key create`; a cluster without keys accepts any access key. S3
+    gateways are stateless, so you can run any number of them. With --data, the gateway writes its URL to
+    node.json in that directory.
+    """
+    if not has_s3():
+        raise ConfigError(how_to_install())
+    from dws.s3.process import S3GatewaySettings
+    from dws.s3.process import serve as run
+
+    values = resolve(session, "s3", pairs)
+    https = https_settings("s3", values, has_keys=values["keys"] is not None)
+    check_http_files(values)
+    _prepare_process(values["log_level"], lifeline, values["balancer"])
+    port = _S3_PORT if values["port"] is None else values["port"]
+    return run(build(S3GatewaySettings, values, name=values["name"] or "s3", port=port, https=https))
+
+
+@serve.command(
+    epilog="""\b
+Examples:
+  dws serve console
+  dws serve console --bind :: --keys /etc/dws/keys --acme admin@example.org \\
+      --console-hostname console.example.org
+"""
+)
+@node_options("console")
+@_lifeline_option
+@pass_session
+def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
+    """Run the console, a web application for files, history, sites and access keys.
+
+    Users sign in with an access key from `dws access-key create`, and see only what it grants. On a cluster
+    without keys there is no login, so the console listens only on loopback.
+    """
+    if not (is_installed() and has_tokens()):
+        raise ConfigError(how_to_install())
+    from dws.console.process import ConsoleSettings
+    from dws.console.process import serve as run
+
+    values = resolve(session, "console", pairs)
+    https = https_settings("console", values, has_keys=values["keys"] is not None)
+    check_http_files(values)
+    _prepare_process(values["log_level"], lifeline, values["balancer"])
+    urls = values["public_urls"] or session.settings.of("gateway").get("serve.public_url")
+    values |= {"name": values["name"] or "console", "gateway_url": next(iter(urls), ""), "https": https}
+    return run(
+        build(ConsoleSettings, values, port=_CONSOLE_PORT if values["port"] is None else values["port"])
+    )
+
+
+@serve.command(
+    "app",
+    epilog="""\b
+Examples:
+  dws serve app shop:app --at /shop
+  dws serve app mysite.wsgi --at / --workers 4 --balancer tcp://192.0.2.10:5600 --bind 192.0.2.13
+  dws serve app shop:app --at /shop --reload          during development
+""",
+)
+@click.argument("app", metavar="MODULE:NAME")
+@click.option(
+    "--at", metavar="PREFIX", required=True,
+    help="Serve all URLs below this prefix, such as /shop. With /, the app gets the URLs that have no page.",
+)  # fmt: skip
+@click.option(
+    "--threads", type=click.IntRange(1, 4096), metavar="N",
+    help="The number of concurrent requests per process.  [default 8; 256 for ASGI]",
+)  # fmt: skip
+@click.option(
+    "--timeout", type=parse_duration, metavar="TIME",
+    help="How long the app may take to start a response.  [default 60s]",
+)  # fmt: skip
+@click.option(
+    "--workers", type=click.IntRange(1, 256), default=1, metavar="N",
+    help="The number of processes.  [default 1]",
+)  # fmt: skip
+@click.option("--reload", is_flag=True, help="Restart when a Python file in the working directory changes.")
+@node_options("app")
+@_lifeline_option
+@pass_session
+def app(
+    session: Session, /, app: str, at: str, threads: int | None, timeout: float | None, workers: int,
+    reload: bool, lifeline: int | None, pairs: tuple[str, ...],
+) -> int:  # fmt: skip
+    """Serve a WSGI or ASGI app as a part of the cluster's site.
+
+    Gateways and web servers discover the app automatically, and forward the requests below its prefix to it.
+    Its default name is MODULE-HOST-PID.
+    """
+    if reload and session.flags.get("serve.port"):
+        raise click.UsageError("--reload cannot be used with --port, because old and new processes overlap")
+    values = resolve(session, "app", pairs)
+    check_announced(values["advertise"] or values["bind"])
+    try:
+        prefix = normalize_prefix(at)
+    except ValueError as error:
+        raise click.UsageError(f"--at: {error}") from None
+    _prepare_process(values["log_level"], lifeline, values["balancer"])
+    from dws.apps.master import run_master
+    from dws.apps.node import AppNodeSettings
+
+    module = app.partition(":")[0].rpartition(".")[2]
+    node = build(
+        AppNodeSettings, values, app=app, prefix=prefix, room=threads or 0, timeout_s=timeout or 60.0,
+        name=values["name"] or f"{module}-{socket.gethostname()}-{os.getpid()}", since=time.time(),
+    )  # fmt: skip
+    return run_master(node, workers, Path.cwd() if reload else None)
+
+
+@serve.command("app-worker", hidden=True)
+@_child_options
+def app_worker(settings: str, log_level: str, lifeline: int | None) -> int:
+    """Run one worker process of an app. `dws serve app` starts these."""
+    from dws.apps.node import AppNodeSettings
+    from dws.apps.worker import run_worker
+
+    node = decode_argument(settings, AppNodeSettings)
+    _prepare_process(log_level, lifeline, node.balancer)
+    return run_worker(node)
+
+
+@serve.command(hidden=True)
+@_child_options
+def http(settings: str, log_level: str, lifeline: int | None) -> int:
+    """Run a web server's HTTP endpoint. `dws serve webserver --http-port` starts it."""
+    from dws.nodes.endpoint_process import EndpointProcessSettings
+
+    endpoint = decode_argument(settings, EndpointProcessSettings)
+    _prepare_process(log_level, lifeline)
+    from dws.http.endpoint import serve_endpoint
+
+    return serve_endpoint(endpoint)
+
+
+@serve.command("http-worker", hidden=True)
+@click.argument("role", type=click.Choice(["gateway", "http", "s3"]))
+@click.argument("worker")
+@_child_options
+def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline: int | None) -> None:
+    """Run one HTTP worker process. A node with --workers starts these."""
+    _prepare_process(log_level, lifeline)
+    from dws.httpd.workers import Worker
+
+    slot = decode_argument(worker, Worker)
+    if role == "gateway":
+        from dws.http import gateway
+
+        gateway.serve_as_worker(decode_argument(settings, gateway.GatewaySettings), slot)
+    elif role == "s3":
+        from dws.s3 import process
+
+        process.serve_as_worker(decode_argument(settings, process.S3GatewaySettings), slot)
+    else:
+        from dws.http import endpoint
+        from dws.nodes.endpoint_process import EndpointProcessSettings
+
+        endpoint.serve_as_worker(decode_argument(settings, EndpointProcessSettings), slot)
+
+
+@serve.command(hidden=True)
+@click.option("--name", required=True)
+@click.option("--port", type=int, required=True)
+@click.option("--peer-port", type=int, required=True)
+@click.option("--cluster", required=True)
+@click.option("--data", type=LocalPath(path_type=Path), required=True)
+@_lifeline_option
+def etcd(name: str, port: int, peer_port: int, cluster: str, data: Path, lifeline: int | None) -> None:
+    """Run one member of etcd. `dws cluster run --balancers N` starts these."""
+    _tie_to_parent(lifeline)
+    from dws.supervisor.etcd_members import EtcdMember, run
+
+    run(EtcdMember(name, port, peer_port), data, cluster)
+
+
+def _recording(session: Session, values: Values) -> "RecordSettings | None":
+    if values["record"] is None:
+        if "serve.record_max" in session.flags:
+            raise click.UsageError("--record-max requires --record")
+        return None
+    from dws.nodes.recording import BYTES_MAX, RecordSettings
+
+    size_bytes = values["record_max"]
+    return RecordSettings(values["record"], BYTES_MAX if size_bytes is None else size_bytes)
+
+
+def _check_storage_node(values: Values) -> None:
+    if values["data"] is None:
+        raise click.UsageError("this node needs a data directory: use --data DIR or DWS_DATA")
+    for host in (values["bind"], values["advertise"]):
+        if reason := host_error(host):
+            raise ConfigError(reason)
+
+
+def _warn_if_unreachable(https: HttpsSettings, bind: str) -> None:
+    if https.acme and not https.acme_directory and is_loopback(bind):
+        text = "the gateway listens only on %s, where Let's Encrypt cannot reach it; use --bind ::"
+        logging.getLogger("dws.https").warning(text, bind)
+
+
+def _tie_to_parent(lifeline: int | None) -> None:
+    if lifeline is not None:
+        from patterns.zeromq.lifeline import tie
+
+        tie(lifeline)
+
+
+def _prepare_process(log_level: str, lifeline: int | None, balancer: str = "") -> None:
+    """Set up scheduling and logging, and warn if the balancer's host name does not resolve.
+
+    These changes are permanent, so call this only after the arguments have been validated.
+    """
+    _tie_to_parent(lifeline)
+    from patterns.zeromq.process import prepare_process
+
+    prepare_process()
+    log_to_stderr(log_level)
+    if balancer:
+        from dws.runtime.dns import log_unknown
+
+        log_unknown(balancer)
+
+
+def log_to_stderr(level: str) -> None:
+    """Log one line per event to standard error, starting with the time in UTC."""
+    handler = logging.StreamHandler(sys.stderr)
+    line = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
+    formatter = logging.Formatter(line, "%Y-%m-%dT%H:%M:%S")
+    formatter.converter = time.gmtime
+    handler.setFormatter(formatter)
+    logging.basicConfig(level=level.upper(), handlers=[handler], force=True)

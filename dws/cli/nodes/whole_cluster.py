@@ -1,0 +1,212 @@
+"""`dws cluster run`: run a whole cluster on this host, in the foreground."""
+
+import shlex
+import sys
+from functools import partial
+from pathlib import Path
+from typing import cast
+
+import click
+
+from dws.cli import exits
+from dws.cli.local_path import PATH_TEXT, LocalPath
+from dws.cli.nodes.https_settings import gateway_port, https_settings
+from dws.cli.nodes.node_settings import check_http_files, node_options, resolve
+from dws.cli.session import Session
+from dws.settings.declarations import CLUSTER
+from dws.settings.parsers import parse_port
+from dws.supervisor.options import KEYS_FILE, ClusterOptions
+from dws.supervisor.supervisor import Supervisor
+from patterns.zeromq import interrupts
+
+
+@click.group(
+    epilog="""\b
+Examples:
+  dws cluster run                            four web servers and a gateway, pages in ./dws-data
+"""
+)
+def cluster() -> None:
+    """Run a whole cluster on this host."""
+
+
+@cluster.command(
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    epilog="""\b
+Examples:
+  dws cluster run                            four web servers, pages in ./dws-data
+  dws cluster run --webservers 8 --copies 3 --data /srv/dws
+  dws cluster run --balancers 3              survives a balancer failure; needs etcd
+  dws cluster run --port 0 --site ./site     free ports, and an initial site
+  dws cluster run --place north --place south
+  dws cluster run --host 0.0.0.0 --advertise 192.0.2.10 --keys
+  dws cluster run --host :: --advertise host.example.org --keys --acme admin@example.org
+""",
+)
+@click.option("--webservers", default=4, show_default=True, metavar="N", help="The number of web servers.")
+@click.option(
+    "--balancers", default=1, show_default=True, metavar="N",
+    help="The number of balancers. Several provide failover, and share an etcd that is started too.",
+)  # fmt: skip
+@click.option(
+    "--place", "places", metavar="PLACE", multiple=True,
+    help="Simulate failure domains: the places are assigned to the web servers in turn, and the gateway gets"
+    " the first one. Repeatable.",
+)  # fmt: skip
+@click.option(
+    "--data", default="./dws-data", show_default=True, metavar="DIR", type=LocalPath(path_type=Path),
+    help="The directory for the pages, the catalog, the logs and cluster.json.",
+)  # fmt: skip
+@click.option(
+    "--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="The address to listen on."
+)
+@click.option(
+    "--advertise", default="", metavar="ADDRESS", help="The address for clients, if it differs from --host."
+)
+@click.option(
+    "--port", default="5600", show_default=True, metavar="PORT", type=parse_port,
+    help="The first of the balancer's three ports; 0 picks free ones. Each further balancer adds 10.",
+)  # fmt: skip
+@click.option(
+    "--webserver-port", metavar="PORT", type=parse_port, default="0",
+    help="Give the web servers fixed ports: three each, for pages, jobs and HTTP, counting up from this one."
+    " By default, free ports are picked.",
+)  # fmt: skip
+@click.option(
+    "--http-port", metavar="PORT", type=parse_port,
+    help="The gateway's port, for browsers; 0 picks a free one.  [default: 8080, or 443 with --acme]",
+)  # fmt: skip
+@click.option(
+    "--s3-port", metavar="PORT", type=parse_port,
+    help="Start an S3 gateway on this port, such as 9000; 0 picks a free one. The default is `port` in the"
+    " [serve.s3] table of dws.toml, if that is set.",
+)  # fmt: skip
+@click.option(
+    "--console-port", metavar="PORT", type=parse_port,
+    help="Start the console on this port, such as 9001; 0 picks a free one. The default is `port` in the"
+    " [serve.console] table of dws.toml, if that is set.",
+)  # fmt: skip
+@click.option("--no-http", is_flag=True, help="Start no gateway, and no HTTP endpoints on the web servers.")
+@click.option(
+    "--site", metavar="DIR", type=LocalPath(exists=True, file_okay=False, path_type=Path),
+    help="Upload this directory on the first start.",
+)  # fmt: skip
+@click.option(
+    "--restart", type=click.Choice(["always", "never"]), default="always", show_default=True,
+    help="Whether to restart a node that exits. The first restart is immediate; if it keeps exiting, the"
+    " delay doubles from 3 s up to 60 s.",
+)  # fmt: skip
+@click.option(
+    "--rebuild", is_flag=True,
+    help="Rebuild the catalog from the pages on the web servers; see `dws serve balancer --help`.",
+)  # fmt: skip
+@click.option(
+    "--record", metavar="DIR", type=LocalPath(file_okay=False, path_type=Path),
+    help="Record the nodes' events in this directory, for `dws sim replay`.",
+)  # fmt: skip
+@click.option(
+    "--keys", is_flag=False, flag_value="", metavar="[FILE]", type=PATH_TEXT,
+    help="Require a key from every client and node, and create the cluster's key file if it is missing."
+    " Without FILE, it is `keys` in the data directory, which later starts also use.  [env DWS_KEYS]",
+)  # fmt: skip
+@node_options(CLUSTER)
+@click.make_pass_decorator(Session, ensure=True)
+def run(
+    session: Session, /, webservers: int, balancers: int, places: tuple[str, ...], data: Path, host: str,
+    advertise: str, port: int, webserver_port: int, http_port: int | None, s3_port: int | None,
+    console_port: int | None,
+    no_http: bool, site: Path | None, restart: str, rebuild: bool, record: Path | None, keys: str | None,
+    pairs: tuple[str, ...],
+) -> int:  # fmt: skip
+    """Run balancers, web servers and an HTTP gateway on this host, until Ctrl-C or SIGTERM.
+
+    Pages persist in the data directory, and are served again after a restart. The exit codes are those of
+    `dws --help`.
+    """
+    settings, values = session.settings, resolve(session, CLUSTER, pairs)
+    s3_port, console_port = _port(session, "s3", s3_port), _port(session, "console", console_port)
+    has_no_front = no_http and s3_port is None and console_port is None
+    if has_no_front:
+        values |= {"tls_cert": None, "tls_key": None}
+    check_http_files(values)
+    key_file = data / KEYS_FILE if keys == "" else settings.get("keys", keys)
+    https = https_settings(CLUSTER, values, has_keys=bool(key_file) or (data / KEYS_FILE).exists())
+    if no_http and values["dashboard"]:
+        raise click.UsageError("--dashboard needs the HTTP gateway, which --no-http turns off")
+    if console_port is None and "serve.console_hostname" in session.flags:
+        raise click.UsageError("--console-hostname needs the console; start it with --console-port")
+    if has_no_front and https.is_https:
+        raise click.UsageError("--acme and --https need a gateway, which --no-http turns off")
+    supervisor = Supervisor(
+        ClusterOptions(
+            data=data,
+            webservers=webservers,
+            balancers=balancers,
+            places=tuple(settings.get("place", place) for place in places or [None]),
+            host=host,
+            advertise=advertise,
+            port=port,
+            http_port=None if no_http else gateway_port(http_port, values, https),
+            s3_port=s3_port,
+            console_port=console_port,
+            webserver_port=webserver_port,
+            config=values.pop("config"),
+            site=site,
+            restart=restart == "always",
+            rebuild=rebuild,
+            record=record,
+            keys=key_file,
+            node_settings=values,
+        ),
+        say=lambda line: print(line, flush=True),
+    )
+    if site is not None:
+        from dws.cli import exposure  # imported late, because they are slow to load
+        from dws.gateway.sites import checks as site_checks
+
+        sites = site_checks.local_sites(settings.get("sites"))
+        supervisor.review_site = partial(exposure.review, to="/", sites=sites, may_ask=False)
+    with interrupts.noted():
+        try:
+            supervisor.start()
+        except KeyboardInterrupt:
+            print("stopped before the cluster was up", file=sys.stderr)
+            return exits.INTERRUPTED
+        try:
+            _show(supervisor)
+            supervisor.wait()
+            print("stopping", flush=True)
+            return exits.OK if supervisor.stop() else exits.FAILED
+        finally:
+            supervisor.stop()
+
+
+def _port(session: Session, role: str, flag: int | None) -> int | None:
+    """Return the port of an optional node: its flag, or else `port` in its own table of dws.toml."""
+    if flag is None and (configured := session.settings.of(role).own("serve.port")) is not None:
+        return parse_port(str(configured))
+    return flag
+
+
+def _show(supervisor: Supervisor) -> None:
+    for node in supervisor.nodes:
+        print(f"{node.name:<10} pid {node.pid:<8} {node.endpoint}")
+    if supervisor.url:
+        _show_urls(supervisor)
+    keys = f" --keys {shlex.quote(str(supervisor.keys))}" if supervisor.keys else ""
+    if supervisor.console_url:
+        login = f"  for a login, run `dws -b {supervisor.endpoint}{keys} access-key create me --admin`"
+        print(f"console    {supervisor.console_url}/{login if keys else ''}")
+    print(f"up: try `dws -b {supervisor.endpoint}{keys} status`; Ctrl-C stops it", flush=True)
+
+
+def _show_urls(supervisor: Supervisor) -> None:
+    url, settings = supervisor.url, supervisor.options.node_settings
+    if supervisor.options.has_only_cluster_certificates:
+        # The gateway's address has no certificate.
+        public_urls = cast(tuple[str, ...], settings["public_urls"])
+        url = next((it for it in public_urls if it.startswith("https://")), "")
+    print(f"site       {url}/" if url else "site       on each name that you add with `dws domain add`")
+    if settings["dashboard"]:
+        url = f"http://{settings['dashboard']}"
+    print(f"dashboard  {url}/_dws/" if url else "dashboard  add --dashboard 127.0.0.1:8080 to see it")

@@ -1,0 +1,1 @@
+"""The `dws sim` commands."""

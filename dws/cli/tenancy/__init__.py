@@ -1,0 +1,1 @@
+"""The commands that manage buckets, credentials, domains and certificates."""

@@ -1,0 +1,169 @@
+"""The `dws access-key` commands, which create, list and revoke named credentials."""
+
+import shlex
+import time
+from functools import partial
+from typing import TYPE_CHECKING
+
+import click
+
+from dws.cli import output
+from dws.cli.local_path import LocalPath
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.tenancy.credential_files import read_credentials
+from dws.cli.times import keep_seconds
+from dws.errors import NotFound
+from dws.tenancy.config import top_folder
+from dws.tenancy.validation import is_bucket
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+    from dws.tenancy.records import AccessKey
+
+_Prefixes = tuple[str, ...]
+_grant_option = partial(click.option, metavar="PREFIX", multiple=True)
+
+
+@click.group(
+    "access-key",
+    epilog="""\b
+Examples:
+  dws access-key create shop-ci --deploy /shop/ --for 90d
+  dws access-key ls
+  dws access-key revoke shop-ci
+""",
+)
+def access_key() -> None:
+    """Create, list and revoke access keys for S3, HTTP and deploys.
+
+    The cluster must have keys, and changes need its admin key.
+    """
+
+
+@access_key.command(
+    epilog="""\b
+Examples:
+  dws access-key create shop-ci --deploy /shop/ --for 90d
+  dws access-key create backups --write /backups/ > backups.env
+  dws access-key create old-app --write /media/ --import credentials.json
+"""
+)
+@click.argument("name")
+@_grant_option("--read", help="Allow reading under PREFIX; repeatable.")
+@_grant_option("--write", help="Allow writing, removing and reading under PREFIX; repeatable.")
+@_grant_option("--deploy", help="Allow deploys and rollbacks of the sites at or under PREFIX; repeatable.")
+@click.option(
+    "--admin",
+    is_flag=True,
+    help="Allow everything that S3, HTTP and the console offer, including creating keys.",
+)
+@click.option(
+    "--for", "valid_s", metavar="TIME", callback=keep_seconds,
+    help="Let the key expire after this time, such as 12h or 90d. By default, it does not expire.",
+)  # fmt: skip
+@click.option(
+    "--import", "imported", metavar="FILE", type=LocalPath(dir_okay=False, allow_dash=True),
+    help="Use the id and secret in this environment, INI, JSON or CSV file (- for standard input).",
+)  # fmt: skip
+@json_option
+@client_options
+@pass_session
+def create(
+    session: Session, /, name: str, read: _Prefixes, write: _Prefixes, deploy: _Prefixes, admin: bool,
+    valid_s: float | None, imported: str | None,
+) -> None:  # fmt: skip
+    """Create an access key, and print its secret once.
+
+    S3 clients use AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. `dws deploy` and HTTP clients use DWS_TOKEN.
+    """
+    if not (read or write or deploy or admin):
+        raise click.UsageError("no access given; pass --read, --write or --deploy with a prefix, or --admin")
+    credentials = None
+    if imported is not None:
+        with click.open_file(imported, "rb") as file:
+            credentials = read_credentials(file)
+    with session.client() as client:
+        made = client.create_access_key(
+            name, read=read, write=write, deploy=deploy, admin=admin, valid_s=valid_s, imported=credentials
+        )
+        key = made.key
+        if session.json:
+            output.emit_json(_document(key) | {"secret": made.secret, "token": made.token})
+        else:
+            output.data(f"AWS_ACCESS_KEY_ID={shlex.quote(key.id)}")
+            output.data(f"AWS_SECRET_ACCESS_KEY={shlex.quote(made.secret)}")
+            output.data(f"DWS_TOKEN={shlex.quote(made.token)}")
+        until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"
+        output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
+        output.say("save the secret now; it cannot be shown again")
+        _warn_of_missing_buckets(client, key.write + key.deploy)
+
+
+@access_key.command(epilog="\b\nExamples:\n  dws access-key ls\n")
+@json_option
+@client_options
+@pass_session
+def ls(session: Session, /) -> None:
+    """List the access keys with their grants, expiry and last use."""
+    with session.client() as client:
+        infos = client.access_keys()
+    if session.json:
+        output.emit_json_list(_document(it.key) | {"last_used_at": it.last_used_at or None} for it in infos)
+    elif infos:
+        rows = (
+            (
+                it.key.name,
+                it.key.id,
+                _expiry_text(it.key),
+                output.time_text(it.last_used_at),
+                it.key.grants_text,
+            )
+            for it in infos
+        )
+        output.data(output.table(("NAME", "ID", "EXPIRES (UTC)", "LAST USED (UTC)", "GRANTS"), rows))
+    else:
+        output.say("there are no access keys; create one with `dws access-key create`")
+
+
+@access_key.command(epilog="\b\nExamples:\n  dws access-key revoke shop-ci\n")
+@click.argument("name")
+@client_options
+@pass_session
+def revoke(session: Session, /, name: str) -> None:
+    """Revoke an access key, with its token and its presigned URLs."""
+    with session.client() as client:
+        output.say(f"revoked the access key {client.revoke_access_key(name).name}")
+
+
+def _warn_of_missing_buckets(client: "Client", prefixes: _Prefixes) -> None:
+    """Warn of each grant for a missing bucket. It may be a typo, or create a public folder later."""
+    for name in dict.fromkeys(filter(is_bucket, map(top_folder, prefixes))):
+        try:
+            client.bucket(name)
+        except NotFound:
+            shown = output.printable(name)
+            effect = ", so uploads over HTTP would be public" if client.bucket("/").public else ""
+            command = f"dws bucket create {shlex.quote(shown)}"
+            output.warn(f"there is no bucket {shown!r} yet{effect}; run `{command}`")
+
+
+def _expiry_text(key: "AccessKey") -> str:
+    if key.revoked_at:
+        return "revoked"
+    if key.why_invalid(time.time()):
+        return "expired"
+    return output.time_text(key.expires_at) if key.expires_at else "never"
+
+
+def _document(key: "AccessKey") -> dict[str, object]:
+    return {
+        "name": key.name,
+        "id": key.id,
+        "read": key.read,
+        "write": key.write,
+        "deploy": key.deploy,
+        "admin": key.admin,
+        "created_at": key.created_at,
+        "expires_at": key.expires_at or None,
+        "revoked_at": key.revoked_at or None,
+    }

@@ -1,0 +1,294 @@
+"""The options of `dws bucket` for history, S3 versioning, Object Lock and lifecycle rules."""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from math import ceil, inf
+from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+
+import click
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from dws.cli import output
+from dws.cli.files import pages
+from dws.cli.moments import moment_text
+from dws.cli.times import retention_seconds
+from dws.cli.versions import prompts
+from dws.errors import BadRequest, Refused
+from dws.primitives.units import MONTHS_ADVICE, years_in
+from dws.protocol.messages import COMPLIANCE, LOCK_MODES
+from dws.tenancy import bucket_history
+from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.lifecycle_prefixes import check_prefix, prefix_problem
+from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockSettings
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+    from dws.sdk.config_calls import BucketInfo
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
+_OFF: Final = ("off", "none")
+#: Backslashes, patterns, and spaces or quotes at either end. Page names may have them, but rarely do.
+_MISTYPED: Final = re.compile(r"""[\\?{\[]|^[\s^"'“]|\s$""")
+
+
+def _period(context: click.Context, parameter: click.Parameter, text: str) -> int:
+    """Parse a period into whole seconds, with a warning if its minutes may have been meant as months."""
+    period_s = ceil(retention_seconds(context, parameter, text))
+    if re.fullmatch(r"[\d.]+\s*m", text.strip()):
+        output.warn(f"{text.strip()} means {output.period_text(period_s)}; {MONTHS_ADVICE}")
+    return period_s
+
+
+def _age(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+    """Parse a period into whole seconds, or `off` into 0."""
+    if text is not None and text.strip().lower() in _OFF:
+        return 0
+    try:
+        return None if text is None else _period(context, parameter, text)
+    except click.BadParameter as error:
+        raise click.BadParameter(f"{error.message}; `off` turns it off", param=parameter) from None
+
+
+def _history(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
+    return inf if text is not None and text.strip().lower() == "forever" else _age(context, parameter, text)
+
+
+def _retention(context: click.Context, parameter: click.Parameter, text: str | None) -> LockSettings | None:
+    if text is None:
+        return None
+    mode, _, period = text.partition(":")
+    mode = mode.strip().lower()
+    if mode in _OFF and not period:
+        return LockSettings()
+    if mode not in LOCK_MODES or not period:
+        wanted = "governance:30d, compliance:1y or off"
+        raise click.BadParameter(f"{text!r} is not a mode and a period: write {wanted}", param=parameter)
+    retain_s = _period(context, parameter, period)
+    whole_years = LockSettings.for_years(mode, int(years_in(period)))
+    return whole_years if whole_years.retain_s == retain_s else LockSettings(mode, retain_s)
+
+
+history_option = click.option(
+    "--history", "history_s", metavar="PERIOD", callback=_history,
+    help="Keep replaced and removed versions this long: a period such as 30d, `forever` or `off`.",
+)  # fmt: skip
+
+
+def retention_options(command: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Add an option for each field of RetentionFlags."""
+    options = (
+        history_option,
+        click.option(
+            "--versioning", type=click.Choice([ENABLED, SUSPENDED], case_sensitive=False),
+            help="Let S3 clients see and delete versions. It can be suspended later, but not turned off.",
+        ),
+        click.option("--object-lock", is_flag=True, help="Turn on Object Lock and versioning, for good."),
+        click.option(
+            "--retention", metavar="MODE:PERIOD", callback=_retention,
+            help="Lock each new version by default: governance:30d, compliance:1y or `off`.",
+        ),
+        click.option(
+            "--expire", "expire_s", metavar="AGE", callback=_age,
+            help="Lifecycle: remove pages this long after they were stored, such as 90d, or `off`.",
+        ),
+        click.option(
+            "--expire-noncurrent", "noncurrent_s", metavar="AGE", callback=_age,
+            help="Lifecycle: delete S3 versions this long after they were replaced, or `off`.",
+        ),
+        click.option(
+            "--abort-uploads", "abort_s", metavar="AGE", callback=_age,
+            help="Lifecycle: abort incomplete S3 uploads this long after they began, or `off`.",
+        ),
+        click.option("--clear-lifecycle", is_flag=True, help="Remove all rules, or those of --prefix."),
+        click.option("--prefix", metavar="PREFIX", help="The prefix of the lifecycle rule, such as logs/."),
+    )  # fmt: skip
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+class RetentionFlags(Struct, frozen=True):
+    """The values of `retention_options`. None and False leave a setting as it is. An age of 0 is `off`."""
+
+    history_s: float | None = None
+    versioning: str | None = None
+    object_lock: bool = False
+    retention: LockSettings | None = None
+    expire_s: int | None = None
+    noncurrent_s: int | None = None
+    abort_s: int | None = None
+    clear_lifecycle: bool = False
+    prefix: str | None = None
+
+    @property
+    def ages(self) -> dict[str, int]:
+        """The lifecycle actions that were given, by their field in LifecycleRule."""
+        given = {"expire_s": self.expire_s, "noncurrent_s": self.noncurrent_s, "abort_s": self.abort_s}
+        return {field: age_s for field, age_s in given.items() if age_s is not None}
+
+
+def change_for(flags: RetentionFlags, info: "BucketInfo") -> HistoryChange:
+    """Return what the flags change in a bucket. Raise a DwsError if that is invalid or has no effect."""
+    bucket = info.settings or Bucket(info.name)
+    lock = flags.retention
+    if lock is not None and not flags.object_lock and bucket.object_lock is None:
+        raise Refused(f"--retention needs Object Lock, which {info.name!r} does not have; add --object-lock")
+    if lock is None and flags.object_lock:
+        lock = bucket.object_lock or LockSettings()
+    rules = _changed_rules(flags, bucket) if flags.ages or flags.clear_lifecycle else None
+    change = HistoryChange(flags.history_s, flags.versioning, lock, rules)
+    # This validates the change before the user is asked to confirm it.
+    after = bucket_history.changed(bucket, change, {}, 0.0)
+    if flags.noncurrent_s and not after.versioning:
+        raise Refused(
+            f"--expire-noncurrent only deletes S3 versions, and the bucket {info.name!r} has no versioning;"
+            " set how long it keeps old versions with --history, or add --versioning enabled"
+        )
+    return change
+
+
+def _changed_rules(flags: RetentionFlags, bucket: Bucket) -> list[LifecycleRule]:
+    """Return the bucket's rules with the given actions replaced in those that have exactly that prefix."""
+    prefix = (flags.prefix or "").removeprefix(f"/{bucket.name}/")
+    rules = list(bucket.lifecycle)
+    added = {field: age_s for field, age_s in flags.ages.items() if age_s}
+    if not added and flags.prefix is not None and all(rule.prefix != prefix for rule in rules):
+        raise Refused(f"no lifecycle rule has the prefix {prefix!r}; `dws bucket show` lists the rules")
+    if flags.clear_lifecycle:
+        rules = [rule for rule in rules if flags.prefix is not None and rule.prefix != prefix]
+    cleared = dict.fromkeys(flags.ages, 0) | ({} if flags.expire_s is None else {"expire_at": 0})
+    rules = [replace(rule, **cleared) if rule.prefix == prefix else rule for rule in rules]
+    if added:
+        check_prefix(prefix)
+        own = next((at for at, rule in enumerate(rules) if rule.prefix == prefix and rule.is_enabled), None)
+        if own is None:
+            rules.append(replace(LifecycleRule(prefix=prefix), **added))
+        else:
+            rules[own] = replace(rules[own], **added)
+    rules = [rule for rule in rules if _actions(rule)]
+    if not (added or flags.clear_lifecycle) and rules and tuple(rules) == bucket.lifecycle:
+        output.warn("no lifecycle rule changed; to change the rule of a prefix, name it with --prefix")
+    return rules
+
+
+def check_prefix_matches(client: "Client", flags: RetentionFlags, name: str) -> None:
+    """Warn if no page matches the prefix of a new rule. Raise BadRequest if it also looks mistyped."""
+    if not (flags.prefix and any(flags.ages.values())):
+        return
+    folder = f"/{name}/"
+    start = folder + flags.prefix.removeprefix(folder)
+    if client.listing(start, limit=1).records:
+        return
+    problem = f"no page name starts with {start!r}"
+    if start != flags.prefix and (flags.prefix.startswith(f"{name}/") or _MISTYPED.search(flags.prefix)):
+        raise BadRequest(
+            f"{problem}: --prefix is literal text that follows {folder}, such as logs/; if you do mean these"
+            f" names, put {folder} before the prefix"
+        )
+    output.warn(f"{problem} yet")
+
+
+def confirm_purge(client: "Client", name: str, history_s: float | None, *, yes: bool) -> bool:
+    """Say what a shorter history would purge, and return False if the user declines."""
+    versions, size_bytes = (0, 0) if history_s is None else _at_risk(client, name, history_s)
+    if not versions:
+        return True
+    amount = f"up to {output.counted(versions, 'kept version')} ({output.bytes_text(size_bytes)})"
+    age = f": those that have been kept for over {output.period_text(history_s)}" if history_s else ""
+    output.warn(f"this deletes {amount} for good{age}")
+    if not yes:
+        prompts.require_terminal("shortening a history")
+    return yes or prompts.confirm(f"shorten the history of {name}?")
+
+
+def _at_risk(client: "Client", name: str, history_s: float) -> tuple[int, int]:
+    """Return the number and size of the kept versions whose history period would become shorter."""
+    if history_s >= client.history_policy(ROOT if name == ROOT else f"/{name}/").keep_s:
+        return 0, 0
+    infos = client.buckets()
+    if name != ROOT:
+        return next(((it.kept_versions, it.kept_bytes) for it in infos if it.name == name), (0, 0))
+    # Some folders that inherit the history of `/` have names that no bucket can have, and are not listed.
+    status = client.status()
+    own = [it for it in infos if it.name != ROOT and it.settings and it.settings.history_s is not None]
+    versions = status.kept_versions - sum(it.kept_versions for it in own)
+    return max(0, versions), max(0, status.kept_bytes - sum(it.kept_bytes for it in own))
+
+
+def confirm_lasting(flags: RetentionFlags, info: "BucketInfo", *, yes: bool) -> bool:
+    """Warn of settings whose effects cannot be reversed. On a terminal, return False if the user declines."""
+    warnings = list(_lasting_effects(flags, info))
+    for warning in warnings:
+        output.warn(output.printable(warning))
+    return yes or not warnings or not pages.has_terminal() or prompts.confirm(f"change {info.name}?")
+
+
+def _lasting_effects(flags: RetentionFlags, info: "BucketInfo") -> Iterator[str]:
+    if flags.object_lock and info.history.object_lock is None:
+        yield "Object Lock cannot be turned off again, and the bucket's versioning can never be suspended"
+    elif flags.versioning and not info.history.versioning:
+        yield "versioning cannot be turned off again, only suspended; S3 versions stay until they are deleted"
+    if flags.retention is not None and flags.retention.mode == COMPLIANCE:
+        period = _retention_text(flags.retention)
+        yield f"compliance mode cannot be overridden: not even an admin can delete a new version for {period}"
+    if flags.expire_s:
+        yield f"existing pages expire too, as soon as they are {output.period_text(flags.expire_s)} old"
+
+
+def _retention_text(lock: LockSettings) -> str:
+    years = lock.calendar_years
+    return output.counted(years, "year") if years else output.period_text(lock.retain_s)
+
+
+def history_text(info: "BucketInfo") -> str:
+    keep_s = info.history.keep_s
+    return "forever" if keep_s == inf else output.period_text(keep_s) if keep_s else "off"
+
+
+def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
+    """Yield a label and a text for the bucket's versioning, its Object Lock and each lifecycle rule."""
+    if info.history.versioning:
+        yield "versioning", info.history.versioning
+    if (lock := info.history.object_lock) is not None:
+        default = f"new versions are locked in {lock.mode} mode for {_retention_text(lock)}"
+        yield "Object Lock", default if lock.mode else "on, with no default retention"
+    for rule in _rules_of(info):
+        notes = "".join([f" (rule {rule.id})"] * bool(rule.id) + [" (disabled)"] * (not rule.is_enabled))
+        if problem := prefix_problem(rule.prefix):
+            notes += f" (its prefix {rule.prefix!r} {problem})"
+        yield "lifecycle", f"/{info.name}/{rule.prefix}…: {', '.join(_actions(rule))}{notes}"
+
+
+def _rules_of(info: "BucketInfo") -> Sequence[LifecycleRule]:
+    return info.settings.lifecycle if info.settings else ()
+
+
+def _actions(rule: LifecycleRule) -> list[str]:
+    ages = (
+        ("expire pages", rule.expire_s), ("expire noncurrent versions", rule.noncurrent_s),
+        ("abort incomplete uploads", rule.abort_s),
+    )  # fmt: skip
+    actions = [f"{action} after {output.period_text(age_s)}" for action, age_s in ages if age_s]
+    if rule.expire_at:
+        actions.append(f"expire all pages from {moment_text(rule.expire_at)}")
+    return actions + ["remove expired delete markers"] * rule.expire_markers
+
+
+def settings_json(info: "BucketInfo") -> dict[str, object]:
+    """Return the keys that describe a bucket's history in `--json`. A `history_s` of None means forever."""
+    policy = info.history
+    return {
+        "history_s": None if policy.keep_s == inf else int(policy.keep_s),
+        "kept_versions": info.kept_versions,
+        "kept_bytes": info.kept_bytes,
+        "versioning": policy.versioning or None,
+        "object_lock": None if policy.object_lock is None else _lock_json(policy.object_lock),
+        "lifecycle": list(map(asdict, _rules_of(info))),
+    }
+
+
+def _lock_json(lock: LockSettings) -> dict[str, object]:
+    years = {"years": lock.calendar_years} if lock.calendar_years else {}
+    return {"mode": lock.mode, "retain_s": lock.retain_s, **years}

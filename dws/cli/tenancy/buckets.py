@@ -1,0 +1,350 @@
+"""The `dws bucket` commands, which create, show, change and remove buckets."""
+
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from dws.cli import exits, output
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.tenancy import bucket_retention
+from dws.cli.tenancy.bucket_retention import RetentionFlags
+from dws.cli.versions import prompts
+from dws.primitives.units import parse_size
+from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.config import top_folder
+from dws.tenancy.records import Bucket, LockSettings
+from dws.tenancy.validation import checked_bucket
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+    from dws.sdk.config_calls import BucketInfo
+    from dws.tenancy.records import AccessKey
+
+_SITE_TEXTS: Final = {
+    True: "yes: passwords in _headers apply everywhere, and other rules on its domains",
+    None: "not until it has a domain: _headers and _redirects files are ignored",
+    False: "no: _headers and _redirects files are ignored, with any passwords",
+}
+
+
+def _quota(_context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    if text.strip().lower() == "none":
+        return 0
+    try:
+        size_bytes = parse_size(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param=parameter) from None
+    if not size_bytes:
+        raise click.BadParameter("a quota must be at least one byte; `none` removes it", param=parameter)
+    return size_bytes
+
+
+_public_option = click.option("--public", is_flag=True, help="Let anyone read it, over HTTP and over S3.")
+_private_option = click.option(
+    "--private", is_flag=True, help="Require a key to read it, except on its own domains."
+)
+_site_option = click.option(
+    "--site/--no-site", "is_site", default=None,
+    help="Apply or ignore its _headers and _redirects files. A new bucket applies them once it has a domain.",
+)  # fmt: skip
+_quota_option = click.option(
+    "--quota", "quota_bytes", metavar="SIZE", callback=_quota,
+    help="Limit its size, including releases, history and unfinished uploads, such as 5GiB or `none`.",
+)  # fmt: skip
+
+
+@click.group(
+    epilog="""\b
+Examples:
+  dws bucket create shop --quota 5GiB    create a private bucket
+  dws bucket set shop --public           let anyone read it
+  dws bucket set shop --history 30d      keep replaced and removed versions for 30 days
+  dws bucket set / --private             make every folder private that has no setting of its own
+  dws bucket ls
+"""
+)
+def bucket() -> None:
+    """Create, show, change and remove buckets.
+
+    A bucket is a top-level folder with settings. Changes need the admin key, if the cluster has keys.
+    """
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws bucket create shop --quota 5GiB\n")
+@click.argument("name")
+@_public_option
+@_private_option
+@_site_option
+@_quota_option
+@bucket_retention.history_option
+@prompts.yes_option
+@json_option
+@client_options
+@pass_session
+def create(
+    session: Session, /, name: str, public: bool, private: bool, is_site: bool | None,
+    quota_bytes: int | None, history_s: float | None, yes: bool,
+) -> int:  # fmt: skip
+    """Create a bucket.
+
+    A new bucket is private. An existing folder keeps its visibility, unless you pass --public or --private.
+    By default, it keeps replaced and removed versions for 7 days.
+    """
+    visibility = _visibility(public, private)
+    with session.client() as client:
+        # A removed bucket, or a folder that inherits the history of `/`, may already keep versions.
+        if not bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes):
+            return exits.FAILED
+        made = client.create_bucket(
+            name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site
+        )
+        _print_settings(session, client, made.name, shows_site=is_site is not None)
+        if holders := _keys_granted(client, made.name):
+            output.warn(f"these existing access keys already have access to it: {holders}")
+    return exits.OK
+
+
+@bucket.command(
+    "set",
+    epilog="""\b
+Examples:
+  dws bucket set shop --private --quota 10GiB
+  dws bucket set shop --history 30d
+  dws bucket set vault --object-lock --retention governance:30d
+  dws bucket set shop --prefix logs/ --expire 90d
+  dws bucket set shop --prefix logs/ --clear-lifecycle
+""",
+)
+@click.argument("name")
+@_public_option
+@_private_option
+@_site_option
+@_quota_option
+@bucket_retention.retention_options
+@prompts.yes_option
+@json_option
+@client_options
+@pass_session
+def set_(
+    session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
+    history_s: float | None, versioning: str | None, object_lock: bool, retention: LockSettings | None,
+    expire_s: int | None, noncurrent_s: int | None, abort_s: int | None, clear_lifecycle: bool,
+    prefix: str | None, is_site: bool | None, yes: bool,
+) -> int:  # fmt: skip
+    """Change the settings of a bucket or top-level folder.
+
+    The visibility, quota and history of / apply to top-level files, and to each top-level folder that has
+    none of its own. A shorter history deletes the versions that are already older, so it asks first.
+
+    The lifecycle flags change the rule for --prefix, or for the whole bucket, and leave the other rules as
+    they are. `dws bucket show` lists the rules.
+    """
+    visibility = _visibility(public, private)
+    flags = RetentionFlags(
+        history_s,
+        versioning,
+        object_lock,
+        retention,
+        expire_s,
+        noncurrent_s,
+        abort_s,
+        clear_lifecycle,
+        prefix,
+    )
+    if prefix is not None and not (flags.ages or clear_lifecycle):
+        raise click.UsageError("--prefix requires a lifecycle flag, such as --expire")
+    if visibility is None and quota_bytes is None and is_site is None and flags == RetentionFlags():
+        raise click.UsageError("nothing to change; pass --public, --private, --quota or --history")
+    with session.client() as client:
+        change = HistoryChange()
+        if flags != RetentionFlags():
+            info = client.bucket(name)
+            change = bucket_retention.change_for(flags, info)
+            bucket_retention.check_prefix_matches(client, flags, info.name)
+            may_purge = bucket_retention.confirm_purge(client, info.name, history_s, yes=yes)
+            if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
+                return exits.FAILED
+        changed = client.set_bucket(
+            name, public=visibility, quota_bytes=quota_bytes, history_s=change.history_s,
+            versioning=change.versioning, object_lock=change.object_lock, lifecycle=change.lifecycle,
+            is_site=is_site,
+        )  # fmt: skip
+        _print_settings(session, client, changed.name, shows_site=is_site is not None)
+    return exits.OK
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws bucket ls\n")
+@json_option
+@client_options
+@pass_session
+def ls(session: Session, /) -> None:
+    """List the buckets and other top-level folders, with their sizes, history and readers.
+
+    SIZE includes KEPT, the size of the replaced and removed versions. A removed bucket is listed for as long
+    as it keeps any.
+    """
+    with session.client() as client:
+        buckets, keys = client.buckets(), _valid_keys(client)
+    if session.json:
+        output.emit_json_list(_document(each, keys) for each in buckets)
+    elif buckets:
+        rows = (
+            (
+                f"{it.name} (removed)" if _is_removed(it) else it.name,
+                output.bytes_text(it.size_bytes),
+                f"{it.pages:,}",
+                _quota_text(it),
+                bucket_retention.history_text(it),
+                output.bytes_text(it.kept_bytes),
+                _readers_text(it, keys),
+            )
+            for it in buckets
+        )
+        headings = ("BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", ">HISTORY", ">KEPT", "READABLE BY")
+        output.data(output.table(headings, rows))
+    else:
+        output.say("there are no buckets; create one with `dws bucket create NAME`")
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws bucket show shop\n")
+@click.argument("name")
+@json_option
+@client_options
+@pass_session
+def show(session: Session, /, name: str) -> None:
+    """Show a bucket's settings, size, domains and access keys."""
+    with session.client() as client:
+        info, keys = client.bucket(name), _valid_keys(client)
+    if session.json:
+        output.emit_json(_document(info, keys))
+        return
+    lines = [
+        ("bucket", info.name),
+        ("created", output.time_text(info.settings.created_at if info.settings else 0.0)),
+        ("size", f"{output.bytes_text(info.size_bytes)} in {output.counted(info.pages, 'object')}"),
+        ("quota", _quota_text(info)),
+        ("history", bucket_retention.history_text(info)),
+        ("kept", f"{output.bytes_text(info.kept_bytes)} in {output.counted(info.kept_versions, 'version')}"),
+        *bucket_retention.s3_settings(info),
+        ("site", _SITE_TEXTS[_settings_of(info).is_site]),
+        *(("CORS", f"{' '.join(it.methods)} from {' '.join(it.origins)}") for it in _settings_of(info).cors),
+        *(("tag", f"{key}={value}") for key, value in _settings_of(info).tags),
+        ("readable by", _readers_text(info, keys)),
+        *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
+        *(("access key", f"{key.name}: {key.grants_text}") for key in keys if _has_grant(key, info.name)),
+    ]
+    for label, text in lines:
+        output.data(f"{label:<12} {output.printable(text)}")
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws rm -r --releases /shop/ && dws bucket rm shop\n")
+@click.argument("name")
+@client_options
+@pass_session
+def rm(session: Session, /, name: str) -> None:
+    """Remove a bucket that is empty and has no domains."""
+    with session.client() as client:
+        removed = client.remove_bucket(name)
+        output.say(f"removed the bucket {output.printable(removed.name)}")
+        if removed.kept_versions:
+            kept = output.bytes_text(removed.kept_bytes)
+            output.say(f"its history still keeps {kept}, which `dws history --purge` deletes")
+        if holders := _keys_granted(client, removed.name):
+            output.warn(f"these access keys still have access there: {holders}; revoke them")
+
+
+def _keys_granted(client: "Client", bucket: str) -> str:
+    """Return the names of the valid keys that have a grant for this bucket in particular."""
+    return ", ".join(
+        key.name for key in _valid_keys(client)
+        if bucket in map(top_folder, (*key.read, *key.write, *key.deploy))
+    )  # fmt: skip
+
+
+def _visibility(public: bool, private: bool) -> bool | None:
+    if public and private:
+        raise click.UsageError("--public and --private cannot be combined")
+    return public if public or private else None
+
+
+def _print_settings(session: Session, client: "Client", name: str, shows_site: bool) -> None:
+    info = client.bucket(name)
+    if session.json:
+        output.emit_json(_document(info, _valid_keys(client)))
+    quota = f"a quota of {_quota_text(info)}" if info.quota_bytes else "no quota"
+    output.say(
+        f"the bucket {output.printable(name)} is {'public' if info.public else 'private'}, with {quota}"
+    )
+    period = {"off": "no history", "forever": "its history forever"}.get(
+        text := bucket_retention.history_text(info)
+    )
+    output.say(f"it keeps {period or f'{text} of history'}")
+    for label, text in bucket_retention.s3_settings(info):
+        output.say(f"{label}: {output.printable(text)}")
+    if shows_site:
+        output.say(f"site: {_SITE_TEXTS[_settings_of(info).is_site]}")
+    if not info.public and _settings_of(info).public:
+        output.warn("it stays private until you remove it from the balancer's `private` setting")
+    if 0 < info.quota_bytes < info.size_bytes:
+        output.warn(f"it already holds {output.bytes_text(info.size_bytes)}, so it accepts nothing new")
+    if not info.public and session.key is None:
+        output.warn(
+            "the cluster has no keys: gateways refuse to show this bucket, but anyone can still write to it,"
+            " and read it through the balancer; see `dws keys --help`"
+        )
+
+
+def _valid_keys(client: "Client") -> "list[AccessKey]":
+    return [info.key for info in client.access_keys() if info.is_valid]
+
+
+def _has_grant(key: "AccessKey", bucket: str) -> bool:
+    return key.admin or _touches((*key.read, *key.write, *key.deploy), bucket)
+
+
+def _touches(prefixes: tuple[str, ...], bucket: str) -> bool:
+    return any(prefix == "/" or prefix.startswith(f"/{bucket}/") for prefix in prefixes)
+
+
+def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
+    return [key.name for key in keys if key.admin or _touches((*key.read, *key.write), info.name)]
+
+
+def _settings_of(info: "BucketInfo") -> Bucket:
+    return info.settings or Bucket(info.name)
+
+
+def _is_removed(info: "BucketInfo") -> bool:
+    return bool(info.settings and info.settings.removed_at and info.kept_versions and not info.pages)
+
+
+def _quota_text(info: "BucketInfo") -> str:
+    return output.bytes_text(info.quota_bytes) if info.quota_bytes else "-"
+
+
+def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
+    if info.public:
+        return "anyone"
+    hosts, names = ", ".join(domain.host for domain in info.domains), ", ".join(_reading_keys(info, keys))
+    parts = [f"anyone in /{info.name}/{prefix}*" for prefix in _settings_of(info).public_prefixes]
+    parts += [f"visitors of {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
+    return "; ".join(parts) or "nobody yet"
+
+
+def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
+    return {
+        "name": info.name,
+        "public": info.public,
+        "quota_bytes": info.quota_bytes or None,
+        "size_bytes": info.size_bytes,
+        "objects": info.pages,
+        "domains": [domain.host for domain in info.domains],
+        "readers": _reading_keys(info, keys),
+        "created_at": info.settings.created_at if info.settings else None,
+        "removed": _is_removed(info),
+        "site": bool(_settings_of(info).is_site),
+        "public_prefixes": list(_settings_of(info).public_prefixes),
+        "tags": dict(_settings_of(info).tags),
+    } | bucket_retention.settings_json(info)

@@ -1,0 +1,149 @@
+"""The `dws domain` commands, which publish a prefix on a host name or redirect a host name."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from dws.cli import output
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.tenancy.certificates import certificate_document, explain_certificates
+from dws.cli.times import keep_seconds
+from dws.tenancy.certificates import CertificateInfo, CertificateState
+from dws.tenancy.validation import unicode_host
+
+if TYPE_CHECKING:
+    from dws.tenancy.records import Domain
+
+
+@click.group(
+    epilog="""\b
+Examples:
+  dws domain add shop.example.org --to /shop
+  dws domain add www.shop.example.org --redirect-to https://shop.example.org
+  dws domain ls
+"""
+)
+def domain() -> None:
+    """Add, list, change and remove the domains of sites.
+
+    A change is in force at every gateway at once. It needs the admin key, if the cluster has keys.
+    """
+
+
+@domain.command(
+    epilog="""\b
+Examples:
+  dws domain add shop.example.org --to /shop
+  dws domain add '*.example.org' --to /landing
+  dws domain add old.example.org --redirect-to https://shop.example.org
+"""
+)
+@click.argument("host")
+@click.option("--to", metavar="PREFIX", help="Serve the pages under PREFIX.")
+@click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
+@json_option
+@client_options
+@pass_session
+def add(session: Session, /, host: str, to: str | None, redirect_to: str | None) -> None:
+    """Publish a prefix on a host name, or redirect the host name.
+
+    Anyone can read the prefix on this host, even in a private bucket, unless a password or the `private`
+    setting protects it. The host shows nothing else of the cluster. Point its DNS record at a gateway.
+    """
+    if bool(to) == bool(redirect_to):
+        raise click.UsageError("pass either --to PREFIX or --redirect-to URL")
+    with session.client() as client:
+        added = client.add_domain(host, to=to or "", redirect_to=redirect_to or "")
+        if session.json:
+            output.emit_json(_document(added))
+        output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
+        if added.prefix and not client.listing(added.prefix, limit=1).records:
+            output.warn(f"there are no pages under {output.printable(added.prefix)} yet")
+
+
+@domain.command(epilog="\b\nExamples:\n  dws domain ls\n")
+@json_option
+@client_options
+@pass_session
+def ls(session: Session, /) -> None:
+    """List the domains, where they lead, and the state of their certificates."""
+    with session.client() as client:
+        infos = {it.host: it for it in client.certificates()}
+        rows = [
+            (it, infos.get(it.host, CertificateInfo(it.host, CertificateState.NONE)))
+            for it in client.domains()
+        ]
+    if session.json:
+        output.emit_json_list(
+            {**_document(it), "certificate": certificate_document(info)} for it, info in rows
+        )
+    elif rows:
+        cells = ((_host_text(it), _target_text(it), info.state, _hsts_text(it)) for it, info in rows)
+        output.data(output.table(("DOMAIN", "TARGET", "CERTIFICATE", "HSTS"), cells))
+        explain_certificates(info for _, info in rows if info.state is not CertificateState.NONE)
+    else:
+        output.say("there are no domains; add one with `dws domain add HOST --to PREFIX`")
+
+
+def _hsts_seconds(context: click.Context, parameter: click.Parameter, text: str) -> int:
+    if text.strip().lower() in ("off", "0"):
+        return 0
+    return round(keep_seconds(context, parameter, text) or 0)
+
+
+@domain.command(
+    "set",
+    epilog="""\b
+Examples:
+  dws domain set shop.example.org --hsts 1y
+  dws domain set shop.example.org --hsts off
+""",
+)
+@click.argument("host")
+@click.option(
+    "--hsts", metavar="TIME|off", required=True, callback=_hsts_seconds,
+    help="Make browsers refuse plain HTTP for this host, for this long after each visit.",
+)  # fmt: skip
+@json_option
+@client_options
+@pass_session
+def set_(session: Session, /, host: str, hsts: int) -> None:
+    """Change the settings of a domain."""
+    with session.client() as client:
+        changed = client.set_domain(host, hsts_s=hsts)
+    if session.json:
+        output.emit_json(_document(changed))
+    output.say(f"HSTS for {_host_text(changed)}: {_hsts_text(changed)}")
+
+
+@domain.command(epilog="\b\nExamples:\n  dws domain rm shop.example.org\n")
+@click.argument("host")
+@client_options
+@pass_session
+def rm(session: Session, /, host: str) -> None:
+    """Remove a domain. Its pages stay."""
+    with session.client() as client:
+        output.say(f"removed the domain {_host_text(client.remove_domain(host))}")
+
+
+def _host_text(domain: "Domain") -> str:
+    readable = unicode_host(domain.host)
+    return output.printable(domain.host if readable == domain.host else f"{readable} ({domain.host})")
+
+
+def _target_text(domain: "Domain") -> str:
+    return f"serves {domain.prefix}" if domain.prefix else f"redirects to {domain.redirect_to}"
+
+
+def _hsts_text(domain: "Domain") -> str:
+    return output.duration_text(domain.hsts_s).removesuffix(" 0 h") if domain.hsts_s else "off"
+
+
+def _document(domain: "Domain") -> dict[str, object]:
+    return {
+        "host": domain.host,
+        "prefix": domain.prefix or None,
+        "redirect_to": domain.redirect_to or None,
+        "hsts_s": domain.hsts_s,
+        "created_at": domain.created_at,
+    }

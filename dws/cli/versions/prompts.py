@@ -1,0 +1,32 @@
+"""The options, previews and questions of the commands that change a history."""
+
+from collections.abc import Iterable
+
+import click
+
+from dws.cli import output
+from dws.cli.files import pages
+from dws.cli.session import Session
+
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
+
+
+def require_terminal(what: str) -> None:
+    """Raise UsageError if nobody can be asked to confirm `what`."""
+    if not pages.has_terminal():
+        raise click.UsageError(f"{what} needs confirmation, but stdin is not a terminal; pass --yes")
+
+
+def confirm(question: str) -> bool:
+    if click.confirm(output.printable(question), err=True):
+        return True
+    output.say("nothing was changed")
+    return False
+
+
+def preview(session: Session, lines: Iterable[str], *, asks: bool) -> None:
+    """Print what a command will do. With --json, it goes to stderr, and only if the user must confirm it."""
+    if asks or not session.json:
+        for line in lines:
+            (output.say if session.json else output.data)(output.printable(line))

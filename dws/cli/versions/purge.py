@@ -1,0 +1,106 @@
+"""`dws history --purge`, which deletes kept versions for good."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dws.cli import exits, output, released
+from dws.cli.history_text import first_lines, lock_json, lock_text
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session
+from dws.cli.versions import prompts
+from dws.errors import Conflict, NotFound
+from dws.protocol.messages import GOVERNANCE, PageVersion
+from dws.protocol.names import format_version, is_in_releases
+from dws.sdk.history_calls import PurgeResult
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+
+def purge_versions(
+    session: Session, name: str, version: int, bypass_governance: bool, *, yes: bool, dry_run: bool
+) -> int:
+    """Show, confirm and purge the kept versions of a page or folder. Return the exit code."""
+    asks = not (yes or dry_run)
+    if asks:
+        prompts.require_terminal("history --purge")
+    with session.client() as client:
+        purge = partial(client.purge, name, version=version, bypass_governance=bypass_governance)
+        with exits.looking_in_history(), ProgressBar("find the versions"):
+            result = purge(dry_run=True)
+        remaining = _remaining_text(client, name)
+        if not is_in_releases(name):
+            released.note_deployed_file(client, name + "index.html" * name.endswith("/"))
+        if not (result.purged or result.locked or remaining):
+            raise NotFound(f"{name} has no pages and no kept versions")
+        prompts.preview(session, _preview(result.purged), asks=asks)
+        if result.purged and asks:
+            if not prompts.confirm(f"delete {_amount(result.purged)} for good? This cannot be undone"):
+                return exits.FAILED
+            # A page that was removed while the user read the preview must not be purged unseen.
+            if _ids(purge(dry_run=True).purged) - _ids(result.purged):
+                raise Conflict(f"{name} has changed since the preview; nothing was purged; run it again")
+        if result.purged and not dry_run:
+            del result  # or millions of versions would be in memory twice
+            with ProgressBar("purge", unit="version") as bar:
+                result = purge(on_progress=bar)
+    _report(session, result, dry_run)
+    if remaining and not version:
+        output.say(f"dws: {output.printable(remaining)}")
+    _report_locked(result.locked)
+    return exits.FAILED if result.locked else exits.OK
+
+
+def _ids(versions: Sequence[PageVersion]) -> set[tuple[str, int]]:
+    return {(each.name, each.version) for each in versions}
+
+
+def _size(page: PageVersion) -> int:
+    return page.record.size if page.record else 0
+
+
+def _amount(versions: Sequence[PageVersion]) -> str:
+    return f"{output.counted(len(versions), 'version')} ({output.bytes_text(sum(map(_size, versions)))})"
+
+
+def _preview(versions: Sequence[PageVersion]) -> list[str]:
+    lines = (
+        f"{format_version(it.version):>10}  {output.bytes_text(_size(it)):>10}  {it.name}" for it in versions
+    )
+    return first_lines(lines, len(versions))
+
+
+def _remaining_text(client: "Client", name: str) -> str:
+    """Say which current versions a purge leaves, or return "" if there are none."""
+    if not name.endswith("/") and (page := client.stat([name])[0]):
+        current = format_version(page.record.version)
+        return f"the current version of {name}, {current}, remains; to purge it too, first run `dws rm`"
+    folder = name.removesuffix("/") + "/"
+    return f"the current pages below {folder} remain" if client.listing(folder, limit=1).records else ""
+
+
+def _report(session: Session, result: PurgeResult, dry_run: bool) -> None:
+    for warning in result.warnings:
+        output.warn(output.printable(warning))
+    if session.json:
+        purged, locked = (list(map(_version_json, each)) for each in (result.purged, result.locked))
+        output.emit_json({"dry_run": dry_run, "purged": purged, "locked": locked})
+    else:
+        output.data(f"{'would purge' if dry_run else 'purged'} {_amount(result.purged)}")
+
+
+def _report_locked(locked: Sequence[PageVersion]) -> None:
+    if not locked:
+        return
+    output.say(f"dws: error: Object Lock protects {_amount(locked)}, which cannot be purged:")
+    lines = (f"{format_version(it.version)}  {it.name}: {lock_text(it.revision.lock)}" for it in locked)
+    for line in first_lines(lines, len(locked)):
+        output.say(output.printable(line))
+    if any((lock := it.revision.lock) and lock.mode == GOVERNANCE and not lock.legal_hold for it in locked):
+        output.say("an admin can override governance mode with --bypass-governance")
+
+
+def _version_json(page: PageVersion) -> dict[str, object]:
+    version, lock = format_version(page.version), lock_json(page.revision.lock)
+    return {"name": page.name, "version": version, "size": _size(page), "lock": lock}

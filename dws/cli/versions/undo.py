@@ -1,0 +1,199 @@
+"""The `dws undo` command, which brings a page or folder back to an earlier time or version."""
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from dws.cli import exits, output, released, times, trees
+from dws.cli.history_text import command_text, first_lines, undo_command
+from dws.cli.moments import moment_text
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.versions import prompts
+from dws.protocol.names import format_version, is_in_releases, site_of
+from dws.sdk.history_calls import UndoResult
+from dws.sdk.undo_plan import UndoChange, UndoKind
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+_MEANINGS: Final = {
+    UndoKind.RESTORE: "removed since then",
+    UndoKind.REVERT: "replaced since then",
+    UndoKind.REMOVE: "added since then",
+}
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws undo /shop/ --to 10m                       bring /shop/ back to ten minutes ago
+  dws undo /shop/ --to 'yesterday 18:00' --dry-run
+  dws undo /shop/ --to 'before 2026-12-24T18:03:07.250113+01:00'
+  dws undo /shop/prices.csv --version 3.17       make one version current again
+"""
+)
+@click.argument("prefix")
+@click.option(
+    "--to", metavar="TIME", callback=times.moment, help=f"The time to go back to, {times.EXAMPLES}."
+)
+@click.option("--version", metavar="V", callback=times.version, help="The version of one page to go back to.")
+@prompts.yes_option
+@prompts.dry_run_option
+@json_option
+@client_options
+@pass_session
+def undo(session: Session, /, prefix: str, to: float | None, version: int, yes: bool, dry_run: bool) -> int:
+    """Bring a page or folder back to an earlier time.
+
+    Pages that were removed or replaced since then come back, and pages that were added are removed. A site
+    gets its releases back too. The bucket must keep a history: see `dws bucket set --history`.
+
+    It shows the changes and asks first. No content is transferred. The changes are made in atomic batches, so
+    an interrupted undo can be resumed, and an undo can itself be undone.
+
+    Without a zone, TIME is local time. With a time from `dws history`, 'before TIME' undoes that change too.
+    """
+    if (to is None) == (not version):
+        raise click.UsageError("pass either --to TIME, such as --to 10m, or --version V")
+    if version and prefix.endswith("/"):
+        raise click.UsageError(f"--version requires one page, but {prefix} is a folder")
+    trees.check_name_or_prefix(prefix, is_prefix=True)
+    trees.reject_tenancy_history([prefix])
+    if version or not released.is_folder(prefix):
+        released.reject_release_names([prefix])
+    if not (yes or dry_run):
+        prompts.require_terminal("undo")
+    with session.client() as client:
+        if to is None:
+            return _to_version(session, client, prefix, version, yes=yes, dry_run=dry_run)
+        return _to_time(session, client, prefix, to, yes=yes, dry_run=dry_run)
+
+
+def _to_time(session: Session, client: "Client", target: str, to: float, *, yes: bool, dry_run: bool) -> int:
+    with ProgressBar("find the changes"):
+        plan, asks = client.undo(target, to, dry_run=True), not (yes or dry_run)
+    output.warn_of_no_history(plan.skipped)
+    document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped}
+    if not plan.changes:
+        if not target.endswith("/"):
+            released.note_deployed_file(client, target)
+        changes = command_text(session, "history", target)
+        text = f"nothing to undo: {target} is as it was at {moment_text(to)}; `{changes}` lists its changes"
+        return _finish(session, document, [], dry_run, text)
+    heading = f"to bring {target} back to {moment_text(to)}:"
+    prompts.preview(session, [heading, *_preview(plan.changes)], asks=asks)
+    for warning in plan.warnings:
+        output.warn(output.printable(warning))
+    if dry_run:
+        return _finish(session, document, plan.changes, dry_run, "this was a dry run; nothing was changed")
+    if asks and not prompts.confirm("make these changes?"):
+        return exits.FAILED
+    result = _apply(session, client, target, to, plan)
+    if result.changes != plan.changes:
+        output.warn("another client made changes after the preview, and those were undone too")
+    for warning in (each for each in result.warnings if each not in plan.warnings):
+        output.warn(output.printable(warning))
+    if not any(is_in_releases(each.name) for each in result.changes):
+        released.warn_if_hidden(client, (each.name for each in result.changes))
+    text = f"brought {target} back to {moment_text(to)}"
+    reverse = undo_command(session, target, result.started_at)
+    return _finish(session, document, result.changes, dry_run, text, reverse)
+
+
+def _apply(session: Session, client: "Client", target: str, to: float, plan: UndoResult) -> UndoResult:
+    try:
+        with ProgressBar("undo") as bar:
+            return client.undo(target, to, on_progress=bar)
+    except BaseException:
+        # The resumed undo starts later, so the command that it prints would reverse only its own part.
+        resume, reverse = (undo_command(session, target, at) for at in (to, plan.started_at))
+        output.say("dws: the undo did not finish, and may have changed some pages")
+        output.say(f"to resume it: {output.printable(resume)}")
+        output.say(f"to reverse it, now or after resuming: {output.printable(reverse)}")
+        raise
+
+
+def _to_version(
+    session: Session, client: "Client", name: str, version: int, *, yes: bool, dry_run: bool
+) -> int:
+    found, asks = client.find_version(name, version), not (yes or dry_run)
+    wanted = f"version {format_version(version)} of {name}"
+    if found is None or found.record is None:
+        raise exits.NotInHistory(f"there is no {wanted}")
+    document: dict[str, object] = {"to": None, "skipped": []}
+    if found.revision.is_current:
+        return _finish(session, document, [], dry_run, f"nothing to undo: {wanted} is the current one")
+    change = UndoChange(name, version, found.current, found.record.size)
+    old = format_version(found.current)
+    replaced = f", in place of version {old}" if found.current else ""
+    size = output.bytes_text(change.size_bytes)
+    prompts.preview(
+        session, [f"{change.kind} {name} to version {format_version(version)}, {size}{replaced}"], asks=asks
+    )
+    if dry_run:
+        return _finish(session, document, [change], dry_run, "this was a dry run; nothing was changed")
+    if asks and not prompts.confirm("make this change?"):
+        return exits.FAILED
+    client.restore_version(name, version)
+    released.warn_if_hidden(client, [name])
+    words = ("undo", name, "--version", old) if found.current else ("rm", name)
+    reverse = command_text(session, *words)
+    return _finish(session, document, [change], dry_run, f"{wanted} is current again", reverse)
+
+
+def _preview(changes: Sequence[UndoChange]) -> Iterator[str]:
+    """Yield the counts and first names of each kind of change. Release files are summarized per site."""
+    sites: dict[str, list[UndoChange]] = {}
+    kinds: dict[UndoKind, list[UndoChange]] = {kind: [] for kind in UndoKind}
+    for each in changes:
+        (sites.setdefault(site_of(each.name), []) if is_in_releases(each.name) else kinds[each.kind]).append(
+            each
+        )
+    for kind, some in kinds.items():
+        if some:
+            yield f"{kind} {output.pages_text(len(some))} ({_size_text(some)}) {_MEANINGS[kind]}"
+            yield from first_lines((each.name for each in some), len(some))
+    if sites:
+        yield f"change the releases of {output.counted(len(sites), 'site')}"
+        yield from first_lines((_site_text(*each) for each in sites.items()), len(sites))
+
+
+def _site_text(site: str, changes: Sequence[UndoChange]) -> str:
+    state = next((each.kind for each in changes if released.is_state(each.name)), None)
+    effect = {None: "repair its releases", UndoKind.REMOVE: "remove all its releases"}.get(
+        state, "go back to its releases of that time"
+    )
+    files = [each for each in changes if not released.is_state(each.name)]
+    back, gone = [it for it in files if it.version], [it for it in files if not it.version]
+    amounts = [f"{verb} {_size_text(some)}" for verb, some in (("restores", back), ("removes", gone)) if some]
+    return f"{site}/: {effect}" + (f" ({', '.join(amounts)})" if amounts else "")
+
+
+def _size_text(changes: Sequence[UndoChange]) -> str:
+    return output.bytes_text(sum(each.size_bytes for each in changes))
+
+
+def _finish(
+    session: Session, document: dict[str, object], changes: Sequence[UndoChange], dry_run: bool, text: str,
+    reverse: str | None = None,
+) -> int:  # fmt: skip
+    """Print the outcome. `reverse` is the command that reverses the changes, if any were made."""
+    if session.json:
+        listed = list(map(_change_json, changes))
+        output.emit_json(document | {"dry_run": dry_run, "reverse": reverse, "changes": listed})
+    output.say(output.printable(text))
+    if reverse:
+        output.say(f"to reverse this: {output.printable(reverse)}")
+    return exits.OK
+
+
+def _change_json(change: UndoChange) -> dict[str, object]:
+    return {
+        "name": change.name,
+        "action": change.kind.value,
+        "version": format_version(change.version) if change.version else None,
+        "replaces": format_version(change.current) if change.current else None,
+        "size": change.size_bytes,
+    }
