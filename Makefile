@@ -68,7 +68,7 @@ test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four
 test-all: test test-slow ## run test, then test-slow
 
 test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest versions that pyproject.toml allows
-	@env PYTHONDONTWRITEBYTECODE= $(LOWEST)/bin/python -m pytest -p no:anyio $(or $(TESTS),tests/cluster/test_dependencies.py)
+	@env PYTHONDONTWRITEBYTECODE= $(LOWEST)/bin/python -m pytest -p no:anyio $(or $(TESTS),tests/cluster/operation/test_dependencies.py)
 
 slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
 	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')

@@ -14,7 +14,7 @@ from dws.auth.tokens import Grant, issue
 from dws.cli.program import program
 from dws.protocol.names import format_version
 from tests.apps.served import ServedApp
-from tests.http.auth.test_basic_auth import basic
+from tests.gateway.auth.test_basic_auth import basic
 from tests.http.real_cluster import RealCluster, eventually
 from tests.http.test_hosted_site import ask
 

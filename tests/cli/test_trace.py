@@ -1,7 +1,7 @@
 """`dws trace` with a client that only pretends: rows, JSON lines, what is left out, how failures end.
 
 `Pretender` tells the observer what a script says, as the client's shell would; real clusters are in
-tests/cluster/test_trace.py.
+tests/cluster/operation/test_trace.py.
 """
 
 import json

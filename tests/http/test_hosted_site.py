@@ -20,7 +20,7 @@ from dws.gateway.content.bodies import TEXT_MAX
 from dws.gateway.sites.rules import FILE_MAX_BYTES
 from dws.protocol.config import MODES
 from dws.protocol.names import format_version
-from tests.http.auth.test_basic_auth import basic
+from tests.gateway.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster
 from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
 

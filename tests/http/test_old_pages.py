@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.http.auth.test_basic_auth import basic
+from tests.gateway.auth.test_basic_auth import basic
 from tests.http.real_cluster import RealCluster, eventually
 from tests.http.test_proxy_gateway import ask
 

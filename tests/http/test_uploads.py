@@ -22,7 +22,7 @@ from blake3 import blake3
 from dws.http.uploads import UploadHandler
 from dws.protocol.limits import CHUNK_BYTES, MIB
 from tests.cluster.conftest import QUICK, ClusterUnderTest, until
-from tests.cluster.half_stored import HalfStored
+from tests.cluster.storage.half_stored import HalfStored
 
 WITHIN_S = 30.0
 PAGE_MAX_BYTES = 16 * MIB

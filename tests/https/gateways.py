@@ -20,7 +20,7 @@ from dws.sdk.client import Client
 from dws.tenancy.orders import ORDERS, Order, order_of
 from patterns.address import Address
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
-from tests.cluster.test_keys import new_keys
+from tests.cluster.operation.test_keys import new_keys
 from tests.waiting import until
 
 WITHIN_S = 60.0

@@ -1,5 +1,5 @@
 """Three balancers whose etcd answers late, or over a slow line, all the time: one leads on, and puts go
-through. In virtual time; real ones are in tests/cluster/test_slow_etcd.py."""
+through. In virtual time; real ones are in tests/cluster/availability/test_slow_etcd.py."""
 
 from math import inf
 

@@ -1,7 +1,7 @@
 """etcd, without etcd: where it is, what is asked of which member, and what its errors come to.
 
 The members are HTTP servers on loopback that say what the test tells them to. Real ones are in
-tests/cluster/test_etcd_members.py.
+tests/cluster/availability/test_etcd_members.py.
 """
 
 import json

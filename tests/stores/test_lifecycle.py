@@ -1,7 +1,7 @@
 """Lives on a store directory: what is looked at after an unclean stop, and when a store is set aside.
 
 Lives are objects here, their deaths are left out `end`s; the last words of an interpreter are the test's.
-Real deaths are in tests/cluster/test_integrity.py.
+Real deaths are in tests/cluster/storage/test_integrity.py.
 """
 
 import errno

@@ -10,7 +10,7 @@ from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Listing, Ping, Pong, encode
 from tests.cluster.bad_input.line import DEEP, Line, Sockets, counted
 from tests.cluster.conftest import ClusterUnderTest, until
-from tests.dws.test_vectors import SAMPLES
+from tests.protocol.test_vectors import SAMPLES
 
 # -- envelopes, on every ROUTER ------------------------------------------------------------
 

@@ -34,7 +34,7 @@ from dws.protocol import messages
 from dws.protocol.limits import CACHE_BYTES
 from dws.protocol.messages import Fetch, Locate, Read, Stat
 from dws.sdk.transport import asyncio_rpc
-from tests.http.auth.test_basic_auth import basic
+from tests.gateway.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
 from tests.http.test_proxy_gateway import ask
 

@@ -14,7 +14,7 @@ from dws.sim.incident import Player, ReplayResult
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 #: Reports of state come sooner, and a server is dead soon enough for copies to be made elsewhere.
 CONFIG = Config(policy="two-choices", down_dead_s=1.0, dead_s=4.0, garbage_s=1.0, period_s=2.0, probe_s=0.5)
 

@@ -17,7 +17,7 @@ from tests.cluster.conftest import ClusterUnderTest, peak_bytes
 
 Make = Callable[..., ClusterUnderTest]
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 CHUNKS = 150
 SIZE = CHUNKS * MIB + 12_345
 #: Each process has about 50.

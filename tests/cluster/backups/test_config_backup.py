@@ -20,7 +20,7 @@ from dws.sdk.client import Client
 from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.records import AccessKey, extra_of, page_of
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
-from tests.cluster.test_keys import new_keys
+from tests.cluster.operation.test_keys import new_keys
 
 PAGES = {"/shop/a": b"a" * 600, "/shop/b": b"b" * 600, "/blog/a": b"blog"}
 

@@ -22,7 +22,7 @@ from tests.cluster.conftest import ClusterUnderTest, close_shared_clients, runni
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 FOLDERS = count()
 LARGE = random.Random(0).randbytes(3 * CHUNK_BYTES + 5)
 COMPRESSIONS = fsspec.available_compressions()

@@ -17,7 +17,7 @@ import pytest
 
 from patterns.zeromq.interrupts import SIGNALS
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 WITHIN_S = 100.0
 
 #: Signals itself at the first call of a function: in its file, by its qualified name.

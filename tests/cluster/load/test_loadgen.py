@@ -31,7 +31,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PAGES = {f"/site/{number}": bytes([number % 256]) * (number * 40) for number in range(200)}
 WITHIN_S = 60.0
 ENDLESS_COUNT = "1000000000"

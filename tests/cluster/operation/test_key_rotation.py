@@ -20,8 +20,8 @@ from dws.errors import NotAllowed
 from dws.protocol.limits import DIRECT_MAX_BYTES
 from dws.runtime.processes import Backoff, NodeProcess
 from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, running_cluster
-from tests.cluster.test_doctor import doctor
-from tests.cluster.test_keys import new_keys
+from tests.cluster.operation.test_doctor import doctor
+from tests.cluster.operation.test_keys import new_keys
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from dws.errors import BehindCatalog
 from dws.runtime.processes import Backoff, NodeProcess
 from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, until
-from tests.cluster.test_doctor import doctor
+from tests.cluster.operation.test_doctor import doctor
 
 pytestmark = pytest.mark.slow
 

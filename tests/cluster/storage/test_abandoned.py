@@ -12,9 +12,9 @@ import pytest
 import dws
 from dws.protocol.limits import MIB
 from tests.cluster.conftest import ClusterUnderTest
-from tests.cluster.half_stored import HalfStored
+from tests.cluster.storage.half_stored import HalfStored
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SIZE = 40 * MIB
 
 

@@ -16,7 +16,7 @@ import pytest
 from dws.protocol.limits import CHUNK_BYTES
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = ROOT / "examples" / "raw_client.py"
 WITHIN_S = 30.0
 

@@ -76,7 +76,7 @@ def plant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plant:
     """Every node that is started from then on has the bug; the tree itself is not touched."""
 
     def plant(bug: Planted) -> None:
-        text = PLANTER.format(directory=str(Path(__file__).parents[1] / "sim"), bug=bug)
+        text = PLANTER.format(directory=str(Path(__file__).parents[2] / "sim"), bug=bug)
         (tmp_path / "sitecustomize.py").write_text(text, "utf-8")
         monkeypatch.setenv("PYTHONPATH", str(tmp_path))
 

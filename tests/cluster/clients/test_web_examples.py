@@ -20,7 +20,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 COMMANDS = {
     "fastapi": "uvicorn --app-dir examples files_fastapi:app --port 0",
     "flask": "flask --app examples/files_flask.py run --port 0",

@@ -37,7 +37,7 @@ from dws.supervisor.options import ClusterOptions, check, config_flags, fault_of
 from dws.supervisor.supervisor import Supervisor
 from tests.waiting import until
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 WITHIN_S = 30.0
 
 

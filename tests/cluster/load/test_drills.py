@@ -18,7 +18,7 @@ from loadgen.drill.faults import FAULTS
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.line_cluster import LineCluster
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+ROOT = Path(__file__).resolve().parents[3]
 #: A hung server is dead after 5 s instead of 15.
 QUICK = "--set dead_s=5 --threads 3 --large 8MiB"
 #: Callers that share clients, in place of two that have their own.

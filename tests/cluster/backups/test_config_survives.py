@@ -13,11 +13,11 @@ from dws.protocol.names import AUDIT_PREFIX
 from dws.sdk.client import Client
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
+from tests.cluster.availability.test_several_balancers import needs_etcd
+from tests.cluster.backups.test_config_backup import buckets_of, dws_json
 from tests.cluster.conftest import WITHIN_S, ClusterUnderTest
-from tests.cluster.test_config_backup import buckets_of, dws_json
-from tests.cluster.test_key_rotation import rotate, serve
-from tests.cluster.test_keys import new_keys
-from tests.cluster.test_several_balancers import needs_etcd
+from tests.cluster.operation.test_key_rotation import rotate, serve
+from tests.cluster.operation.test_keys import new_keys
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -21,9 +21,9 @@ from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock
 from dws.protocol.roles import WRITE
 from dws.sdk.client import Client
 from dws.tenancy.records import LifecycleRule, LockSettings, bucket_page
+from tests.cluster.backups.test_config_backup import dws, dws_json
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
-from tests.cluster.test_config_backup import dws, dws_json
-from tests.cluster.test_keys import new_keys
+from tests.cluster.operation.test_keys import new_keys
 
 DAY_S = 86_400
 SOON = float(int(time.time()) + DAY_S)

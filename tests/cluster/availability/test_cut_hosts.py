@@ -24,7 +24,7 @@ from tests.waiting import until
 HOSTS = 1, 2, 3
 PAGES = 6
 WITHIN_S = 90.0
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 pytestmark = [
     pytest.mark.slow,

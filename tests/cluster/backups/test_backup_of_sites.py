@@ -22,7 +22,7 @@ from dws.deploy.store import TakeTurn
 from dws.protocol import releases
 from dws.protocol.messages import Record
 from tests.cluster.conftest import ClusterUnderTest, until
-from tests.cluster.test_deploys import prepared, shown
+from tests.cluster.sites.test_deploys import prepared, shown
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -5,7 +5,7 @@ and the data frame that goes with it, if one does; bytes are hex everywhere. Ite
 told` are in these two, one of each kind. The files are for implementers in any language, and they keep this
 one from changing the protocol by accident. After a change on purpose:
 
-    DWS_WRITE_VECTORS=1 python -m pytest tests/dws/test_vectors.py
+    DWS_WRITE_VECTORS=1 python -m pytest tests/protocol/test_vectors.py
 """
 
 import json

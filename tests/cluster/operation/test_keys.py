@@ -33,7 +33,7 @@ from patterns.zeromq.sockets import make_socket
 from tests.cluster.conftest import ClusterUnderTest, Wire, running_cluster
 from tests.waiting import until
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 VECTORS = ROOT / "tests" / "vectors"
 RAW_CLIENT = ROOT / "examples" / "raw_client.py"
 WITHIN_S = 60.0
