@@ -1,4 +1,4 @@
-"""Fills the definitions of the protocol reference from dws/protocol/messages.py: `python tests/protocol_tables.py`.
+"""Fills the definitions of the protocol reference from messages.py: `python tests/protocol_tables.py`.
 
 The first cell of a row names a message, a structure or a type; the rest of the page is left as it is.
 Annotations are read from the source, because aliases such as Version and Count are one object at run time.

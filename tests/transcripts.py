@@ -7,7 +7,7 @@ others are commands: what happens. Below `----` is what the machine does about i
     ----
     balancer -> client: Outcome visible, version 1.1, stored 2, copies 2
 
-Who says what is told in the names of dws/protocol/messages.py and of the machine's effects, without defaults, ids,
+Who says what is told in the names of the messages and of the machine's effects, without defaults, ids,
 digests and numbers that guard against mix-ups. The commands are in test_transcripts.py beside the files. To
 have the outputs of a new file written, or those of all after a change on purpose:
 

@@ -3,7 +3,7 @@
 A declaration yields the setting's flag, environment variable, dws.toml key, help text and row in
 docs/reference/settings.md. `dws serve ROLE` has a flag for each setting that names the role, and stores the
 value in the field of that name in the node's settings structure. `dws cluster run` forwards the settings that
-also name CLUSTER. The fields of `Config` declare themselves (dws/protocol/config.py); only their short flags are here.
+also name CLUSTER. The fields of `Config` declare themselves; only their short flags are here.
 """
 
 from collections.abc import Callable, Mapping

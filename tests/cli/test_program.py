@@ -102,7 +102,8 @@ def test_completion_loads_no_command() -> None:
         [sys.executable, "-c", code], cwd=ROOT, env=environ, capture_output=True, text=True, check=False
     )
     assert done.stdout.split() == ["plain,stat", "plain,status"]
-    assert set(done.stderr.split()) & {*LIBRARIES.split(), "dws.cli.files.pages", "dws.cli.diagnostics.cluster"} == set()
+    commands = {"dws.cli.files.pages", "dws.cli.diagnostics.cluster"}
+    assert set(done.stderr.split()) & {*LIBRARIES.split(), *commands} == set()
 
 
 def test_the_version_is_told_without_click_as_click_tells_it(

@@ -792,7 +792,10 @@ PLANTED = [
         module="dws/balancer/replication/under_replicated.py",
         old="            item.names = item.scan.next_slice()",
         new="            item.names = [it for it in item.scan.next_slice() if not is_kept(it)]",
-        more=("from dws.protocol.config", "from dws.balancer.metadata.entries import is_kept\nfrom dws.protocol.config"),
+        more=(
+            "from dws.protocol.config",
+            "from dws.balancer.metadata.entries import is_kept\nfrom dws.protocol.config",
+        ),
         found_by={RESTLESS},
         said={**HISTORY, "faults": ("lose-disk",), "fault_s": 2.0, "calm_s": 30.0},
     ),

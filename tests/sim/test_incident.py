@@ -82,7 +82,9 @@ class Recorded:
         self.effects = 0
         monkeypatch.setattr(dws.sim.processes.balancer_node, "Balancer", self._balancer())
         # As with --record, the balancer gets the catalog's entries and no saved replica map.
-        monkeypatch.setattr(dws.sim.processes.balancer_node.SimBalancerNode, "load_catalog", lambda _, head, each: each)
+        monkeypatch.setattr(
+            dws.sim.processes.balancer_node.SimBalancerNode, "load_catalog", lambda _, head, each: each
+        )
         monkeypatch.setattr(dws.sim.processes.server_node, "WebServer", self._webserver())
 
     def recorder(self, start: Any) -> Recorder:

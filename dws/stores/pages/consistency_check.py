@@ -83,7 +83,7 @@ def walk(path: Path, within_s: float) -> CheckResult:
     read, lifeline = os.pipe()
     try:
         child = subprocess.Popen(
-            [sys.executable, "-P", "-m", "dws.stores.pages.consistency_check", str(path), str(within_s), str(read)],
+            [sys.executable, "-P", "-m", __name__, str(path), str(within_s), str(read)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             pass_fds=[read],
