@@ -1,0 +1,208 @@
+"""The status that real gateways return for each credential, bucket state, name, action and front end.
+
+Each credential gets its own bucket in each state, and sends REQUESTS to it in order. Every new operation
+belongs in REQUESTS. The expected statuses are in access_table.txt.
+"""
+
+import json
+import time
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+import pytest
+from botocore.credentials import Credentials
+
+from dws.auth import tokens
+from dws.auth.keys import ClusterKeys
+from dws.s3.auth import access_keys
+from dws.tenancy.records import Grant, LockSettings
+from tests.access.tables import assert_table
+from tests.console.cluster import ConsoleCluster, deploy_body, fetch
+from tests.s3.keyed_cluster import Sender, deletions_xml
+
+pytestmark = pytest.mark.slow
+
+#: plain: a folder without settings. domain: private, with a domain. policy: a policy opens `a/`.
+#: setting: public, but in the balancer's `private` setting. locked: private, with Object Lock.
+#: own: created through S3 by a key that is not an admin key.
+STATES = ("plain", "public", "private", "domain", "policy", "setting", "locked", "own")
+#: The named access keys, each with its grant and prefix. BUCKET stands for the bucket's name.
+GRANTS = {
+    "other": ("write", "/BUCKET-b/"),
+    "read": ("read", "/BUCKET/"),
+    "deploy": ("deploy", "/BUCKET/"),
+    "part": ("write", "/BUCKET/a/"),
+    "write": ("write", "/BUCKET/"),
+}
+#: "token" is a stateless credential that may write the bucket.
+CREDENTIALS = ("none", *GRANTS, "token", "admin")
+
+UNTIL = f"{datetime.now(UTC) + timedelta(days=2):%Y-%m-%dT%H:%M:%SZ}"
+VERSIONING = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+TAGS = "<Tagging><TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet></Tagging>"
+LOCK = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{}</ObjectLockConfiguration>"
+DEFAULT = LOCK.format("<Rule><DefaultRetention><Mode>{}</Mode><Days>1</Days></DefaultRetention></Rule>")
+RETENTION = f"<Retention><Mode>{{}}</Mode><RetainUntilDate>{UNTIL}</RetainUntilDate></Retention>"
+HOLD = "<LegalHold><Status>{}</Status></LegalHold>"
+STATEMENT = {
+    "Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::BUCKET/a/*",
+}  # fmt: skip
+POLICY = json.dumps({"Statement": [STATEMENT]})
+
+
+def lock_headers(mode):
+    return {"x-amz-object-lock-mode": mode, "x-amz-object-lock-retain-until-date": UNTIL}
+
+
+#: Maps "FRONT_END METHOD TARGET [remark]" to the request's body, or to its headers.
+REQUESTS = {
+    "http GET /BUCKET/f": "",
+    "http GET /BUCKET/a/f": "",
+    "http GET /BUCKET/a": "",
+    "http GET /BUCKET/a/": "",
+    "http GET /BUCKET/d": "",
+    "http GET /BUCKET": "",
+    "http GET /BUCKET/_headers": "",
+    "http GET /BUCKET/_dws-releases/state": "",
+    "http GET /_dws/config/buckets/BUCKET": "",
+    "http GET /_dws/why/BUCKET/f": "",
+    "http GET /f at its domain": {"Host": "BUCKET.test"},
+    "http PUT /BUCKET/new": "x",
+    "http PUT /BUCKET/a/new": "x",
+    "http PUT /BUCKET/a": "x",
+    "http PUT /BUCKET": "x",
+    "http PUT /BUCKET/_dws-releases/state": "x",
+    "http PUT /_dws/config/buckets/BUCKET": "x",
+    "http DELETE /BUCKET/gone": "",
+    "http POST /_dws/deploy/BUCKET/ without a step": "",
+    "console GET /api/files/BUCKET/f": "",
+    "console GET /api/files/BUCKET/a/f": "",
+    "console GET /api/files/BUCKET": "",
+    "console GET /api/files/_dws/config/buckets/BUCKET": "",
+    "console GET /api/folder?path=/BUCKET/": "",
+    "console GET /api/folder?path=/BUCKET/a/": "",
+    "console GET /api/versions?name=/BUCKET/f": "",
+    "console POST /api/links": '{"name": "/BUCKET/f", "valid_s": 60}',
+    "console PUT /api/files/BUCKET/a/console": "x",
+    "console PUT /api/files/BUCKET": "y",
+    "console PUT /api/files/BUCKET/_dws-releases/state": "x",
+    "console DELETE /api/folder?path=/BUCKET/d/": "",
+    "console POST /api/deploys?site=/BUCKET/www/": deploy_body({"/index.html": b"x"}).decode(),
+    "console GET /api/site?site=/BUCKET/": "",
+    "console GET /api/keys": "",
+    "s3 GET /BUCKET/f": "",
+    "s3 GET /BUCKET/a/f": "",
+    "s3 GET /BUCKET/a": "",
+    "s3 GET /BUCKET/_headers": "",
+    "s3 GET /BUCKET/www/_dws-releases/state": "",
+    "s3 HEAD /BUCKET": "",
+    "s3 GET /BUCKET?location": "",
+    "s3 GET /BUCKET": "",
+    "s3 GET /BUCKET?prefix=a%2F": "",
+    "s3 GET /BUCKET?versioning": "",
+    "s3 PUT /BUCKET/s3": "x",
+    "s3 PUT /BUCKET/a/s3": "x",
+    "s3 PUT /BUCKET/a/copy of f": {"x-amz-copy-source": "/BUCKET/f"},
+    "s3 POST /BUCKET/a/big?uploads": "",
+    "s3 PUT /BUCKET/a/f?tagging": TAGS,
+    "s3 DELETE /BUCKET/s3": "",
+    "s3 POST /BUCKET?delete": deletions_xml("a/s3").decode(),
+    "s3 PUT /BUCKET/_headers": "# none",
+    "http PUT /BUCKET/_headers": "# no rules",
+    "s3 PUT /BUCKET": "",
+    "s3 DELETE /BUCKET": "",
+    "s3 PUT /BUCKET?tagging": TAGS,
+    "s3 DELETE /BUCKET?cors": "",
+    "s3 DELETE /BUCKET?lifecycle": "",
+    "s3 PUT /BUCKET?versioning": VERSIONING,
+    "s3 PUT /BUCKET?object-lock": LOCK.format(""),
+    "s3 PUT /BUCKET/a/g governance": lock_headers("GOVERNANCE"),
+    "s3 PUT /BUCKET/a/c compliance": lock_headers("COMPLIANCE"),
+    "s3 POST /BUCKET/a/c?uploads compliance": lock_headers("COMPLIANCE"),
+    "s3 PUT /BUCKET/a/f?retention governance": RETENTION.format("GOVERNANCE"),
+    "s3 PUT /BUCKET/f?retention compliance": RETENTION.format("COMPLIANCE"),
+    "s3 PUT /BUCKET/a/f?legal-hold on": HOLD.format("ON"),
+    "s3 PUT /BUCKET/a/f?legal-hold off": HOLD.format("OFF"),
+    "s3 PUT /BUCKET?object-lock governance": DEFAULT.format("GOVERNANCE"),
+    "s3 PUT /BUCKET?object-lock compliance": DEFAULT.format("COMPLIANCE"),
+    "s3 PUT /BUCKET?object-lock no default": LOCK.format(""),
+    "s3 PUT /BUCKET?policy": POLICY,
+    "s3 PUT /BUCKET?acl public": {"x-amz-acl": "public-read"},
+    "s3 PUT /BUCKET?acl private": {"x-amz-acl": "private"},
+    "console PATCH /api/buckets": '{"name": "BUCKET", "quota_bytes": 1000000}',
+    "http DELETE /BUCKET": "",
+}
+
+
+class User(NamedTuple):
+    cluster: ConsoleCluster
+    token: str = ""
+    s3_key: tuple[str, str] | None = None
+
+    def send(self, request, content, bucket):
+        front_end, method, target = request.replace("BUCKET", bucket).split()[:3]
+        body, headers = (content, {}) if isinstance(content, str) else ("", content)
+        body = body.replace("BUCKET", bucket).encode() or None
+        headers = {name: value.replace("BUCKET", bucket) for name, value in headers.items()}
+        url = self.cluster.node("gateway" if front_end == "http" else front_end)["endpoint"]
+        if front_end == "s3" and self.s3_key:
+            sender = Sender(url.removeprefix("http://"), Credentials(*self.s3_key))
+            return sender(f"{method} {target}", body, headers).status
+        headers |= {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        return fetch(url + target, method, body, headers).status
+
+
+def named_user(cluster, admin, name, /, **grants):
+    made = admin.create_access_key(name, **grants)
+    return User(cluster, made.token, (made.key.id, made.secret))
+
+
+def user_for(cluster, admin, credential, bucket):
+    if credential in GRANTS:
+        grant, prefix = GRANTS[credential]
+        return named_user(cluster, admin, bucket, **{grant: [prefix.replace("BUCKET", bucket)]})
+    if credential == "admin":
+        return named_user(cluster, admin, bucket, admin=True)
+    if credential == "token":
+        secret = ClusterKeys.load(cluster.data / "keys").valid(datetime.now(UTC))[0]
+        grant = Grant((f"/{bucket}/",), (), time.time() + 3600)
+        return User(cluster, tokens.issue(grant, secret), access_keys.issue(grant, secret))
+    return User(cluster, s3_key=("any", "any") if credential == "keyless" else None)
+
+
+def create_bucket(admin, owner, state, bucket):
+    if state == "own":
+        assert owner.send("s3 PUT /BUCKET", "", bucket) == 200
+    elif state != "plain":
+        lock = LockSettings() if state == "locked" else None
+        admin.create_bucket(bucket, public=state in ("public", "policy", "setting"), object_lock=lock)
+    admin.put({f"/{bucket}{it}": b"#" for it in ("", "/f", "/a", "/a/f", "/d/f", "/gone", "/_headers")})
+    if state == "domain":
+        admin.add_domain(f"{bucket}.test", to=f"/{bucket}/")
+    if state == "policy":
+        assert owner.send("s3 PUT /BUCKET?policy", POLICY, bucket) == 204
+
+
+def columns_of(data, credentials, *, has_keys):
+    private = ",".join(f"/setting-{it}/" for it in credentials)
+    flags = ["--s3-port", "0", *(["--keys", "--set", f"private={private}"] if has_keys else [])]
+    with ConsoleCluster(data, *flags) as cluster, cluster.client() as admin:
+        owner = named_user(cluster, admin, "owner", write=["/"]) if has_keys else None
+        for credential in credentials:
+            column = [credential]
+            for state in STATES:
+                if state == "setting" and not has_keys:
+                    column += "-" * len(REQUESTS)  # The `private` setting requires keys.
+                    continue
+                bucket = f"{state}-{credential}"
+                user = user_for(cluster, admin, credential, bucket)
+                create_bucket(admin, owner or user, state, bucket)
+                column += (str(user.send(*request, bucket)) for request in REQUESTS.items())
+            yield column
+
+
+def test_gateways_answer_as_the_access_table_says(tmp_path):
+    labels = ["bucket  request", *(f"{state:8}{request}" for state in STATES for request in REQUESTS)]
+    keyed = columns_of(tmp_path / "keyed", CREDENTIALS, has_keys=True)
+    keyless = columns_of(tmp_path / "keyless", ["keyless"], has_keys=False)
+    assert_table("access_table.txt", list(zip(labels, *keyed, *keyless, strict=True)))
