@@ -51,6 +51,7 @@ _REGROUPED = {
     ("dws.cli", "dws.cli.nodes"): """
         https_settings keys maintenance node_settings rebalance serve whole_cluster""",
     ("dws.cli", "dws.cli.simulation"): "fuzz incident replay scale sim whatif",
+    ("dws.deploy", "dws.backup"): "missing_blobs",
 }  # fmt: skip
 
 #: Several new modules are separated by spaces.

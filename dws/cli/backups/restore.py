@@ -17,6 +17,7 @@ from msgspec import structs
 
 from dws.backup.archive import Archive, BackupEntry, BackupFooter
 from dws.backup.baseline import describe_loss
+from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.cli import exits, output, released, trees
 from dws.cli.backups.backup_locks import history_json, history_text
 from dws.cli.backups.restore_config import ConfigRestore
@@ -41,7 +42,6 @@ from dws.cli.backups.restore_versions import SavedPage, initial_lock, is_same, s
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.deploy.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.protocol.extras import TAGS, pack_extra
 from dws.protocol.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP

@@ -4,8 +4,8 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from dws.backup.missing_blobs import check_site
 from dws.cli import released
-from dws.deploy.missing_blobs import check_site
 from dws.diagnostics.findings import Finding, notice, problem
 from dws.errors import DwsError, TimedOut
 

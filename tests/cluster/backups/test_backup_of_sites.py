@@ -14,9 +14,9 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from dws import Client
+from dws.backup import missing_blobs
 from dws.backup.archive import Archive
 from dws.cli.program import program
-from dws.deploy import missing_blobs
 from dws.deploy.deploy import ClientLink, Deploy
 from dws.deploy.store import TakeTurn
 from dws.protocol import releases
