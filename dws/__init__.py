@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from dws.sdk.client import Client as Client
     from dws.sdk.client import connect as connect
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 _EXPORTS = {
     "AsyncClient": "dws.sdk.async_client",
