@@ -44,7 +44,7 @@ PURE_IN_SHELLS = (
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
-    ("stores", "tenancy"), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
+    ("stores", "tenancy"), ("access",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https"),
     ("gateway", "apps", "backup"), ("http", "s3"), ("console", "filesystem"), ("cli",),
 )  # fmt: skip

@@ -1,13 +1,14 @@
 """A snapshot of the cluster's configuration: where each host name leads, and who may read a page."""
 
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 from typing import Final
 
 from dws.protocol.messages import Record
 from dws.protocol.names import is_below
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, HostCertificate, checksum_of, setting_of
 
-_DEFAULTS: Final = Bucket(ROOT)
+DEFAULTS: Final = Bucket(ROOT)
 
 
 def top_folder(name: str) -> str:
@@ -17,24 +18,24 @@ def top_folder(name: str) -> str:
 
 def is_public(buckets: Mapping[str, Bucket], folder: str) -> bool:
     """Return True if the settings of a top-level folder, or else those of `/`, let anyone read it."""
-    own = buckets.get(folder, _DEFAULTS).public
-    return own if own is not None else buckets.get(ROOT, _DEFAULTS).public is not False
+    own = buckets.get(folder, DEFAULTS).public
+    return own if own is not None else buckets.get(ROOT, DEFAULTS).public is not False
 
 
 def is_public_page(buckets: Mapping[str, Bucket], name: str) -> bool:
     """Return True if anyone may read a page or folder: its bucket is public, or a policy covers it."""
     folder, _, key = name[1:].partition("/")
-    return is_public(buckets, folder) or buckets.get(folder, _DEFAULTS).publishes(key)
+    return is_public(buckets, folder) or buckets.get(folder, DEFAULTS).publishes(key)
 
 
 def is_in_site(buckets: Mapping[str, Bucket], name: str) -> bool:
     """Return True if a stored `_headers` or `_redirects` file takes effect under this page name."""
-    return bool(buckets.get(top_folder(name), _DEFAULTS).is_site)
+    return bool(buckets.get(top_folder(name), DEFAULTS).is_site)
 
 
 def quota_of(buckets: Mapping[str, Bucket], folder: str) -> int:
     """Return the size limit of a top-level folder in bytes, or 0 if it has none."""
-    return buckets.get(folder, _DEFAULTS).quota_bytes or buckets.get(ROOT, _DEFAULTS).quota_bytes
+    return buckets.get(folder, DEFAULTS).quota_bytes or buckets.get(ROOT, DEFAULTS).quota_bytes
 
 
 def wildcard_for(host: str) -> str:
@@ -75,6 +76,15 @@ class ClusterConfig:
         """The certificates in use. That of a removed domain is used again if the domain is added again."""
         self.has_private = bool(self.private) or any(it.public is False for it in self.buckets.values())
 
+    @cached_property
+    def domains_by_folder(self) -> dict[str, list[Domain]]:
+        """The domains that serve pages, by the top-level folder of their prefix. That of `/` is ""."""
+        found: dict[str, list[Domain]] = {}
+        for domain in self.domains.values():
+            if domain.prefix:
+                found.setdefault(top_folder(domain.prefix), []).append(domain)
+        return found
+
     def bucket(self, name: str) -> Bucket | None:
         """Return the settings of a bucket, or None if it has none or was removed."""
         bucket = self.buckets.get(name)
@@ -102,5 +112,5 @@ class ClusterConfig:
         if domain is None or not domain.prefix:
             return True
         if domain.prefix == ROOT:
-            return self.buckets.get(top_folder(name), _DEFAULTS).has_admin_settings
+            return self.buckets.get(top_folder(name), DEFAULTS).has_admin_settings
         return not is_below(name, domain.prefix)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dws.errors import BadRequest
 from dws.primitives.years import longest_years_s, years_after
 from dws.protocol.limits import EXTRA_MAX_BYTES
-from dws.protocol.messages import Record
+from dws.protocol.messages import COMPLIANCE, Record
 from dws.protocol.names import CONFIG_PREFIX, is_below, page_key, record_hash
 from dws.protocol.releases import DEPLOY
 
@@ -35,6 +35,11 @@ FOREVER: Final = -1
 #: The states of S3 versioning. A bucket that was never set to the first one has "".
 ENABLED: Final = "enabled"
 SUSPENDED: Final = "suspended"
+#: Who created a bucket: an administrator, or an S3 client whose access key is not an admin key.
+BY_ADMIN: Final = "admin"
+BY_KEY: Final = "key"
+#: A client computes the end of a retention by its own clock, which S3 lets differ by this much.
+_CLOCK_SKEW_S: Final = 900
 #: The size limit of a bucket's record. The rest of the page's metadata stays free, so that an administrator
 #: can always change the visibility, the quota and the history.
 _BUCKET_MAX_BYTES: Final = EXTRA_MAX_BYTES - 256
@@ -95,6 +100,21 @@ class LockSettings(Struct, frozen=True, omit_defaults=True):
         return max(anniversary, stored_at + self.retain_s)
 
 
+class LockLimits(Struct, frozen=True, omit_defaults=True):
+    """An administrator's limits on the locks in a bucket.
+
+    Attributes:
+        allows_compliance: Whether keys other than admin keys may use compliance mode. None is the default.
+        retention_max_s: The longest retention that a version can be given. 0 means no limit.
+    """
+
+    allows_compliance: bool | None = None
+    retention_max_s: _Duration = 0
+
+    def is_exceeded_by(self, retain_s: float) -> bool:
+        return 0 < self.retention_max_s < retain_s - _CLOCK_SKEW_S
+
+
 class LifecycleRule(Struct, frozen=True, omit_defaults=True):
     """What happens over time to the pages of a bucket whose key starts with `prefix`. 0 means never.
 
@@ -151,6 +171,7 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         public_prefixes: The starts of the page names, without the leading `/BUCKET/`, that anyone may read
             even if `public` is not True.
         policy: The S3 bucket policy that set `public` or `public_prefixes`, as JSON. It is only displayed.
+        creator: BY_ADMIN or BY_KEY. It is empty for a plain folder, and in the records of version 0.2.0.
     """
 
     name: str
@@ -168,6 +189,23 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     policy: str = ""
     cors: tuple[CorsRule, ...] = ()
     tags: tuple[tuple[str, str], ...] = ()
+    creator: str = ""
+    lock_limits: LockLimits | None = None
+
+    @property
+    def belongs_to_admin(self) -> bool:
+        """True if an administrator created it, or may have done so."""
+        if self.creator:
+            return self.creator == BY_ADMIN
+        # Programs that already lock objects, or that recreate their bucket, must keep working.
+        return bool(self.quota_bytes) or (self.is_managed and not (self.object_lock or self.removed_at))
+
+    @property
+    def allows_compliance(self) -> bool:
+        """True if access keys other than admin keys may lock its versions in compliance mode."""
+        if self.lock_limits and self.lock_limits.allows_compliance is not None:
+            return self.lock_limits.allows_compliance
+        return not self.belongs_to_admin or (self.object_lock or LockSettings()).mode == COMPLIANCE
 
     @property
     def has_admin_settings(self) -> bool:
@@ -197,6 +235,7 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
         sealed_for: The public key of that key file.
         read: The prefixes that the key may read, each with a trailing slash. Likewise `write` and `deploy`.
         admin: True if the key may do everything that S3, HTTP and the console allow.
+        objects: The prefixes whose pages it may read and write, without changing settings or locks.
     """
 
     name: str
@@ -210,6 +249,7 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
     created_at: float = 0.0
     expires_at: float = 0.0
     revoked_at: float = 0.0
+    objects: tuple[str, ...] = ()
 
     @property
     def grant(self) -> Grant:
@@ -222,12 +262,24 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
         return f"access key {self.name}"
 
     @property
+    def grants(self) -> dict[str, tuple[str, ...]]:
+        """The prefixes of each grant, by the grant's name."""
+        return {"write": self.write, "objects": self.objects, "deploy": self.deploy, "read": self.read}
+
+    @property
+    def document(self) -> dict[str, object]:
+        """The key without its secret, as the command line and the console show it in JSON."""
+        return {
+            "name": self.name, "id": self.id, **self.grants, "admin": self.admin,
+            "created_at": self.created_at, "expires_at": self.expires_at or None,
+            "revoked_at": self.revoked_at or None,
+        }  # fmt: skip
+
+    @property
     def grants_text(self) -> str:
         """The grants for display, such as `write /shop/, read /logos/`."""
-        grants = (("write", self.write), ("deploy", self.deploy), ("read", self.read))
-        return ", ".join(
-            ["admin"] * self.admin + [f"{verb} {each}" for verb, all_ in grants for each in all_]
-        )
+        texts = [f"{verb} {each}" for verb, prefixes in self.grants.items() for each in prefixes]
+        return ", ".join(["admin"] * self.admin + texts)
 
     def why_invalid(self, now: float) -> str:
         """Return "was revoked" or "has expired", or "" if the key is valid."""

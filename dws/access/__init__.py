@@ -1,0 +1,1 @@
+"""Who may do what. Every gateway asks this package, which does no I/O."""

@@ -1,0 +1,144 @@
+"""The access policy. A front end turns a credential into a Principal, and a Denial into its own error format.
+
+The tables in docs/operations/security.md are generated from `decide`.
+"""
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.visibility import Visibility, stored_visibility, visibility
+from dws.protocol.names import RESERVED_PREFIX
+from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
+from dws.tenancy.records import Bucket
+
+_READS: Final = (Action.READ, Action.LIST)
+_RULES_FILES: Final = ("/_headers", "/_redirects")
+
+
+class Reason(Enum):
+    NO_CREDENTIAL = auto()
+    NO_CLUSTER_KEYS = auto()
+    NOT_GRANTED = auto()
+    NOT_NAMED_KEY = auto()
+    NOT_ADMIN = auto()
+
+
+class Denial(NamedTuple):
+    reason: Reason
+    text: str
+
+
+def decide(
+    principal: Principal, action: Action, name: str, config: ClusterConfig, *, host: str = "",
+    bucket: Bucket | None = None,
+) -> Denial | None:  # fmt: skip
+    """Return why an action is denied, or None if it is allowed.
+
+    Args:
+        name: A page, a route below /_dws/, or the start of the names to list. Folders end with a slash.
+        host: The domain on which an HTTP request arrived.
+        bucket: The settings of the name's bucket, if the caller has newer ones than `config`.
+    """
+    if action in _READS and _is_open(principal, action, name, config, host):
+        return None
+    if principal.is_anonymous:
+        return Denial(Reason.NO_CREDENTIAL, f"it takes a credential to {action.value} {name}")
+    if principal.is_keyless:
+        return _decide_without_keys(principal, action, name, config)
+    if principal.is_admin:
+        return None
+    if action in (Action.UNLOCK, Action.ADMINISTER):
+        return _only_admin(action, name, "create one with `dws access-key create NAME --admin`")
+    if denial := _check_grants(principal, action, name, config):
+        return denial
+    bucket = bucket or config.buckets.get(top_folder(name), DEFAULTS)
+    return None if action in _READS else _check_bucket(principal, action, name, config, bucket)
+
+
+def decide_for_any(principal: Principal, action: Action, bucket: str, config: ClusterConfig) -> Denial | None:
+    """Return None if an action is allowed in at least a part of a bucket."""
+    folder = f"/{bucket}/"
+    opened = (folder + prefix for prefix in config.buckets.get(bucket, DEFAULTS).public_prefixes)
+    for part in opened if principal.is_anonymous else principal.prefixes(action):
+        if part.startswith(folder) and not decide(principal, action, part, config):
+            return None
+    return decide(principal, action, folder, config)
+
+
+def _is_open(principal: Principal, action: Action, name: str, config: ClusterConfig, host: str) -> bool:
+    if principal.front_end is FrontEnd.HTTP:
+        return visibility(config, name, host).is_open
+    # A signed S3 request bypasses site passwords, so it needs a grant even for a public object.
+    is_unsigned_get = principal.front_end is FrontEnd.S3 and principal.is_anonymous and action is Action.READ
+    return is_unsigned_get and visibility(config, name) is Visibility.PUBLIC
+
+
+def _decide_without_keys(
+    principal: Principal, action: Action, name: str, config: ClusterConfig
+) -> Denial | None:
+    if principal.front_end is FrontEnd.S3:
+        if action is Action.MAKE_PRIVATE:
+            return _only_named_key(action, name)
+        is_denied = not stored_visibility(config.buckets, f"/{top_folder(name)}/").is_open
+    else:
+        # The console of such a cluster listens only on loopback.
+        is_denied = principal.front_end is FrontEnd.HTTP and action in _READS
+    text = (
+        f"{name} is private, and a cluster without authentication keys cannot verify credentials. Start the"
+        " cluster with --keys, or run `dws bucket set` with --public"
+    )
+    return Denial(Reason.NO_CLUSTER_KEYS, text) if is_denied else None
+
+
+def _check_grants(principal: Principal, action: Action, name: str, config: ClusterConfig) -> Denial | None:
+    # An `objects` grant must reach neither the deploy routes nor the files that hold a site's passwords.
+    is_setting = action is Action.WRITE and (
+        name.startswith(RESERVED_PREFIX) or (name.endswith(_RULES_FILES) and is_in_site(config.buckets, name))
+    )
+    prefixes, key = principal.prefixes(Action.CONFIGURE if is_setting else action), principal.key
+    if name.startswith(prefixes):
+        return None
+    if key is not None:
+        scope = f"it may not {action.value} it, because its grants are {key.grants_text}"
+        if name.startswith(key.objects) and action is not Action.DEPLOY:
+            scope += ". Settings, locks and a site's _headers and _redirects files need a --write grant"
+    elif f"{name}/" in prefixes and name[1:] not in config.buckets:
+        return None  # A stateless token can be for one file, as in `dws token --read /docs/a.pdf`.
+    else:
+        scope = f"it may {action.value} " + (f"only below {', '.join(prefixes)}" if prefixes else "nothing")
+    subject = "access key" if key else "token"
+    return Denial(Reason.NOT_GRANTED, f"the {subject} does not grant access to {name}: {scope}")
+
+
+def _check_bucket(
+    principal: Principal, action: Action, name: str, config: ClusterConfig, bucket: Bucket
+) -> Denial | None:
+    """Keep a sender who has the grant from overriding an administrator's decisions about the bucket."""
+    is_stateless, remedy = principal.key is None, f"an administrator can run `dws bucket set {bucket.name}"
+    match action:
+        case Action.ENABLE_LOCK if bucket.belongs_to_admin:
+            return _only_admin(action, name, f"{remedy} --object-lock`")
+        case Action.LOCK_FOR_COMPLIANCE if not bucket.allows_compliance:
+            return _only_admin(action, name, f"{remedy} --allow-compliance`")
+        case Action.MAKE_PRIVATE if is_stateless:
+            return _only_named_key(action, name)
+        case Action.CHANGE_VISIBILITY | Action.DELETE_BUCKET if is_stateless and bucket.is_managed:
+            return _only_named_key(action, name)
+        case Action.CHANGE_VISIBILITY if is_stateless and not visibility(config, name).is_open:
+            return _only_named_key(action, name)
+        case Action.DELETE_BUCKET if bucket.name in config.domains_by_folder:
+            return _only_admin(action, name, "it has a domain")
+        case Action.DELETE_BUCKET if bucket.quota_bytes:
+            return _only_admin(action, name, "it has a quota")
+        case Action.DELETE_BUCKET if bucket.object_lock and bucket.object_lock.mode:
+            return _only_admin(action, name, "it has a default retention")
+    return None
+
+
+def _only_admin(action: Action, name: str, detail: str) -> Denial:
+    return Denial(Reason.NOT_ADMIN, f"only an admin access key may {action.value} {name}; {detail}")
+
+
+def _only_named_key(action: Action, name: str) -> Denial:
+    return Denial(Reason.NOT_NAMED_KEY, f"only a named access key or `dws bucket` can {action.value} {name}")

@@ -1,0 +1,59 @@
+"""Who can read a page without a credential, and on which host names."""
+
+from collections.abc import Mapping
+from enum import Enum
+
+from dws.protocol.names import is_below
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.records import ROOT, Bucket, Domain
+
+
+class Visibility(Enum):
+    """The visibility of a page or folder. If it `is_open`, reading it over HTTP takes no credential."""
+
+    CLOSED = "The balancer's `private` setting covers it, whatever its bucket and its domains say.", False
+    PRIVATE = "Its bucket is private, or has no visibility of its own while `/` is private.", False
+    PUBLISHED = "It is private, but is requested on a domain that serves it.", True
+    UNDECIDED = "Its folder has no visibility of its own, and `/` is not private.", True
+    PUBLIC = "Its bucket was made public, or a bucket policy opens its prefix.", True
+
+    def __init__(self, description: str, is_open: bool) -> None:
+        self.description, self.is_open = description, is_open
+
+
+def visibility(config: ClusterConfig, name: str, host: str = "") -> Visibility:
+    """Return the visibility of a page or folder on a domain, or by default at a gateway's own address."""
+    if config.private and any(is_below(name, prefix) for prefix in config.private):
+        return Visibility.CLOSED
+    found = stored_visibility(config.buckets, name)
+    domain = config.domain_of(host) if host and not found.is_open else None
+    return Visibility.PUBLISHED if domain and _serves(domain, config.buckets, name) else found
+
+
+def stored_visibility(buckets: Mapping[str, Bucket], name: str) -> Visibility:
+    """Return the visibility that follows from the bucket settings alone."""
+    folder, _, key = name[1:].partition("/")
+    own = buckets.get(folder, DEFAULTS)
+    if own.public or key.startswith(own.public_prefixes):
+        return Visibility.PUBLIC
+    is_private = own.public is False or buckets.get(ROOT, DEFAULTS).public is False
+    return Visibility.PRIVATE if is_private else Visibility.UNDECIDED
+
+
+def published_at(config: ClusterConfig, folder: str) -> list[str]:
+    """Return the domains on which anyone can read at least a part of a folder. `/` means top-level files."""
+    hosts = []
+    for top in {top_folder(folder), ""}:
+        for domain in config.domains_by_folder.get(top, ()):
+            outer, inner = sorted((folder, domain.prefix))
+            if inner.startswith(outer) and visibility(config, inner, domain.host).is_open:
+                hosts.append(domain.host)
+    return sorted(hosts)
+
+
+def _serves(domain: Domain, buckets: Mapping[str, Bucket], name: str) -> bool:
+    if domain.prefix == ROOT:
+        # A domain for `/` must not publish the buckets of customers.
+        bucket = buckets.get(top_folder(name), DEFAULTS)
+        return bucket.public is None and not bucket.is_managed
+    return bool(domain.prefix) and is_below(name, domain.prefix)
