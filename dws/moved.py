@@ -44,8 +44,8 @@ _REGROUPED = {
     ("dws.cli", "dws.cli.deploys"): "certificate_wait releases site_urls sites",
     ("dws.cli", "dws.cli.tenancy"): """
         access_keys audit bucket_retention buckets certificates credential_files domains token""",
-    ("dws.cli", "dws.cli.backups"): """
-        backup backup_locks restore restore_config restore_locks restore_plan restore_versions""",
+    ("dws.cli", "dws.cli.backups"): "backup restore",
+    ("dws.cli", "dws.backup"): "restore_config restore_locks restore_plan restore_versions",
     ("dws.cli", "dws.cli.diagnostics"): """
         app_findings cluster doctor release_findings tenancy_findings trace trace_text""",
     ("dws.cli", "dws.cli.nodes"): """
@@ -105,6 +105,7 @@ MOVED = {
     "dws.batch": "dws.balancer.requests.batch",
     "dws.catalog": "dws.balancer.metadata.catalog",
     "dws.choices": "dws.balancer.requests.lookup",
+    "dws.cli.backup_locks": "dws.backup.locked_versions dws.cli.backups.backup",
     "dws.cli.front": "dws.settings.parsers",
     "dws.cli.groups": "dws.sdk.batching",
     "dws.cli.site_checks": "dws.gateway.sites.checks",

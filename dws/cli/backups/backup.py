@@ -22,9 +22,9 @@ from msgspec import structs
 
 from dws.backup.archive import BackupEntry, BackupFooter, BackupLock, WritableArchive, writable
 from dws.backup.baseline import baseline_for, describe_loss
+from dws.backup.locked_versions import history_json, history_text, locked_buckets, versions_to_save
 from dws.backup.missing_blobs import SiteBlobs, check_backup
 from dws.cli import exits, output, released
-from dws.cli.backups.backup_locks import history_json, history_text, locked_buckets, versions_to_save
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session

@@ -17,12 +17,11 @@ from msgspec import structs
 
 from dws.backup.archive import Archive, BackupEntry, BackupFooter
 from dws.backup.baseline import describe_loss
+from dws.backup.locked_versions import history_json, history_text
 from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
-from dws.cli import exits, output, released, trees
-from dws.cli.backups.backup_locks import history_json, history_text
-from dws.cli.backups.restore_config import ConfigRestore
-from dws.cli.backups.restore_locks import LockRestore, Target
-from dws.cli.backups.restore_plan import (
+from dws.backup.restore_config import ConfigRestore
+from dws.backup.restore_locks import LockRestore, Target
+from dws.backup.restore_plan import (
     DAMAGED,
     DIFFERS,
     EXPIRE,
@@ -38,7 +37,8 @@ from dws.cli.backups.restore_plan import (
     WITHHELD,
     PlannedRestore,
 )
-from dws.cli.backups.restore_versions import SavedPage, initial_lock, is_same, saved_pages
+from dws.backup.restore_versions import SavedPage, initial_lock, is_same, saved_pages
+from dws.cli import exits, output, released, trees
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from dws.backup.archive import Archive
-from dws.cli.backups.backup_locks import listed_versions
+from dws.backup.locked_versions import listed_versions
 from dws.errors import Refused, TimedOut
 from dws.protocol.limits import MIB
 from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock

@@ -15,8 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.backup.archive import Archive, BackupEntry
-from dws.cli import output
-from dws.cli.backups.restore_plan import (
+from dws.backup.restore_plan import (
     DAMAGED,
     EXPIRED,
     KEPT,
@@ -26,6 +25,7 @@ from dws.cli.backups.restore_plan import (
     PlannedRestore,
     WarnOnce,
 )
+from dws.cli import output
 from dws.cli.session import Session
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused

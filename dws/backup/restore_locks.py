@@ -14,9 +14,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.backup.archive import Archive, BackupEntry
-from dws.cli import output, released
-from dws.cli.backups.backup_locks import listed_versions
-from dws.cli.backups.restore_plan import (
+from dws.backup.locked_versions import listed_versions
+from dws.backup.restore_plan import (
     DAMAGED,
     DIFFERS,
     LOCK,
@@ -29,7 +28,7 @@ from dws.cli.backups.restore_plan import (
     PlannedRestore,
     WarnOnce,
 )
-from dws.cli.backups.restore_versions import (
+from dws.backup.restore_versions import (
     NO_LOCK,
     UNRETAINED,
     Comparison,
@@ -41,6 +40,7 @@ from dws.cli.backups.restore_versions import (
     retention_of,
     saved_lock,
 )
+from dws.cli import output, released
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import COMPLIANCE, GOVERNANCE, Action, PageVersion, Step
 from dws.protocol.names import epoch_of
