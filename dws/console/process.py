@@ -1,16 +1,11 @@
-"""The console's process: its settings, its listener, and its connections to the cluster."""
+"""The console's process: its settings and its front end."""
 
-import asyncio
 import logging
 import shutil
 import time
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from msgspec import Struct
-
-from dws.auth.keyring import keyring_of
 from dws.console.api.call import Services
 from dws.console.application import Console
 from dws.console.assets import Assets
@@ -22,139 +17,94 @@ from dws.console.services.site_runner import SiteRunner
 from dws.console.services.traffic import TrafficHistory
 from dws.console.services.traffic_sampler import sample_traffic
 from dws.errors import ConfigError
-from dws.gateway.auth.key_use import KeyUseLog
-from dws.gateway.auth.permission import Permission
+from dws.gateway.link import ClusterLink
+from dws.gateway.process import FrontEnd, Process
+from dws.gateway.settings import ProcessSettings
 from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.uploads import UploadHandler
-from dws.httpd.access_log import AccessLog, access_log_of
-from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.exchange import Exchange
-from dws.httpd.server import listen
-from dws.https.front import HttpsFront, redirect_listeners
-from dws.https.settings import HttpsSettings
 from dws.protocol.addresses import is_loopback
-from dws.runtime.endpoints import announce, withdraw
-from dws.runtime.processes import AccessLogSettings
-from dws.sdk.async_client import AsyncClient
 from dws.sdk.client import Client
-from dws.sdk.transport.asyncio_runner import LoopRunner
-from dws.sdk.transport.config_watch import ConfigWatch
-from dws.sdk.transport.leader_rpc import LeaderCalls
-from dws.sdk.transport.lookup_batcher import LookupBatcher
 
 _log = logging.getLogger("dws.console")
 
-_ROLE: Final = "console"
 _SPOOL_DIRECTORY: Final = "deploys"
 
 
-class ConsoleSettings(Struct, frozen=True, kw_only=True):
-    """The settings of a console. Most fields mean the same as in the HTTP gateway (dws/http/gateway.py).
+class ConsoleSettings(ProcessSettings, frozen=True, kw_only=True):
+    """The settings of a console.
 
     Attributes:
         console_hosts: The console's own host names, which get certificates.
         gateway_url: The URL at which visitors reach the HTTP gateway, for links to sites.
     """
 
-    name: str
-    balancer: str
-    bind: str
-    advertise: str
-    port: int
-    data: Path | None = None
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-    https: HttpsSettings = HttpsSettings()
-    keys: Path | None = None
-    place: str = ""
-    access_log: AccessLogSettings = AccessLogSettings()
+    port: int = 9001
     console_hosts: tuple[str, ...] = ()
     gateway_url: str = ""
 
+    def __post_init__(self) -> None:
+        if self.keys is None and not is_loopback(self.bind):
+            raise ConfigError(
+                f"the console cannot listen on {self.bind}: on a cluster without keys it has no login, so it"
+                " listens only on loopback. Use --bind 127.0.0.1, or give the cluster keys with --keys"
+            )
 
-class _Application:
-    def __init__(self, settings: ConsoleSettings, access_log: AccessLog | None) -> None:
-        self.access_log = access_log
-        self._settings = settings
-        self._keyring = keyring_of(settings.keys)
-        self._permission = Permission(self._keyring)
-        self._assets = Assets()
-        self.https = HttpsFront(
-            settings.name, settings.https, self._keyring, settings.data, settings.console_hosts, True
-        )
+    @property
+    def host(self) -> str:
+        return next(iter(self.console_hosts), super().host)
 
-    def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        settings, keyring, permission = self._settings, self._keyring, self._permission
-        balancer, key = settings.balancer, keyring.key if keyring else None
-        calls = LeaderCalls(loop, balancer, keyring.secure if keyring else None, place=settings.place)
-        self._runner = LoopRunner(calls, key=key)
-        client, watch = (
-            AsyncClient(self._runner),
-            ConfigWatch(calls, balancer, LookupBatcher(calls, balancer)),
-        )
-        permission.config = lambda: watch.config
-        permission.on_key_use = KeyUseLog(client).note
+    @property
+    def certificate_hosts(self) -> tuple[str, ...]:
+        return self.console_hosts
+
+
+class ConsoleFrontEnd(FrontEnd):
+    def __init__(self, link: ClusterLink, settings: ConsoleSettings) -> None:
+        client, watch, balancer, permission = link.client, link.watch, link.balancer, link.permission()
         self._services = services = Services(
             client=client,
             watch=watch,
             authenticator=Authenticator(permission, watch),
             uploads=UploadHandler(client, settings.name, permission=permission, send_error=send_error),
-            links=Links(client, watch, keyring),
-            sites=SiteRunner(Client(balancer, key=key, place=settings.place)),
+            links=Links(client, watch, link.keyring),
+            sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
             traffic=TrafficHistory(time.time()),
-            monitoring=MonitoringRoutes(calls, balancer, settings.name),
+            monitoring=MonitoringRoutes(link.calls, balancer, settings.name),
             doctor=Doctor(balancer, settings.keys),
             gateway_url=settings.gateway_url,
             spool=_empty_spool(settings.data) if settings.data else None,
         )
-        self._console = Console(services, self._assets)
-        self._sampler = loop.create_task(sample_traffic(client, services.traffic))
+        self._console = Console(services, Assets())
+        self._sampler = link.loop.create_task(sample_traffic(client, services.traffic))
         services.monitoring.start()
-        self.https.start(client, watch)
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
         await self._console.handle(request)
 
     def ending(self) -> None:
         services = self._services
-        self.https.stop()
         self._sampler.cancel()
         services.doctor.stop()
         services.monitoring.close()
         services.uploads.ending()
-        # Otherwise the balancer would delay changes until this process's lease has expired.
-        services.watch.release()
 
-    def __rsgi_del__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def close(self) -> None:
         self._services.sites.close()
-        self._runner.close()
 
 
-def serve(settings: ConsoleSettings) -> int:
-    """Run a console until SIGINT or SIGTERM. Raises DwsError if it cannot start."""
-    is_https, is_local = settings.https.is_https, is_loopback(settings.bind)
-    if settings.keys is None and not is_local:
-        raise ConfigError(
-            f"the console cannot listen on {settings.bind}: on a cluster without keys it has no login, so it"
-            " listens only on loopback. Use --bind 127.0.0.1, or give the cluster keys with --keys"
-        )
+class ConsoleProcess(Process[ConsoleSettings]):
+    role = "console"
 
-    def listening(port: int) -> None:
-        url = url_of(next(iter(settings.console_hosts), settings.advertise or settings.bind), port, is_https)
+    def on_listening(self, port: int) -> None:
+        settings, url = self.settings, self.url(port)
         _log.info("%s serves the console of the cluster %s at %s", settings.name, settings.balancer, url)
-        if not (is_local or is_https):
+        if not (is_loopback(settings.bind) or settings.https.is_https):
             _log.warning("the console has no HTTPS, so access keys cross the network unencrypted")
-        if settings.data is not None:
-            announce(settings.data, _ROLE, settings.name, url)
+        super().on_listening(port)
 
-    with ExitStack() as stack:
-        listener = stack.enter_context(listen(settings.bind, settings.port))
-        plain = redirect_listeners(settings.https, settings.bind, stack)
-        if settings.data is not None:
-            stack.callback(withdraw, settings.data)
-        app = _Application(settings, stack.enter_context(access_log_of(settings.access_log)))
-        app.https.run(app, listener, plain, certificate_of(settings.tls_cert, settings.tls_key), listening)
-    return 0
+    def front_end(self, link: ClusterLink, port: int) -> ConsoleFrontEnd:
+        return ConsoleFrontEnd(link, self.settings)
 
 
 def _empty_spool(data: Path) -> Path:

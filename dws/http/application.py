@@ -12,16 +12,12 @@ no handler, and a test tries another customer's key on every listed one. `_autho
 Raise HttpError to end a request with an error. Apps get no such write checks, even for cross-site forms.
 """
 
-import asyncio
 from time import monotonic
 from typing import ClassVar, Final
 
 import msgspec
 
 from dws.auth.key_mismatch import KeyMismatchLog
-from dws.auth.keyring import Keyring
-from dws.gateway.auth.key_use import KeyUseLog
-from dws.gateway.auth.permission import Permission
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
 from dws.gateway.content.urls import (
@@ -33,12 +29,14 @@ from dws.gateway.content.urls import (
     is_reserved,
     normalize_path,
 )
+from dws.gateway.link import ClusterLink
+from dws.gateway.process import FrontEnd
+from dws.gateway.settings import ProcessSettings
 from dws.http.app_proxy.reservations import AppReservations
 from dws.http.app_proxy.router import AppRouter
 from dws.http.deploys import DeployHandler
 from dws.http.static.pipeline import READS, Pipeline
 from dws.http.uploads import UploadHandler
-from dws.httpd.access_log import AccessLog
 from dws.httpd.eager import run_eagerly
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ALLOW, TEXT_HEADERS
@@ -46,12 +44,7 @@ from dws.httpd.request_fields import host_of
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
 from dws.https.plain_http import CHALLENGES, answer_challenge
-from dws.primitives.cache import Cache
-from dws.protocol.limits import CACHE_BYTES
 from dws.protocol.releases import DEPLOY
-from dws.sdk.async_client import AsyncClient
-from dws.sdk.transport.asyncio_runner import LoopRunner
-from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import could_be_domain
 
@@ -60,15 +53,11 @@ _WRITES: Final = ("PUT", "DELETE")
 _ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
 
 
-class Application:
-    """The base class for request handling in gateways and web servers. Subclasses create the
-    `pipeline`, which serves pages and apps, and add their own routes.
+class Application(FrontEnd):
+    """The base class for request handling in gateways and web servers.
 
-    Args:
-        own_hosts: The host names and origins from which the CSRF check accepts browser writes.
-        keyring: The cluster's encryption and token-signing keys, if it has any.
-        max_stale_s: The maximum staleness of the pages served.
-        cache_bytes: The memory budget of everything that the process caches.
+    Subclasses create the `pipeline`, which serves pages and apps, and add their own routes. `own_hosts` are
+    the host names and origins from which the CSRF check accepts browser writes.
     """
 
     routes: ClassVar[tuple[str, ...]] = (
@@ -76,44 +65,26 @@ class Application:
     )  # fmt: skip
     """The paths that dws itself serves. From its first `{` on, a path matches any text."""
 
-    calls: LeaderCalls
-    runner: LoopRunner
-    client: AsyncClient
     pipeline: Pipeline
 
-    def __init__(
-        self,
-        name: str,
-        balancer: str,
-        own_hosts: frozenset[str],
-        keyring: Keyring | None = None,
-        max_stale_s: float = 0.0,
-        place: str = "",
-        cache_bytes: int = CACHE_BYTES,
-    ) -> None:
-        self.name = name
-        self.balancer = balancer
-        self.permission = Permission(keyring, own_hosts)
-        self.access_log: AccessLog | None = None
-        self.proxies = TrustedProxies()
-        self.cache = Cache(cache_bytes)
-        self._own_hosts = own_hosts
-        self._health = msgspec.json.encode({"status": "healthy", "server": name})
-        self._keyring = keyring
-        self._max_stale_s = max_stale_s
-        self.place = place
-        """The location label of this process, such as its zone and rack. Nearby replicas are preferred."""
-        self._key_mismatches = KeyMismatchLog(keyring.key if keyring else None)
+    def __init__(self, link: ClusterLink, settings: ProcessSettings, own_hosts: frozenset[str]) -> None:
+        self.link = link
+        self.name = settings.name
+        self.permission = link.permission(own_hosts)
+        self.proxies = TrustedProxies(settings.access_log.proxies)
+        self._uploads = UploadHandler(link.client, self.name, permission=self.permission)
+        self._deploys = DeployHandler(link.client)
+        self._reservations = AppReservations(link.loop, link.client)
+        self.apps = AppRouter(
+            link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies
+        )
+        self._health = msgspec.json.encode({"status": "healthy", "server": self.name})
+        self._key_mismatches = KeyMismatchLog(link.key)
         self._expired = 0
-
-    def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        raise NotImplementedError
+        self._timer = link.loop.call_soon(self._tick)
 
     def tick(self, now: float) -> None:
         """Run periodic work. Called once a second."""
-
-    def stop(self) -> None:
-        """Release resources at shutdown, before the cluster connections are closed."""
 
     async def readiness_error(self) -> str:
         """Return the reason why this process should get no traffic now, or "" if it is ready."""
@@ -127,37 +98,14 @@ class Application:
         """Handle an authorized request for a subclass's route below /_dws/. Return False if none matches."""
         return False
 
-    def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        secure = self._keyring.secure if self._keyring else None
-        self.calls = LeaderCalls(loop, self.balancer, secure, self._max_stale_s, self.place)
-        self.runner = LoopRunner(self.calls, key=self._keyring.key if self._keyring else None)
-        self.client = AsyncClient(self.runner)
-        self._uploads = UploadHandler(self.client, self.name, permission=self.permission)
-        self._deploys = DeployHandler(self.client)
-        self._reservations = AppReservations(loop, self.client)
-        self.apps = AppRouter(
-            loop, self.calls, self.balancer, self._own_hosts, self._reservations.reserve, self.proxies
-        )
-        self.start(loop)
-        self.pipeline.proxies = self.proxies
-        self.permission.config = lambda: self.pipeline.watch.config
-        self.permission.on_key_use = KeyUseLog(self.client).note
-        self._tick()
-
     def ending(self) -> None:
-        """Begin a graceful shutdown. Called before the server waits for responses to finish."""
-        self.pipeline.lease.release()
-        self.pipeline.watch.release()
         self.apps.ending()
         self._uploads.ending()
 
-    def __rsgi_del__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def close(self) -> None:
         self._timer.cancel()
         self.apps.close()
         self._reservations.close()
-        self.stop()
-        self.runner.close()
 
     def _tick(self) -> None:
         now = monotonic()
@@ -165,14 +113,14 @@ class Application:
         self.tick(now)
         self.apps.tick(now)
         self._check_key_mismatch()
-        self._timer = self._loop.call_later(_TICK_S, self._tick)
+        self._timer = self.link.loop.call_later(_TICK_S, self._tick)
 
     def _check_key_mismatch(self) -> None:
-        if self.calls.expired != self._expired:
-            self._expired = self.calls.expired
-            self._key_mismatches.silent(self.calls.balancer)
+        if self.link.calls.expired != self._expired:
+            self._expired = self.link.calls.expired
+            self._key_mismatches.silent(self.link.calls.balancer)
         if self._key_mismatches.given_up():
-            self.calls.drop(self.calls.balancer)
+            self.link.calls.drop(self.link.calls.balancer)
 
     def begin(self, request: Exchange, _: Exchange) -> bool:
         """Pass a read of site content to the pipeline, without a task. Return False for other requests."""
@@ -192,14 +140,14 @@ class Application:
 
     async def _route(self, request: Exchange, path: str) -> None:
         """Pass on any request that `begin` did not take, and check who may make it."""
-        method, pipeline = request.method, self.pipeline
-        if self._keyring and path.startswith(CHALLENGES) and await answer_challenge(request, self.client):
+        method, pipeline, link = request.method, self.pipeline, self.link
+        if link.keyring and path.startswith(CHALLENGES) and await answer_challenge(request, link.client):
             return
         if path not in HEALTH_PATHS:
             await pipeline.update_config(request, path)
         elif could_be_domain(host_of(request.known)):
             # A health check must get its answer even if the cluster has never been reached.
-            await pipeline.watch.recent()
+            await link.watch.recent()
         root, _, domain = pipeline.site_of(request)
         is_for_site = domain is not None or is_content(path)
         if is_for_site and not self.apps.are_known:

@@ -1,83 +1,66 @@
 """The HTTP process of a web server: it serves the pages on that server's disk and reports request counts."""
 
-import asyncio
 import logging
-import socket
 import time
-from collections.abc import Callable
-from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from msgspec import Struct
+from msgspec.structs import asdict
 
-from dws.auth.keyring import keyring_of
 from dws.gateway.auth.csrf import own_hosts
 from dws.gateway.content.local_store import LocalStore
+from dws.gateway.link import ClusterLink
+from dws.gateway.process import Process
+from dws.gateway.settings import ProcessSettings
 from dws.http.application import Application
 from dws.http.monitoring.loop_lag import LoopLag
 from dws.http.monitoring.usage_reports import VisitReporter
 from dws.http.static.pipeline import Pipeline
 from dws.http.static.routes import PageTarget
-from dws.httpd.access_log import access_log_of
-from dws.httpd.certificates import certificate_of, url_of
-from dws.httpd.server import listeners_for, run_http
-from dws.httpd.trusted_proxies import TrustedProxies
-from dws.httpd.workers import Worker, run_workers
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.protocol.addresses import PORT_MAX
-from dws.protocol.limits import CACHE_BYTES, DELAY_MAX_S
-from dws.runtime.endpoints import advertised, announce, withdraw
+from dws.protocol.limits import DELAY_MAX_S
 from dws.stores.atomic_files import write_atomic
-from dws.stores.pages.page_reader import PageReader, SharedPageReader
+from dws.stores.pages.page_reader import SharedPageReader
 
 _log = logging.getLogger(__name__)
 
-ROLE: Final = "http"
 #: The file, in this process's directory, that records the last port used.
 _PORT_FILE: Final = "port"
 #: The readiness probe fails if the web server has not replied for this long.
 _READY_S: Final = 5.0
 
 
-class EndpointSettings(Struct, frozen=True):
-    """The settings of a web server's HTTP application.
+class EndpointSettings(ProcessSettings, frozen=True, kw_only=True):
+    """The settings of a web server's HTTP endpoint.
 
-    `server` is the web server's ROUTER endpoint, and `balancer` is the balancer's client endpoint. `host` is
-    the name to advertise. With `listings`, a folder without an index page shows a directory listing.
+    Attributes:
+        server: The web server's ROUTER endpoint.
+        store: The web server's data directory.
+        listings: If True, a folder without an index page shows a directory listing.
     """
 
-    name: str
+    data: Path
     server: str
-    balancer: str
-    host: str = ""
+    store: Path
     listings: bool = False
-    keys: Path | None = None
-    place: str = ""
-    cache_bytes: int = CACHE_BYTES
 
 
 class Endpoint(Application):
-    def __init__(self, settings: EndpointSettings, reader: PageReader) -> None:
-        hosts, keyring = own_hosts(settings.host), keyring_of(settings.keys)
-        super().__init__(
-            settings.name, settings.balancer, hosts, keyring, place=settings.place,
-            cache_bytes=settings.cache_bytes,
-        )  # fmt: skip
-        self._server = settings.server
-        self._reader = reader
-        self._listings = settings.listings
+    """The front end of a web server. Only the first worker writes the certificate's expiry time to disk."""
 
-    def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._reporter = VisitReporter(self.calls, self._server)
+    def __init__(self, link: ClusterLink, settings: EndpointSettings, is_first: bool) -> None:
+        self._reader = SharedPageReader(settings.store)
+        super().__init__(link, settings, own_hosts(settings.host))
+        self._expiry_file = settings.data / CERTIFICATE_END_FILE if is_first else None
+        self._reporter = VisitReporter(link.calls, settings.server)
         self.observe = self._reporter.tally.took
-        self._lag = LoopLag(loop, self._report)
-        self._local = LocalStore(loop, self._reader, self._reporter.tally.damage)
+        self._lag = LoopLag(link.loop, self._report)
+        self._local = link.bodies.local = LocalStore(link.loop, self._reader, self._reporter.tally.damage)
         self.pipeline = Pipeline(
-            self.calls, self.runner, self.balancer, self.cache, self.apps, self.permission, self,
-            local=self._local, listings=self._listings,
-        )  # fmt: skip
+            link, self.apps, self.permission, self.proxies, self, listings=settings.listings
+        )
 
     def tick(self, now: float) -> None:
         self._report()
@@ -87,9 +70,18 @@ class Endpoint(Application):
         self._reporter.tally.lag_s = min(self._lag.lag_s, DELAY_MAX_S)
         self._reporter.report()
 
-    def stop(self) -> None:
+    def on_certificate(self, expiry: datetime) -> None:
+        if self._expiry_file is not None:
+            try:
+                write_atomic(self._expiry_file, f"{expiry.timestamp():.0f}\n")
+            except OSError as error:
+                _log.warning("cannot record the certificate's expiry for the web server: %s", error)
+
+    def close(self) -> None:
+        super().close()
         self._lag.close()
         self._local.close()
+        self._reader.close()
 
     async def readiness_error(self) -> str:
         reporter = self._reporter
@@ -121,66 +113,30 @@ class Endpoint(Application):
         self._reporter.tally.failed += 1
 
 
-def serve_endpoint(settings: EndpointProcessSettings) -> int:
-    """Run a web server's HTTP process until SIGINT or SIGTERM. Raises DwsError if it cannot start."""
-    host = advertised(settings.bind, settings.advertise)
-    directory = settings.data / HTTP_DIRECTORY
-    certificate = certificate_of(settings.http.tls_cert, settings.http.tls_key)
+class HttpEndpointProcess(Process[EndpointSettings]):
+    role = "http"
 
-    def on_listening(port: int) -> None:
-        url = url_of(host, port, certificate is not None)
-        _log.info("%s serves HTTP at %s", settings.name, url)
-        announce(directory, ROLE, settings.name, url)
-        write_atomic(directory / _PORT_FILE, f"{port}\n")
+    def __init__(self, given: EndpointProcessSettings) -> None:
+        settings = EndpointSettings(
+            name=given.name, balancer=given.balancer, bind=given.bind, advertise=given.advertise,
+            data=given.data / HTTP_DIRECTORY, keys=given.keys, place=given.place, server=given.server,
+            store=given.data, **asdict(given.http),
+        )  # fmt: skip
+        super().__init__(settings)
+        self.worker_settings = given
 
-    workers = settings.http.workers
-    try:
-        listeners = listeners_for(workers, settings.bind, settings.http.port, _previous_port(directory))
-        if workers > 1:
-            return run_workers(ROLE, settings, listeners, on_listening)
-        with listeners[0] as listener:
-            _run(settings, listener, on_listening)
-        return 0
-    finally:
-        withdraw(directory)
+    def front_end(self, link: ClusterLink, port: int) -> Endpoint:
+        return Endpoint(link, self.settings, is_first=self.worker_number == 0)
 
+    def on_listening(self, port: int) -> None:
+        _log.info("%s serves HTTP at %s", self.settings.name, self.url(port))
+        super().on_listening(port)
+        write_atomic(self.settings.data / _PORT_FILE, f"{port}\n")
 
-def serve_as_worker(settings: EndpointProcessSettings, worker: Worker) -> None:
-    _run(settings, worker.listening_socket(), is_first=worker.number == 0)
-
-
-def _run(
-    settings: EndpointProcessSettings,
-    listener: socket.socket,
-    on_listening: Callable[[int], None] = lambda port: None,
-    is_first: bool = True,
-) -> None:
-    """Serve HTTP on `listener`. Only the first worker writes the TLS certificate's expiry time to disk."""
-
-    def on_certificate(expiry: datetime) -> None:
-        if not is_first:
-            return
+    def previous_port(self) -> int:
+        """Return the port that this process used last time, or 0 if it is unknown."""
         try:
-            write_atomic(settings.data / HTTP_DIRECTORY / CERTIFICATE_END_FILE, f"{expiry.timestamp():.0f}\n")
-        except OSError as error:
-            _log.warning("cannot record the certificate's expiry for the web server: %s", error)
-
-    certificate = certificate_of(settings.http.tls_cert, settings.http.tls_key)
-    app_settings = EndpointSettings(
-        settings.name, settings.server, settings.balancer, advertised(settings.bind, settings.advertise),
-        settings.http.listings, settings.keys, settings.place, settings.http.cache_bytes,
-    )  # fmt: skip
-    with closing(SharedPageReader(settings.data)) as reader:
-        app = Endpoint(app_settings, reader)
-        app.proxies = TrustedProxies(settings.http.access_log.proxies)
-        with access_log_of(settings.http.access_log) as app.access_log:
-            run_http(app, listener, on_listening, certificate=certificate, on_certificate=on_certificate)
-
-
-def _previous_port(directory: Path) -> int:
-    """Return the port that this process used last time, or 0 if it is unknown."""
-    try:
-        port = int((directory / _PORT_FILE).read_text("ascii"))
-    except (OSError, ValueError):
-        return 0
-    return port if 0 < port <= PORT_MAX else 0
+            port = int((self.settings.data / _PORT_FILE).read_text("ascii"))
+        except (OSError, ValueError):
+            return 0
+        return port if 0 < port <= PORT_MAX else 0

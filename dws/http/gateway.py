@@ -8,26 +8,23 @@ request header.
 proxy: The gateway serves all pages itself, so browsers do not need to reach the web servers.
 """
 
-import asyncio
 import logging
 import mmap
-import socket
-from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from datetime import datetime
-from pathlib import Path
 from time import monotonic, time
 from typing import Final
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import SplitResult, parse_qs, urlsplit
 
 import msgspec
-from msgspec import Struct
 
-from dws.auth.keyring import Keyring, keyring_of
 from dws.errors import DwsError
 from dws.gateway.auth.csrf import own_hosts
 from dws.gateway.content.builtin_pages import JSON_HEADERS
 from dws.gateway.content.urls import INDEX, TLS_ASK, WHY, name_error_status, page_name_error
+from dws.gateway.link import ClusterLink
+from dws.gateway.process import Process
+from dws.gateway.settings import ProcessSettings
 from dws.http.application import Application
 from dws.http.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
 from dws.http.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
@@ -36,21 +33,16 @@ from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.monitoring.usage_reports import VisitReporter
 from dws.http.static.pipeline import Pipeline
 from dws.http.static.routes import PageTarget
-from dws.httpd.access_log import access_log_of
-from dws.httpd.certificates import certificate_of, url_of
+from dws.httpd.certificates import url_of
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, Headers
-from dws.httpd.trusted_proxies import TrustedProxies
-from dws.httpd.workers import Worker, run_workers
-from dws.https.front import HttpsFront, redirect_listeners
-from dws.https.settings import HTTPS_PORT, HttpsSettings
+from dws.httpd.server import listen
+from dws.https.settings import HTTPS_PORT
 from dws.protocol.addresses import host_name
 from dws.protocol.config import REDIRECT
-from dws.protocol.limits import CACHE_BYTES, NAME_MAX_BYTES
+from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Because, Ping, Why, to_plain
 from dws.protocol.names import format_version
-from dws.runtime.endpoints import advertised, announce, withdraw
-from dws.runtime.processes import AccessLogSettings
 from dws.stores.memory_file import memory_file
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig
@@ -59,74 +51,72 @@ from patterns.address import Address
 
 _log = logging.getLogger(__name__)
 
-ROLE: Final = "gateway"
 _DASHBOARD_PORT: Final = "dashboard"
 
 _json = msgspec.json.Encoder()
 
 
+class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
+    """The settings of an HTTP gateway.
+
+    Attributes:
+        dashboard: The HOST:PORT that alone serves the monitoring routes, or "" for the main port.
+        public_urls: The origins under which browsers reach the gateway.
+        sites: Maps a host name to the prefix of its pages, such as `/www`, or "" for all pages.
+    """
+
+    mode: str = REDIRECT
+    listings: bool = False
+    public_urls: tuple[str, ...] = ()
+    sites: dict[str, str] = msgspec.field(default_factory=dict)
+    dashboard: str = ""
+
+    @property
+    def https_urls(self) -> list[SplitResult]:
+        return [urlsplit(url) for url in self.public_urls if url.startswith("https://")]
+
+    @property
+    def certificate_hosts(self) -> tuple[str, ...]:
+        return (*(host_name(url.netloc) for url in self.https_urls), *self.sites)
+
+
 class Gateway(Application):
-    """The HTTP application of a gateway. See `GatewaySettings` for the arguments."""
+    """The front end of an HTTP gateway. `url` is the gateway's public URL."""
 
     routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}", TLS_ASK)
 
-    def __init__(
-        self,
-        name: str,
-        balancer: str,
-        mode: str = REDIRECT,
-        sites: dict[str, str] | None = None,
-        listings: bool = False,
-        own_hosts: frozenset[str] = frozenset(),
-        keyring: Keyring | None = None,
-        max_stale_s: float = 0.0,
-        place: str = "",
-        redirects: GatewayStats | None = None,
-        cache_bytes: int = CACHE_BYTES,
-    ) -> None:
-        super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place, cache_bytes)
-        self.url = ""
-        """The gateway's public URL, once it is known."""
-        self.https: HttpsFront | None = None
-        self.public_hosts: Collection[str] = ()
-        """The gateway's own names that need a certificate."""
-        self.has_dashboard_port = False
-        """True if the monitoring routes are served only on a port of their own."""
-        self._redirects = redirects or GatewayStats()
-        self.observe = self._redirects.observe
-        self._mode = mode
-        self._sites = sites or {}
-        self._listings = listings
+    def __init__(self, link: ClusterLink, settings: GatewaySettings, url: str, stats: GatewayStats) -> None:
+        super().__init__(link, settings, own_hosts(settings.host, settings.public_urls, settings.sites))
+        self.observe = stats.observe
+        self._settings = settings
+        self._public_hosts = frozenset(settings.certificate_hosts)
+        self._directory = link.calls.directory
         self._reporters: dict[int, VisitReporter] = {}
-
-    def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self.pipeline = Pipeline(
-            self.calls, self.runner, self.balancer, self.cache, self.apps, self.permission, self,
-            redirector=self._redirect_headers if self._mode == REDIRECT else None, sites=self._sites,
-            listings=self._listings, url=self.url,
+            link, self.apps, self.permission, self.proxies, self,
+            redirector=self._redirect_headers if settings.mode == REDIRECT else None, sites=settings.sites,
+            listings=settings.listings, url=url,
         )  # fmt: skip
-        self._choices = ChoiceSampler(self.calls.directory)
+        self._choices = ChoiceSampler(self._directory)
         self._monitoring = MonitoringRoutes(
-            self.calls, self.balancer, self.name, self.pipeline.resolver.is_private, self._redirects,
+            link.calls, link.balancer, self.name, self.pipeline.resolver.is_private, stats,
             self._choices.recent, self._known_config, self._certificates,
         )  # fmt: skip
         self._monitoring.start()
-        if self.https is not None:
-            self.https.start(self.client, self.pipeline.watch)
         self._check_balancer()
 
     def _known_config(self) -> ClusterConfig | None:
-        watch = self.pipeline.watch
+        watch = self.link.watch
         return watch.config if watch.generation else None
 
     async def _certificates(self) -> list[CertificateInfo]:
         """Return the state of the cluster's certificates, for the metrics. Raises DwsError."""
         # Most clusters have no configuration, and a listing makes the balancer sort all page names.
-        if self._keyring is None or not (self.pipeline.watch.config.checksum or self.public_hosts):
+        if self.link.keyring is None or not (self.link.watch.config.checksum or self._public_hosts):
             return []
-        orders = orders_of([record async for record in self.client.list(ORDERS)])
-        config = await self.pipeline.watch.current()
-        return certificate_infos(config, orders, self._keyring.identity.public.decode(), time())
+        orders = orders_of([record async for record in self.link.client.list(ORDERS)])
+        config = await self.link.watch.current()
+        return certificate_infos(config, orders, self.link.keyring.identity.public.decode(), time())
 
     def _check_balancer(self) -> None:
         """Warn at startup if the balancer is unreachable. Later, failing requests log their own warnings."""
@@ -136,12 +126,12 @@ class Gateway(Application):
                 _log.warning("%s; requests get 503 until the balancer responds", reply)
 
         try:
-            self.calls.call(self.balancer, Ping(), self.calls.patience_s, on_reply)
+            self.link.calls.call(self.link.balancer, Ping(), self.link.calls.patience_s, on_reply)
         except DwsError as error:
             on_reply(error)
 
     def tick(self, now: float) -> None:
-        servers = self.calls.directory.servers
+        servers = self._directory.servers
         for number, reporter in self._reporters.items():
             if number in servers:
                 # The server may have restarted at another address.
@@ -153,18 +143,17 @@ class Gateway(Application):
         self._monitoring.certificate_end_s = expiry.timestamp()
 
     def ending(self) -> None:
-        if self.https is not None:
-            self.https.stop()
         super().ending()
         # Open dashboard streams would delay the shutdown.
         self._monitoring.close()
 
-    def stop(self) -> None:
+    def close(self) -> None:
+        super().close()
         self._monitoring.close()
 
     def _redirect_headers(self, path: str, query: str, holders: list[int]) -> Headers | None:
         """Return redirect headers for the first replica with an HTTP endpoint, or None if there is none."""
-        servers = self.calls.directory.servers
+        servers = self._directory.servers
         urls = [servers[number].http for number in holders if number in servers and servers[number].http]
         if not urls:
             return None
@@ -175,7 +164,7 @@ class Gateway(Application):
         return headers
 
     async def readiness_error(self) -> str:
-        await self.pipeline.lookups.ask(Ping())
+        await self.link.lookups.ask(Ping())
         return ""
 
     async def health_error(self) -> str:
@@ -185,7 +174,7 @@ class Gateway(Application):
             return str(error)
 
     async def handle_reserved(self, path: str, request: Exchange) -> bool:
-        is_public_port = self.has_dashboard_port and request.connection.service.label != _DASHBOARD_PORT
+        is_public_port = self._settings.dashboard and request.connection.service.label != _DASHBOARD_PORT
         if is_public_port and (path in MONITORING_PATHS or path.startswith(WHY)):
             return False
         if await self._monitoring.handle(path, request):
@@ -211,7 +200,7 @@ class Gateway(Application):
         host = host_name(parse_qs(request.query_string).get("domain", [""])[0])
         if not host:
             request.response_str(400, TEXT_HEADERS, "the query must have a host name: ?domain=NAME\n")
-        elif "*" not in host and (host in self.pipeline.watch.config.domains or host in self.public_hosts):
+        elif "*" not in host and (host in self.link.watch.config.domains or host in self._public_hosts):
             request.response_str(200, TEXT_HEADERS, "ok\n")
         else:
             request.response_str(404, TEXT_HEADERS, "no such domain\n")
@@ -226,7 +215,7 @@ class Gateway(Application):
             request.response_bytes(name_error_status(name), JSON_HEADERS, _json.encode(body))
             return
         page, _ = await self.pipeline.resolver.as_shown(name)
-        explanation = page and await self.pipeline.lookups.ask(Why(page.name, self.place))
+        explanation = page and await self.link.lookups.ask(Why(page.name, self._settings.place))
         if not isinstance(explanation, Because) or not explanation.version:
             body = {"name": name, "error": "there is no such page"}
             request.response_bytes(404, JSON_HEADERS, _json.encode(body))
@@ -234,7 +223,7 @@ class Gateway(Application):
         body = to_plain(explanation) | {
             "name": name,
             "version": format_version(explanation.version),
-            "place": self.place,
+            "place": self._settings.place,
         }
         request.response_bytes(200, JSON_HEADERS, _json.encode(body))
 
@@ -258,10 +247,10 @@ class Gateway(Application):
         """Return the counters that are reported to a web server, or None if its address is unknown."""
         reporter = self._reporters.get(server)
         if reporter is None:
-            known = self.calls.directory.servers.get(server)
+            known = self._directory.servers.get(server)
             if known is None:
                 return None
-            reporter = self._reporters[server] = VisitReporter(self.calls, known.endpoint)
+            reporter = self._reporters[server] = VisitReporter(self.link.calls, known.endpoint)
         return reporter.tally
 
     def fetched(self, began: float) -> None:
@@ -271,122 +260,36 @@ class Gateway(Application):
         self.observe((now := monotonic()) - began)
         if now >= self._choices.due:
             without_loads = ROTATED if target.page.reads > 1 else BY_BALANCER
-            reason = BY_LOAD if self.calls.directory.weights.has_estimates(now) else without_loads
+            reason = BY_LOAD if self._directory.weights.has_estimates(now) else without_loads
             self._choices.note(target.name, target.page.version, holders, reason, now)
 
     def failed(self) -> None:
         self._monitoring.redirects.failed()
 
 
-class GatewaySettings(Struct, frozen=True, kw_only=True):
-    """The settings of a gateway process.
+class GatewayProcess(Process[GatewaySettings]):
+    role = "gateway"
 
-    Attributes:
-        bind: The host to listen on. It is also advertised, unless `advertise` is set.
-        data: The directory for node.json and the saved certificates.
-        dashboard: The HOST:PORT that alone serves the monitoring routes, or "" for the main port.
-        public_urls: The origins under which browsers reach the gateway.
-        sites: Maps a host name to the prefix of its pages, such as `/www`, or "" for all pages.
-        max_stale_s: The maximum staleness of pages served in proxy mode.
-        place: The gateway's topology label. Nearby replicas are preferred.
-    """
-
-    name: str
-    balancer: str
-    bind: str
-    advertise: str
-    port: int
-    data: Path | None = None
-    mode: str = REDIRECT
-    listings: bool = False
-    public_urls: tuple[str, ...] = ()
-    sites: dict[str, str] = {}
-    max_stale_s: float = 0.0
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-    https: HttpsSettings = HttpsSettings()
-    dashboard: str = ""
-    keys: Path | None = None
-    place: str = ""
-    access_log: AccessLogSettings = AccessLogSettings()
-    workers: int = 1
-    cache_bytes: int = CACHE_BYTES
-
-
-def serve(settings: GatewaySettings) -> int:
-    """Run a gateway until SIGINT or SIGTERM."""
-    from dws.httpd.server import listen, listeners_for
-
-    host = advertised(settings.bind, settings.advertise)
-
-    def listening(port: int) -> None:
-        url = url_of(host, port, settings.https.is_https)
-        _log.info("%s serves %s at %s/", settings.name, settings.balancer, url)
-        if settings.data is not None:
-            announce(settings.data, ROLE, settings.name, url)
-
-    # Validate the keys now: the gateway reports that it is up before its workers read them.
-    keyring_of(settings.keys)
-    listeners = listeners_for(settings.workers, settings.bind, settings.port)
-    with ExitStack() as stack:
-        for listener in listeners:
-            stack.enter_context(listener)
-        plain = redirect_listeners(settings.https, settings.bind, stack)
-        if settings.dashboard:
-            address = Address.parse(settings.dashboard)
-            plain[_DASHBOARD_PORT] = stack.enter_context(listen(address.host, address.port))
-            url = url_of(address.host, plain[_DASHBOARD_PORT].getsockname()[1], is_https=False)
+    def prepare(self, stack: ExitStack) -> None:
+        if self.settings.dashboard:
+            address = Address.parse(self.settings.dashboard)
+            listener = stack.enter_context(listen(address.host, address.port))
+            self.plain_listeners[_DASHBOARD_PORT] = listener
+            url = url_of(address.host, listener.getsockname()[1], is_https=False)
             _log.info("the dashboard and the metrics are served only at %s/_dws/", url)
-        if settings.data is not None:
-            stack.callback(withdraw, settings.data)
-        if settings.workers == 1:
-            _run(settings, listeners[0], plain, GatewayStats(), listening)
-            return 0
-        table = stack.enter_context(memory_file("redirects"))
-        table.truncate(settings.workers * ROW_BYTES)
-        return run_workers(ROLE, settings, listeners, listening, (table.fileno(),), plain)
+        if self.settings.workers > 1:
+            table = stack.enter_context(memory_file("redirects"))
+            table.truncate(self.settings.workers * ROW_BYTES)
+            self.shared_files = (table.fileno(),)
 
+    def on_listening(self, port: int) -> None:
+        _log.info("%s serves %s at %s/", self.settings.name, self.settings.balancer, self.url(port))
+        super().on_listening(port)
 
-def serve_as_worker(settings: GatewaySettings, worker: Worker) -> None:
-    [table] = worker.shared
-    redirects = GatewayStats(memoryview(mmap.mmap(table, 0)), worker.number)
-    _run(settings, worker.listening_socket(), worker.plain_sockets(), redirects, is_first=worker.number == 0)
+    def public_port(self, port: int) -> int:
+        return next((url.port or HTTPS_PORT for url in self.settings.https_urls), port)
 
-
-def _run(
-    settings: GatewaySettings,
-    listener: socket.socket,
-    plain: Mapping[str, socket.socket],
-    redirects: GatewayStats,
-    listening: Callable[[int], None] = lambda port: None,
-    is_first: bool = True,
-) -> None:
-    host = advertised(settings.bind, settings.advertise)
-    certificate = certificate_of(settings.tls_cert, settings.tls_key)
-    hosts = own_hosts(host, settings.public_urls, settings.sites)
-    keyring = keyring_of(settings.keys)
-    gateway = Gateway(
-        settings.name,
-        settings.balancer,
-        settings.mode,
-        settings.sites,
-        settings.listings,
-        hosts,
-        keyring,
-        settings.max_stale_s,
-        settings.place,
-        redirects,
-        settings.cache_bytes,
-    )
-    url = url_of(host, listener.getsockname()[1], settings.https.is_https)
-    gateway.url = settings.public_urls[0].rstrip("/") if settings.public_urls else url
-    gateway.proxies = TrustedProxies(settings.access_log.proxies)
-    secure_urls = [urlsplit(it) for it in settings.public_urls if it.startswith("https://")]
-    gateway.public_hosts = {*(host_name(it.netloc) for it in secure_urls), *settings.sites}
-    gateway.has_dashboard_port = _DASHBOARD_PORT in plain
-    gateway.https = front = HttpsFront(
-        settings.name, settings.https, keyring, settings.data, gateway.public_hosts, is_first
-    )
-    public_port = (secure_urls[0].port or HTTPS_PORT) if secure_urls else 0
-    with access_log_of(settings.access_log) as gateway.access_log:
-        front.run(gateway, listener, plain, certificate, listening, gateway.on_certificate, public_port)
+    def front_end(self, link: ClusterLink, port: int) -> Gateway:
+        table = memoryview(mmap.mmap(self.shared_files[0], 0)) if self.shared_files else None
+        url = next(iter(self.settings.public_urls), self.url(port)).rstrip("/")
+        return Gateway(link, self.settings, url, GatewayStats(table, self.worker_number))

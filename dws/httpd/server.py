@@ -13,10 +13,10 @@ import resource
 import signal
 import socket
 import ssl
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from dws.auth.tls_pair import server_context
@@ -59,31 +59,21 @@ class PlainPort(NamedTuple):
     app: object
 
 
-def run_http(
-    app: Any,
-    listener: socket.socket,
-    on_listening: Callable[[int], None] = lambda port: None,
-    *,
-    certificate: Certificate | None = None,
-    on_certificate: Callable[[datetime], None] = lambda expiry: None,
-    context_for: ContextFinder | None = None,
-    plain_ports: Sequence[PlainPort] = (),
-) -> None:
-    """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
-
-    `on_listening` receives the port. With a `certificate`, the server uses HTTPS, reloads the files when they
-    change, and passes each certificate's expiry time to `on_certificate`. With `context_for`, it also uses
-    HTTPS, and `certificate` serves only the names for which that function has no context.
-
-    Raises ConfigError if the certificate is unusable, and any error from `app.__rsgi_init__`.
-    """
+def run_loop(main: Coroutine[object, None, None]) -> None:
+    """Run a coroutine on a new event loop of the kind that the HTTP server needs."""
     import uvloop
 
-    with ExitStack() as stack:
-        for each in (listener, *(port.listener for port in plain_ports)):
-            stack.enter_context(each)
-        runner = stack.enter_context(asyncio.Runner(loop_factory=uvloop.new_event_loop))
-        runner.run(_serve(app, listener, on_listening, certificate, on_certificate, context_for, plain_ports))
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(main)
+
+
+def run_http(
+    app: object, listener: socket.socket, on_listening: Callable[[int], None] = lambda port: None, *,
+    certificate: Certificate | None = None,
+) -> None:  # fmt: skip
+    """Serve an application that needs no link to a cluster, on a new event loop. See `serve_http`."""
+    with listener:
+        run_loop(serve_http(app, listener, on_listening, certificate=certificate))
 
 
 def listeners_for(workers: int, host: str, port: int, previous_port: int = 0) -> list[socket.socket]:
@@ -154,15 +144,26 @@ def _connections_max() -> int:
     return max(1, (limit - _RESERVED_FILES) // 2)
 
 
-async def _serve(
-    app: Any,
+async def serve_http(
+    app: object,
     listener: socket.socket,
-    on_listening: Callable[[int], None],
-    certificate: Certificate | None,
-    on_certificate: Callable[[datetime], None],
-    context_for: ContextFinder | None,
-    plain_ports: Sequence[PlainPort],
+    on_listening: Callable[[int], None] = lambda port: None,
+    *,
+    certificate: Certificate | None = None,
+    on_certificate: Callable[[datetime], None] = lambda expiry: None,
+    context_for: ContextFinder | None = None,
+    plain_ports: Sequence[PlainPort] = (),
+    on_ending: Callable[[], None] = lambda: None,
 ) -> None:
+    """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
+
+    `on_listening` receives the port. With a `certificate`, the server uses HTTPS, reloads the files when they
+    change, and passes each certificate's expiry time to `on_certificate`. With `context_for`, it also uses
+    HTTPS, and `certificate` serves only the names for which that function has no context. `on_ending` is
+    called before the server waits for the last responses.
+
+    Raises ConfigError if the certificate is unusable, and any error from `app.__rsgi_init__`.
+    """
     loop = asyncio.get_running_loop()
     service = HttpService(app, loop)
     services = {listener: service} | {it.listener: HttpService(it.app, loop, it.label) for it in plain_ports}
@@ -189,6 +190,7 @@ async def _serve(
                 await asyncio.wait_for(ended.wait(), _TICK_S)
         for acceptor in acceptors:
             await acceptor.close()
+        on_ending()
         # This lets the application end responses that would otherwise never finish.
         getattr(app, "ending", lambda: None)()
         await _finish(loop, list(services.values()))

@@ -44,15 +44,15 @@ def run_workers(
     settings: Struct,
     listeners: Sequence[socket.socket],
     on_listening: Callable[[int], None],
-    shared: tuple[int, ...] = (),
-    plain: Mapping[str, socket.socket] | None = None,
+    shared: tuple[int, ...],
+    plain: Mapping[str, socket.socket],
 ) -> int:
     """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.
 
     All workers inherit the descriptors in `shared`, and the listeners of the further ports in `plain`. Return
     the exit code, which is non-zero if they reject the settings.
     """
-    slots, plain = [], plain or {}
+    slots = []
     by_label = {label: each.fileno() for label, each in plain.items()}
     for number, listener in enumerate(listeners):
         worker = Worker(number, listener.fileno(), shared, by_label)

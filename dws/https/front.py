@@ -1,4 +1,4 @@
-"""The HTTPS side of one gateway process, which is the same for the HTTP gateway and the S3 gateway."""
+"""The HTTPS side of one gateway process, which is the same for all front ends."""
 
 import asyncio
 import hashlib
@@ -7,19 +7,14 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
-from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from dws.auth.keyring import Keyring
 from dws.errors import DwsError, Refused
-from dws.httpd.access_log import AccessLog
-from dws.httpd.certificates import Certificate
-from dws.httpd.exchange import Exchange
-from dws.httpd.server import PlainPort, listen, run_http
-from dws.https.plain_http import RedirectApplication
+from dws.httpd.server import listen
 from dws.https.settings import NO_PORT, HttpsSettings
 from dws.https.visits import RetryTrigger
 from dws.protocol.addresses import host_name
@@ -41,12 +36,6 @@ _INTERVAL_S: Final = 0.5
 _WARN_EVERY_S: Final = 60.0
 
 
-class _Application(Protocol):
-    access_log: AccessLog | None
-
-    async def __rsgi__(self, request: Exchange, _: Exchange, /) -> None: ...
-
-
 def redirect_listeners(settings: HttpsSettings, bind: str, stack: ExitStack) -> dict[str, socket.socket]:
     """Open the redirect port, if there is one, until `stack` closes. Return it by its label."""
     if settings.redirect_port == NO_PORT:
@@ -60,7 +49,7 @@ def redirect_listeners(settings: HttpsSettings, bind: str, stack: ExitStack) -> 
 
 
 class HttpsFront:
-    """Keeps a process's certificates current, orders missing ones, and redirects plain HTTP.
+    """Keeps a process's certificates current, and orders missing ones.
 
     Args:
         name: The gateway's name.
@@ -90,31 +79,13 @@ class HttpsFront:
             file = data / "certificates.json" if data else _cache_file(name, keyring.identity.public)
             self._store = store.CertificateStore(keyring.identity, file, is_first)
 
-    def run(
-        self, app: _Application, listener: socket.socket, plain: Mapping[str, socket.socket],
-        certificate: Certificate | None, on_listening: Callable[[int], None],
-        on_certificate: Callable[[datetime], None] = lambda expiry: None, public_port: int = 0,
-    ) -> None:  # fmt: skip
-        """Serve `app` until SIGINT or SIGTERM, as `run_http` does. The app must call `start` and `stop`.
+    @property
+    def has_store(self) -> bool:
+        """True if the process serves the certificates that the cluster stores."""
+        return self._store is not None
 
-        Args:
-            plain: The ports without TLS, by label. REDIRECT_PORT redirects, and any other serves `app`.
-            certificate: The certificate files, for the names that have no certificate in the cluster.
-            public_port: The port to redirect to, if it differs from that of `listener`.
-        """
-        redirects = RedirectApplication(
-            lambda: self._client, lambda host: bool(certificate or self._context_for(host)),
-            public_port or listener.getsockname()[1], app.__rsgi__, app.access_log,
-        )  # fmt: skip
-        ports = [
-            PlainPort(label, it, redirects if label == REDIRECT_PORT else app) for label, it in plain.items()
-        ]
-        run_http(
-            app, listener, on_listening, certificate=certificate, on_certificate=on_certificate,
-            context_for=self._context_for if self._store else None, plain_ports=ports,
-        )  # fmt: skip
-
-    def _context_for(self, server_name: str) -> ssl.SSLContext | None:
+    def context_for(self, server_name: str) -> ssl.SSLContext | None:
+        """Return the TLS context for a host name, or None if the cluster has no certificate for it."""
         if self._store is None:
             return None
         host = host_name(server_name)
@@ -124,7 +95,6 @@ class HttpsFront:
 
     def start(self, client: AsyncClient, watch: ConfigWatch) -> None:
         """Begin the background work. Call this on the event loop, before any request."""
-        self._client = client
         store, keyring = self._store, self._keyring
         if store is None or keyring is None:
             return

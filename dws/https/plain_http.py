@@ -47,14 +47,13 @@ class RedirectApplication:
     """The application (dws/httpd/service.py) for the port that sends browsers to HTTPS.
 
     Args:
-        client: Returns the gateway's client for the cluster.
         has_certificate: Returns True if the gateway can complete a TLS handshake for a host name.
         main: The handler of the gateway's HTTPS port, which answers health checks and serves the
             challenge files of other ACME clients.
     """
 
     def __init__(
-        self, client: Callable[[], AsyncClient], has_certificate: Callable[[str], bool], https_port: int,
+        self, client: AsyncClient, has_certificate: Callable[[str], bool], https_port: int,
         main: Callable[[Exchange, Exchange], Awaitable[None]], access_log: AccessLog | None,
     ) -> None:  # fmt: skip
         self.access_log = access_log
@@ -66,7 +65,7 @@ class RedirectApplication:
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
         host = host_of(request.known)
         try:
-            if await answer_challenge(request, self._client()):
+            if await answer_challenge(request, self._client):
                 return
         except DwsError:
             request.response_str(503, _RETRY, "the cluster's balancer is not responding\n")

@@ -6,7 +6,7 @@ from base64 import b64encode
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -14,9 +14,12 @@ from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys
 from dws.auth.tokens import Grant, issue
 from dws.client.operation import Directory
+from dws.gateway.auth.permission import Permission
+from dws.gateway.settings import ProcessSettings
 from dws.http.application import Application
 from dws.http.static.pipeline import Pipeline
 from dws.primitives.cache import Cache
+from dws.tenancy.config import ClusterConfig
 
 HOST = "127.0.0.1:8080"
 OWN, FOREIGN = f"http://{HOST}", "http://other.test"
@@ -38,12 +41,13 @@ class Fields(dict[str, str]):
 
 
 def status_of(method: str, keyring: Keyring | None = None, path: str = "/_dws/new", **fields: str) -> int:
-    application = Careless("gateway", "", frozenset(), keyring)
-    calls = Mock(directory=Directory())
-    calls.loop.time.return_value = 0.0
+    watch = AsyncMock(config=ClusterConfig())
+    link = Mock(keyring=keyring, key=None, cache=Cache(0), watch=watch, calls=Mock(directory=Directory()))
+    link.permission.return_value = Permission(keyring)
+    settings = ProcessSettings(name="gateway", balancer="", bind="127.0.0.1", advertise="", port=0)
+    application = Careless(link, settings, frozenset())
     application.apps = Mock()
-    application.pipeline = Pipeline(calls, Mock(), "", Cache(0), Mock(), application.permission, Mock())
-    application.pipeline.watch.is_current = lambda: True
+    application.pipeline = Pipeline(link, Mock(), application.permission, application.proxies, Mock())
     request = Mock(method=method, path=path, headers=Fields(host=HOST, **fields))
     asyncio.run(application.__rsgi__(request, request))
     [answer] = request.response_str.call_args_list

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
@@ -28,9 +28,6 @@ if TYPE_CHECKING:
     from dws.nodes.recording import RecordSettings
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
-
-_S3_PORT: Final = 9000
-_CONSOLE_PORT: Final = 9001
 
 #: The read end of a pipe that the parent process holds open. The node exits when the pipe closes.
 _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=True)
@@ -137,20 +134,18 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     The dashboard is at /_dws/. Gateways are stateless, so you can run any number of them. With --data, the
     gateway writes its URL to node.json in that directory, and saves the cluster's certificates there.
     """
-    values = resolve(session, "gateway", pairs)
-    https = https_settings("gateway", values, has_keys=values["keys"] is not None)
+    values = _front_end_values(session, "gateway", pairs)
+    https = values["https"]
     port = gateway_port(values["port"], values, https)
     if https.is_https and not values["advertise"] and is_wildcard(values["bind"]):
         # Visitors come by the names on the certificates, so this name matters only for the log.
         values["advertise"] = socket.gethostname()
     check_announced(values["advertise"] or values["bind"])
-    check_http_files(values)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     _warn_if_unreachable(https, values["bind"])
-    from dws.http.gateway import GatewaySettings
-    from dws.http.gateway import serve as run
+    from dws.http.gateway import GatewayProcess, GatewaySettings
 
-    return run(build(GatewaySettings, values, name=values["name"] or "gateway", port=port, https=https))
+    return GatewayProcess(build(GatewaySettings, values, port=port)).serve()
 
 
 @serve.command(
@@ -172,15 +167,11 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     """
     if not has_s3():
         raise ConfigError(how_to_install())
-    from dws.s3.process import S3GatewaySettings
-    from dws.s3.process import serve as run
+    from dws.s3.process import S3GatewaySettings, S3Process
 
-    values = resolve(session, "s3", pairs)
-    https = https_settings("s3", values, has_keys=values["keys"] is not None)
-    check_http_files(values)
+    values = _front_end_values(session, "s3", pairs)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
-    port = _S3_PORT if values["port"] is None else values["port"]
-    return run(build(S3GatewaySettings, values, name=values["name"] or "s3", port=port, https=https))
+    return S3Process(build(S3GatewaySettings, values)).serve()
 
 
 @serve.command(
@@ -202,18 +193,12 @@ def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     """
     if not (is_installed() and has_tokens()):
         raise ConfigError(how_to_install())
-    from dws.console.process import ConsoleSettings
-    from dws.console.process import serve as run
+    from dws.console.process import ConsoleProcess, ConsoleSettings
 
-    values = resolve(session, "console", pairs)
-    https = https_settings("console", values, has_keys=values["keys"] is not None)
-    check_http_files(values)
+    values = _front_end_values(session, "console", pairs)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     urls = values["public_urls"] or session.settings.of("gateway").get("serve.public_url")
-    values |= {"name": values["name"] or "console", "gateway_url": next(iter(urls), ""), "https": https}
-    return run(
-        build(ConsoleSettings, values, port=_CONSOLE_PORT if values["port"] is None else values["port"])
-    )
+    return ConsoleProcess(build(ConsoleSettings, values, gateway_url=next(iter(urls), ""))).serve()
 
 
 @serve.command(
@@ -295,9 +280,10 @@ def http(settings: str, log_level: str, lifeline: int | None) -> int:
 
     endpoint = decode_argument(settings, EndpointProcessSettings)
     _prepare_process(log_level, lifeline)
-    from dws.http.endpoint import serve_endpoint
+    from dws.http.endpoint import HttpEndpointProcess
 
-    return serve_endpoint(endpoint)
+    process = HttpEndpointProcess(endpoint)
+    return process.serve(process.previous_port())
 
 
 @serve.command("http-worker", hidden=True)
@@ -311,18 +297,18 @@ def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline:
 
     slot = decode_argument(worker, Worker)
     if role == "gateway":
-        from dws.http import gateway
+        from dws.http.gateway import GatewayProcess, GatewaySettings
 
-        gateway.serve_as_worker(decode_argument(settings, gateway.GatewaySettings), slot)
+        GatewayProcess(decode_argument(settings, GatewaySettings)).serve_as_worker(slot)
     elif role == "s3":
-        from dws.s3 import process
+        from dws.s3.process import S3GatewaySettings, S3Process
 
-        process.serve_as_worker(decode_argument(settings, process.S3GatewaySettings), slot)
+        S3Process(decode_argument(settings, S3GatewaySettings)).serve_as_worker(slot)
     else:
-        from dws.http import endpoint
+        from dws.http.endpoint import HttpEndpointProcess
         from dws.nodes.endpoint_process import EndpointProcessSettings
 
-        endpoint.serve_as_worker(decode_argument(settings, EndpointProcessSettings), slot)
+        HttpEndpointProcess(decode_argument(settings, EndpointProcessSettings)).serve_as_worker(slot)
 
 
 @serve.command(hidden=True)
@@ -338,6 +324,14 @@ def etcd(name: str, port: int, peer_port: int, cluster: str, data: Path, lifelin
     from dws.supervisor.etcd_members import EtcdMember, run
 
     run(EtcdMember(name, port, peer_port), data, cluster)
+
+
+def _front_end_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
+    """Return the validated settings of a gateway or a console, with its name and its HTTPS settings."""
+    values = resolve(session, role, pairs)
+    https = https_settings(role, values, has_keys=values["keys"] is not None)
+    check_http_files(values)
+    return values | {"name": values["name"] or role, "https": https}
 
 
 def _recording(session: Session, values: Values) -> "RecordSettings | None":

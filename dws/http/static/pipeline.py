@@ -26,15 +26,14 @@ from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
 from dws.gateway.auth.permission import HttpError, Permission, authorization, has_access_key, send_error
 from dws.gateway.content import builtin_pages
-from dws.gateway.content.bodies import PAGE_MAX, Bodies
+from dws.gateway.content.bodies import PAGE_MAX
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.gateway.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.gateway.content.encodings import accepted_encodings
-from dws.gateway.content.local_store import LocalStore
 from dws.gateway.content.release_affinity import visitor_of
 from dws.gateway.content.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.gateway.link import ClusterLink
 from dws.gateway.sites.domains import redirect_domain
-from dws.gateway.sites.site_files import SiteFiles
 from dws.http.app_proxy.router import AppRoute, AppRouter
 from dws.http.app_proxy.translate import is_websocket_upgrade
 from dws.http.static.attribution import assign_site, site_of_host
@@ -47,13 +46,7 @@ from dws.httpd.headers import Headers, ResponseHead, response_head, url_path
 from dws.httpd.request_fields import NO_FIELDS, host_of
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.httpd.writer import ClientGone, send_stream
-from dws.primitives.cache import Cache, Section
-from dws.sdk.transport.asyncio_runner import LoopRunner
-from dws.sdk.transport.config_watch import ConfigWatch
-from dws.sdk.transport.leader_rpc import LeaderCalls
-from dws.sdk.transport.lease_keeper import LeaseKeeper
-from dws.sdk.transport.lookup_batcher import LookupBatcher
-from dws.sdk.transport.page_fetcher import PageFetcher
+from dws.primitives.cache import Section
 from dws.tenancy.records import Domain
 
 _log = logging.getLogger("dws.http.site")
@@ -99,8 +92,7 @@ class Pipeline:
     """The handler of requests for pages and apps. Use it only on the event loop's thread.
 
     Args:
-        balancer: The balancer's endpoint for clients.
-        local: The disk store of the web server that this process belongs to, if any.
+        proxies: The reverse proxies whose X-Forwarded-Proto header is trusted.
         redirector: A function that builds redirects to web servers. If None, pages are served here.
         sites: Maps a host name to the name prefix of its pages.
         listings: If True, a folder without an index page gets a directory listing.
@@ -108,27 +100,22 @@ class Pipeline:
     """
 
     def __init__(
-        self, calls: LeaderCalls, runner: LoopRunner, balancer: str, cache: Cache, apps: AppRouter,
-        permission: Permission, metrics: MetricsRecorder, *, local: LocalStore | None = None,
-        redirector: Redirector | None = None, sites: Mapping[str, str] | None = None, listings: bool = False,
-        url: str = "",
+        self, link: ClusterLink, apps: AppRouter, permission: Permission, proxies: TrustedProxies,
+        metrics: MetricsRecorder, *, redirector: Redirector | None = None,
+        sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "",
     ) -> None:  # fmt: skip
-        self.lease = LeaseKeeper(calls, balancer)
-        self.proxies = TrustedProxies()
-        """The reverse proxies whose X-Forwarded-Proto header is trusted."""
-        self.lookups = LookupBatcher(calls, balancer)
-        self.watch = ConfigWatch(calls, balancer, self.lookups)
         self.visits = VisitLog(metrics.observe, metrics.visited)
-        fetcher = PageFetcher(runner, cache)
-        files = SiteFiles(cache, self.lookups, fetcher)
-        self._bodies = Bodies(cache, self.lookups, fetcher, local)
         self.resolver = Resolver(
-            cache, self.lookups, files, self._bodies, apps, self.watch, listings=listings, url=url
-        )
-        self._selector = VariantSelector(self.lookups, files, self._bodies, self.watch)
-        self._routes: Section[RouteKey, Route] = Section(cache)
-        self._calls = calls
-        self._directory = calls.directory
+            link.cache, link.lookups, link.site_files, link.bodies, apps, link.watch, listings=listings,
+            url=url,
+        )  # fmt: skip
+        self._selector = VariantSelector(link.lookups, link.site_files, link.bodies, link.watch)
+        self._routes: Section[RouteKey, Route] = Section(link.cache)
+        self._link = link
+        # Every cached request uses these three, so they are kept one attribute lookup away.
+        self._lease, self._watch, self._bodies = link.lease, link.watch, link.bodies
+        self._directory = link.calls.directory
+        self._proxies = proxies
         self._apps = apps
         self._permission = permission
         self._metrics = metrics
@@ -141,7 +128,7 @@ class Pipeline:
 
         The name is "" unless it is one of the cluster's domains. The prefix is "" for all pages.
         """
-        config = self.watch.config
+        config = self._watch.config
         if not (config.domains or self._sites):
             return "", "", None
         host = host_of(request.known)
@@ -158,24 +145,24 @@ class Pipeline:
         root, host, _ = self.site_of(request)
         is_page = (bool(host) or not is_reserved(path)) and not self._apps.route(root, path)
         if (is_page and self._directory.locations is None) or has_access_key(request):
-            await self.watch.current()
-        elif self.watch.generation or not (is_content(path) or self._permission.has_keys):
-            await self.watch.recent()
+            await self._watch.current()
+        elif self._watch.generation or not (is_content(path) or self._permission.has_keys):
+            await self._watch.recent()
             if self.site_of(request)[:2] != (root, host):
-                await self.watch.current()
+                await self._watch.current()
         else:
-            await self.watch.current()
+            await self._watch.current()
 
     async def serve(self, request: Exchange, path: str) -> None:
         """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments."""
-        began, apps, watch, query, retries = monotonic(), self._apps, self.watch, "", 0
+        began, apps, watch, query, retries = monotonic(), self._apps, self._watch, "", 0
         try:
             if not watch.is_current():
                 await self.update_config(request, path)
             while True:
                 root, host, domain = self.site_of(request)
                 fields, is_https = request.known, request.connection.tls is not None
-                if (proto := fields.x_forwarded_proto) and self.proxies.trusts(request.connection.host):
+                if (proto := fields.x_forwarded_proto) and self._proxies.trusts(request.connection.host):
                     is_https = says_https(proto)
                 if domain is not None:
                     if is_https and domain.hsts_s is not None:
@@ -191,7 +178,7 @@ class Pipeline:
                 try:
                     # 1. Resolve.
                     route = self._routes.get(key)
-                    if route is None or time() >= route.expires_at or not self.lease.covers(route.lookups):
+                    if route is None or time() >= route.expires_at or not self._lease.covers(route.lookups):
                         route = await self._resolve(request, key, route)
                     if route.uses_query and query != request.query_string:
                         # Most routes serve every query string, so it becomes part of the key only now.
@@ -225,9 +212,9 @@ class Pipeline:
             return Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
         if cached is not None and await self._may_serve_stale(request, cached):
             return cached
-        self.lease.request()
+        self._lease.request()
         route = await self.resolver.resolve(key)
-        assign_site(key, route, self.watch.config)
+        assign_site(key, route, self._watch.config)
         if time() < route.expires_at:
             self._routes.put(key, route, route_bytes(key, route))
         return route
@@ -239,13 +226,13 @@ class Pipeline:
             return False
         names = (name for lookup in route.lookups for name in lookup.names)
         site_files = {name for name in names if is_rules_file(name) or name.endswith(STATE)}
-        return may_be_old(request.headers, target.page.digest) and await self.lookups.may_serve_stale(
+        return may_be_old(request.headers, target.page.digest) and await self._link.lookups.may_serve_stale(
             route.lookups, site_files, _SITE_FILES_STALE_S
         )
 
     def authorize(self, request: Exchange, route: Route, host: str = "") -> None:
         """Raise HttpError unless the request has the token or passwords that its route requires."""
-        if self.watch.config.has_private:
+        if self._watch.config.has_private:
             self._permission.check_read(request, route.names, host)
         for rule in route.passwords:
             if refusal := rule.refusal(authorization(request)):
@@ -260,7 +247,7 @@ class Pipeline:
     ) -> bool:
         """Redirect the client to a web server that stores the page. Return False if none serves HTTP."""
         target.page.check_available()
-        holders = (await self.lookups.replicas(target.page)).holders
+        holders = (await self._link.lookups.replicas(target.page)).holders
         if (headers := redirector(url_path(key.path), request.query_string, holders)) is None:
             return False
         request.response_empty(302, headers)
@@ -383,7 +370,7 @@ class Pipeline:
 
     async def _wait_to_retry(self, error: Unavailable, retries: int, waited_s: float) -> None:
         """Return when a failed request should be resolved again, or raise `error` if it should not."""
-        if isinstance(error, NotInSync) and waited_s <= self._calls.patience_s:
+        if isinstance(error, NotInSync) and waited_s <= self._link.calls.patience_s:
             # This happens briefly after a balancer failover.
             await asyncio.sleep(error.retry_s)
         elif retries >= _TRIES or waited_s > _AGAIN_WITHIN_S:

@@ -25,14 +25,16 @@ from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.auth.tokens import Grant, issue
 from dws.gateway.content import bodies
+from dws.gateway.link import ClusterLink
 from dws.gateway.sites.site_view import SiteView
-from dws.http.gateway import Gateway
+from dws.http.gateway import Gateway, GatewaySettings
+from dws.http.monitoring.counters import GatewayStats
 from dws.httpd.connection import Connection
 from dws.httpd.service import HttpService
-from dws.httpd.trusted_proxies import TrustedProxies
 from dws.protocol import messages
 from dws.protocol.limits import CACHE_BYTES
 from dws.protocol.messages import Fetch, Locate, Read, Stat
+from dws.runtime.processes import AccessLogSettings
 from dws.sdk.transport import asyncio_rpc
 from tests.gateway.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
@@ -84,11 +86,13 @@ class Bench:
         self, cache_bytes: int = CACHE_BYTES, proxies: Sequence[str] = (), **options: Any
     ) -> Callable[..., Awaitable[Response]]:
         """Start a gateway, and return a function that sends it a request."""
-        loop, keyring = asyncio.get_running_loop(), Keyring(self.keys)
-        gateway = Gateway("g", self.endpoint, "proxy", keyring=keyring, cache_bytes=cache_bytes, **options)
-        gateway.proxies = TrustedProxies(proxies)
-        service = HttpService(gateway, loop)
-        gateway.__rsgi_init__(loop)
+        settings = GatewaySettings(
+            name="g", balancer=self.endpoint, bind="127.0.0.1", advertise="", port=0, mode="proxy",
+            cache_bytes=cache_bytes, access_log=AccessLogSettings(proxies=tuple(proxies)), **options,
+        )  # fmt: skip
+        link = ClusterLink(settings, Keyring(self.keys))
+        gateway = Gateway(link, settings, "", GatewayStats())
+        service = HttpService(gateway, link.loop)
         self.gateways.append((gateway, service))
 
         async def request(target: str, *fields: str, method: str = "GET", host: str = "h") -> Response:
@@ -111,8 +115,10 @@ class Bench:
 
     async def close(self) -> None:
         for gateway, _ in self.gateways:
+            gateway.link.release_leases()
             gateway.ending()
-            gateway.__rsgi_del__(asyncio.get_running_loop())
+            gateway.close()
+            gateway.link.close()
         await self.client.close()
 
 

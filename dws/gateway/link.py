@@ -1,0 +1,55 @@
+"""A process's link to the cluster, from which its front ends are built."""
+
+import asyncio
+
+from dws.auth.keyring import Keyring
+from dws.gateway.auth.key_use import KeyUseLog
+from dws.gateway.auth.permission import Permission
+from dws.gateway.content.bodies import Bodies
+from dws.gateway.settings import ProcessSettings
+from dws.gateway.sites.site_files import SiteFiles
+from dws.primitives.cache import Cache
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.config_watch import ConfigWatch
+from dws.sdk.transport.leader_rpc import LeaderCalls
+from dws.sdk.transport.lease_keeper import LeaseKeeper
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.page_fetcher import PageFetcher
+
+
+class ClusterLink:
+    """The connections, leases and cache of one process. Create and use it only on the running event loop."""
+
+    def __init__(self, settings: ProcessSettings, keyring: Keyring | None) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.balancer = settings.balancer
+        self.keyring = keyring
+        self.key = keyring.key if keyring else None
+        secure = keyring.secure if keyring else None
+        self.calls = LeaderCalls(self.loop, self.balancer, secure, settings.max_stale_s, settings.place)
+        self.runner = LoopRunner(self.calls, key=self.key)
+        self.client = AsyncClient(self.runner)
+        self.lookups = LookupBatcher(self.calls, self.balancer)
+        self.lease = LeaseKeeper(self.calls, self.balancer)
+        self.watch = ConfigWatch(self.calls, self.balancer, self.lookups)
+        self.cache = Cache(settings.cache_bytes)
+        self.fetcher = PageFetcher(self.runner, self.cache)
+        self.bodies = Bodies(self.cache, self.lookups, self.fetcher)
+        self.site_files = SiteFiles(self.cache, self.lookups, self.fetcher)
+        self.key_use = KeyUseLog(self.client)
+
+    def permission(self, own_hosts: frozenset[str] = frozenset()) -> Permission:
+        """Return the token and CSRF checks for a front end that accepts browser writes from `own_hosts`."""
+        permission = Permission(self.keyring, own_hosts)
+        permission.config = lambda: self.watch.config
+        permission.on_key_use = self.key_use.note
+        return permission
+
+    def release_leases(self) -> None:
+        """Give up the leases for good. Otherwise the balancer would delay writes until they have expired."""
+        self.lease.release()
+        self.watch.release()
+
+    def close(self) -> None:
+        self.runner.close()

@@ -1,0 +1,51 @@
+"""The settings that all processes with a front end share."""
+
+from pathlib import Path
+
+from msgspec import Struct
+
+from dws.https.settings import HttpsSettings
+from dws.protocol.limits import CACHE_BYTES
+from dws.runtime.processes import AccessLogSettings
+from patterns.address import plain_host
+
+
+class ProcessSettings(Struct, frozen=True, kw_only=True):
+    """The settings of a process's listeners and of its link to the cluster.
+
+    Workers receive the settings as JSON, possibly from a parent of an older version. So a field of this
+    class or of a subclass must keep its name, and a new field needs a default.
+
+    Attributes:
+        bind: The host to listen on. It is also advertised, unless `advertise` is set.
+        data: The directory for node.json and the saved certificates.
+        place: The process's topology label. Nearby replicas are preferred.
+        cache_bytes: The memory budget of everything that one worker caches.
+        max_stale_s: The maximum staleness of the pages served.
+    """
+
+    name: str
+    balancer: str
+    bind: str
+    advertise: str
+    port: int
+    data: Path | None = None
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    https: HttpsSettings = HttpsSettings()
+    keys: Path | None = None
+    place: str = ""
+    access_log: AccessLogSettings = AccessLogSettings()
+    workers: int = 1
+    cache_bytes: int = CACHE_BYTES
+    max_stale_s: float = 0.0
+
+    @property
+    def host(self) -> str:
+        """The host in the URL that the process announces."""
+        return plain_host(self.advertise or self.bind)
+
+    @property
+    def certificate_hosts(self) -> tuple[str, ...]:
+        """The process's own names, which get certificates as the cluster's domains do."""
+        return ()
