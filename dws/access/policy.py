@@ -30,29 +30,27 @@ class Denial(NamedTuple):
 
 
 def decide(
-    principal: Principal, action: Action, name: str, config: ClusterConfig, *, host: str = "",
-    bucket: Bucket | None = None,
-) -> Denial | None:  # fmt: skip
+    principal: Principal, action: Action, name: str, config: ClusterConfig, bucket: Bucket | None = None
+) -> Denial | None:
     """Return why an action is denied, or None if it is allowed.
 
     Args:
         name: A page, a route below /_dws/, or the start of the names to list. Folders end with a slash.
-        host: The domain on which an HTTP request arrived.
         bucket: The settings of the name's bucket, if the caller has newer ones than `config`.
     """
-    if action in _READS and _is_open(principal, action, name, config, host):
+    if action in _READS and _is_open(principal, action, name, config):
         return None
     if principal.is_anonymous:
         return Denial(Reason.NO_CREDENTIAL, f"it takes a credential to {action.value} {name}")
+    bucket = bucket or config.buckets.get(top_folder(name), DEFAULTS)
     if principal.is_keyless:
-        return _decide_without_keys(principal, action, name, config)
+        return _decide_without_keys(principal, action, name, config, bucket)
     if principal.is_admin:
         return None
     if action in (Action.UNLOCK, Action.ADMINISTER):
         return _only_admin(action, name, "create one with `dws access-key create NAME --admin`")
     if denial := _check_grants(principal, action, name, config):
         return denial
-    bucket = bucket or config.buckets.get(top_folder(name), DEFAULTS)
     return None if action in _READS else _check_bucket(principal, action, name, config, bucket)
 
 
@@ -66,19 +64,19 @@ def decide_for_any(principal: Principal, action: Action, bucket: str, config: Cl
     return decide(principal, action, folder, config)
 
 
-def _is_open(principal: Principal, action: Action, name: str, config: ClusterConfig, host: str) -> bool:
+def _is_open(principal: Principal, action: Action, name: str, config: ClusterConfig) -> bool:
     if principal.front_end is FrontEnd.HTTP:
-        return visibility(config, name, host).is_open
+        return visibility(config, name).is_open
     # A signed S3 request bypasses site passwords, so it needs a grant even for a public object.
     is_unsigned_get = principal.front_end is FrontEnd.S3 and principal.is_anonymous and action is Action.READ
     return is_unsigned_get and visibility(config, name) is Visibility.PUBLIC
 
 
 def _decide_without_keys(
-    principal: Principal, action: Action, name: str, config: ClusterConfig
+    principal: Principal, action: Action, name: str, config: ClusterConfig, bucket: Bucket
 ) -> Denial | None:
     if principal.front_end is FrontEnd.S3:
-        if action is Action.MAKE_PRIVATE:
+        if action is Action.MAKE_PRIVATE or (action is Action.DELETE_BUCKET and bucket.is_managed):
             return _only_named_key(action, name)
         is_denied = not stored_visibility(config.buckets, f"/{top_folder(name)}/").is_open
     else:
@@ -97,18 +95,24 @@ def _check_grants(principal: Principal, action: Action, name: str, config: Clust
         name.startswith(RESERVED_PREFIX) or (name.endswith(_RULES_FILES) and is_in_site(config.buckets, name))
     )
     prefixes, key = principal.prefixes(Action.CONFIGURE if is_setting else action), principal.key
-    if name.startswith(prefixes):
+    # Over HTTP, the URL of a folder may lack its slash.
+    is_url = action is Action.LIST and principal.front_end is FrontEnd.HTTP
+    if (f"{name}/" if is_url else name).startswith(prefixes):
         return None
     if key is not None:
         scope = f"it may not {action.value} it, because its grants are {key.grants_text}"
         if name.startswith(key.objects) and action is not Action.DEPLOY:
             scope += ". Settings, locks and a site's _headers and _redirects files need a --write grant"
-    elif f"{name}/" in prefixes and name[1:] not in config.buckets:
+    elif f"{name}/" in prefixes and not _may_name_bucket(name, config):
         return None  # A stateless token can be for one file, as in `dws token --read /docs/a.pdf`.
     else:
         scope = f"it may {action.value} " + (f"only below {', '.join(prefixes)}" if prefixes else "nothing")
     subject = "access key" if key else "token"
     return Denial(Reason.NOT_GRANTED, f"the {subject} does not grant access to {name}: {scope}")
+
+
+def _may_name_bucket(name: str, config: ClusterConfig) -> bool:
+    return name.count("/") == 1 and ("." not in name or name[1:] in config.buckets)
 
 
 def _check_bucket(

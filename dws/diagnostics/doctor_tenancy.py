@@ -10,9 +10,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Final
 
+from dws.access.visibility import Visibility, stored_visibility, visibility
 from dws.diagnostics.findings import Finding, notice, problem
 from dws.tenancy.certificates import CertificateInfo, CertificateState
-from dws.tenancy.config import ClusterConfig, is_public, quota_of
+from dws.tenancy.config import DEFAULTS, ClusterConfig, quota_of
 from dws.tenancy.history import history_of
 from dws.tenancy.records import ROOT, AccessKey
 
@@ -41,9 +42,8 @@ def public_bucket_findings(
     Args:
         is_old: True if the balancer runs dws 0.1.0.
     """
-    decided = {name for name, bucket in config.buckets.items() if bucket.public is not None}
-    names = [name for name in s3_buckets if not ({name, ROOT} & decided or config.needs_token(f"/{name}/"))]
-    if names:
+    names = [name for name in s3_buckets if visibility(config, f"/{name}/") is Visibility.UNDECIDED]
+    if names and not config.buckets.get(ROOT, DEFAULTS).public:
         text = (
             f"anyone can read these S3 buckets over HTTP, although nobody made them public: {_listed(names)}"
         )
@@ -55,7 +55,7 @@ def public_bucket_findings(
 
 def keyless_findings(config: ClusterConfig) -> Iterator[Finding]:
     """Yield a finding for the private buckets of a cluster that has no keys."""
-    if names := [name for name in config.buckets if not is_public(config.buckets, name)]:
+    if names := [it for it in config.buckets if not stored_visibility(config.buckets, f"/{it}/").is_open]:
         text = (
             f"has no keys, so anyone who reaches the balancer can read its private buckets: {_listed(names)}"
         )

@@ -9,6 +9,7 @@ cannot send a request to another bucket.
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from dws.access.principal import Action
 from dws.httpd.exchange import Exchange
 from dws.s3.auth.permissions import Permissions
 from dws.s3.operations.buckets import LIST_PARAMETERS
@@ -90,9 +91,7 @@ def _fits_path_style(exchange: Exchange, target: Target) -> bool:
 
 def _is_known_bucket(name: str, permissions: Permissions) -> bool:
     """Return True if a bucket of this name was removed, or the sender's key has a grant for that name."""
-    grant = permissions.grant
-    prefixes = (*grant.write, *grant.read) if grant else ()
-    return name in permissions.config.buckets or any(it.startswith(f"/{name}/") for it in prefixes)
+    return name in permissions.config.buckets or permissions.principal.has_grant_in(name, Action.READ)
 
 
 def _refusal(code: str, name: str, reason: str) -> S3Error:

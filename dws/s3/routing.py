@@ -9,7 +9,8 @@ from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from dws.s3.auth.permissions import not_signed
+from dws.access.principal import Action
+from dws.s3.auth.permissions import NOT_SIGNED
 from dws.s3.context.request import S3Request
 from dws.s3.context.storage import Storage
 from dws.s3.hosts import USE_PATH_STYLE, HostCheck
@@ -224,8 +225,8 @@ class Operations:
         """Run the operation for a request and respond. Raises S3Error, DwsError or ClientGone."""
         method, target, subresource = request.method, _target(request), _subresource(request)
         operation = OPERATIONS.get((method, target, subresource))
-        if request.permissions.is_anonymous and not (operation and operation.allows_anonymous):
-            raise not_signed()
+        if request.sender.is_anonymous and not (operation and operation.allows_anonymous):
+            raise S3Error("AccessDenied", NOT_SIGNED)
         await self._hosts.check(request)
         if target != "service":
             check_bucket(request.bucket)
@@ -262,7 +263,8 @@ def _check_scope(request: S3Request, scope: _Scope) -> None:
     """Raise S3Error if the request is for a bucket, and its access key has no grant on `scope`."""
     if request.bucket and not request.key and scope is not _Scope.ANY_PART:
         prefix = request.query.get("prefix", "") if scope is _Scope.LISTED_PREFIX else ""
-        request.permissions.check(request.bucket, prefix, writes=request.method not in READS)
+        action = Action.LIST if request.method in READS else Action.CONFIGURE
+        request.permissions.check(action, request.bucket, prefix)
 
 
 def _check_request(request: S3Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:

@@ -12,8 +12,9 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.access.visibility import published_at, visibility
 from dws.client.download import ReadPages
-from dws.errors import BadName, BadRequest, ConfigError, Conflict, NotConfigured, Refused
+from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, FolderUsage, Record, Usage, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
@@ -23,7 +24,7 @@ from dws.sdk.version_calls import VersionCalls
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
-from dws.tenancy.config import is_public, quota_of, top_folder
+from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 
@@ -42,6 +43,7 @@ class BucketInfo(Struct, frozen=True):
         size_bytes: The size that counts towards its quota, with releases, unfinished S3 uploads and history.
         pages: The number of its pages, including the stored files of releases.
         kept_bytes: The size of the replaced and removed versions that it keeps.
+        published_at: The domains on which anyone can read at least a part of it, even if it is private.
     """
 
     name: str
@@ -54,6 +56,7 @@ class BucketInfo(Struct, frozen=True):
     history: HistoryPolicy = NO_HISTORY
     kept_bytes: int = 0
     kept_versions: int = 0
+    published_at: tuple[str, ...] = ()
 
 
 class Credentials(Struct, frozen=True):
@@ -94,11 +97,12 @@ class ConfigCalls(VersionCalls):
     async def create_bucket(
         self, name: str, *, public: bool | None = None, quota_bytes: int = 0, history_s: float | None = None,
         object_lock: LockSettings | None = None, is_site: bool | None = None, by: str = "",
+        creator: str = records.BY_ADMIN,
     ) -> Bucket:  # fmt: skip
         """Create a bucket. A new one is private by default, and an existing folder keeps its visibility.
 
         By default it keeps seven days of history, or more if its folder already does. A new one is not a site
-        until it has a domain. See `set_bucket`.
+        until it has a domain. See `set_bucket`. Only the S3 gateway passes a `creator`.
         """
         name, now = validation.checked_bucket(name), time.time()
         before, version = await self._bucket_settings(name)
@@ -117,6 +121,8 @@ class ConfigCalls(VersionCalls):
         bucket = replace(
             _with_site(bucket, is_site), public=_checked_flag("public", public),
             quota_bytes=_checked_quota(quota_bytes), created_at=now, removed_at=0.0,
+            # A key must not take over an administrator's bucket by deleting and recreating it.
+            creator=records.BY_ADMIN if bucket.belongs_to_admin else creator,
         )  # fmt: skip
         asked = HistoryChange(history_s, object_lock=object_lock)
         change = bucket_history.with_default_history(asked, before, name)
@@ -130,6 +136,7 @@ class ConfigCalls(VersionCalls):
         history_s: float | None = None, versioning: str | None = None,
         object_lock: LockSettings | None = None, lifecycle: Sequence[LifecycleRule] | None = None,
         is_site: bool | None = None, expected: Bucket | None = None, by: str = "",
+        allows_compliance: bool | None = None, retention_max_s: int | None = None,
     ) -> Bucket:  # fmt: skip
         """Change the given settings of a bucket or an existing folder.
 
@@ -146,9 +153,12 @@ class ConfigCalls(VersionCalls):
             lifecycle: The rules that replace all of the bucket's lifecycle rules.
             is_site: True if the bucket's stored `_headers` and `_redirects` files should take effect.
             expected: Raise Conflict unless these are still its settings. `Bucket(name)` stands for none.
+            allows_compliance: True if keys other than admin keys may lock versions in compliance mode.
+            retention_max_s: The longest retention that an S3 client can give a version. 0 removes the limit.
         """
         name, now = validation.checked_bucket(name), time.time()
-        change = HistoryChange(history_s, versioning, object_lock, lifecycle)
+        compliance = _checked_flag("allows_compliance", allows_compliance)
+        change = HistoryChange(history_s, versioning, object_lock, lifecycle, compliance, retention_max_s)
         if public is None and quota_bytes is None and is_site is None and change == HistoryChange():
             raise BadRequest("nothing to change: give the bucket's visibility, quota or history")
         before, version = await self._bucket_settings(name)
@@ -156,7 +166,9 @@ class ConfigCalls(VersionCalls):
         stored = before.get(name)
         if expected not in (None, stored if stored and not stored.removed_at else Bucket(name)):
             raise Conflict(f"the settings of the bucket {name!r} were changed by another client")
-        bucket = _with_site(replace(stored or Bucket(name, created_at=now), removed_at=0.0), is_site)
+        # The S3 gateway, which also acts for other keys than an admin's, always passes `expected`.
+        first = Bucket(name, created_at=now, creator="" if expected else records.BY_ADMIN)
+        bucket = _with_site(replace(stored or first, removed_at=0.0), is_site)
         if public is not None:
             bucket = bucket.with_visibility(_checked_flag("public", public))
         if quota_bytes is not None:
@@ -270,19 +282,18 @@ class ConfigCalls(VersionCalls):
         try:
             usage = await self._usage_of(names)
         except BadRequest:
-            raise Refused(OLD_BALANCER) from None
-        closed = {prefix.strip("/") or ROOT for prefix in await self.private_prefixes()}
-        domains: dict[str, list[Domain]] = {}
-        for domain in await self.domains():
-            if domain.prefix:
-                domains.setdefault(top_folder(domain.prefix) or ROOT, []).append(domain)
+            raise Refused(OLD_BALANCER, reason=ErrorReason.OLD_NODE) from None
+        config = ClusterConfig(await self._records(records.DOMAINS), await self.private_prefixes())
+        config.buckets, folders = settings, [ROOT if name == ROOT else f"/{name}/" for name in names]
         return [
             BucketInfo(
-                name, is_public(settings, name) and closed.isdisjoint((name, ROOT)), quota_of(settings, name),
-                used.size_bytes + used.parts_bytes + used.kept_bytes, used.pages, domains.get(name, []),
-                settings.get(name), history_of(settings, name), used.kept_bytes, used.kept_versions,
+                name, visibility(config, folder).is_open, quota_of(settings, name),
+                used.size_bytes + used.parts_bytes + used.kept_bytes, used.pages,
+                config.domains_by_folder.get(top_folder(folder), []), settings.get(name),
+                history_of(settings, name), used.kept_bytes, used.kept_versions,
+                tuple(published_at(config, folder)),
             )
-            for name, used in zip(names, usage, strict=True)
+            for name, folder, used in zip(names, folders, usage, strict=True)
         ]  # fmt: skip
 
     async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
@@ -307,23 +318,22 @@ class ConfigCalls(VersionCalls):
     async def create_access_key(
         self, name: str, *, read: Sequence[str] = (), write: Sequence[str] = (), deploy: Sequence[str] = (),
         admin: bool = False, valid_s: float | None = None, imported: tuple[str, str] | None = None,
-        by: str = "",
+        objects: Sequence[str] = (), by: str = "",
     ) -> Credentials:  # fmt: skip
         """Create a key for S3, HTTP and deploys. The cluster must use keys. A revoked name can be reused.
 
         Args:
-            read: The prefixes that it may read. `write` also allows storing and removing pages, and `deploy`
-                allows deploying, releasing and rolling back the sites at or below its prefixes.
+            read: The prefixes that it may read. `objects` also allows storing and removing pages, and
+                `write` also changing settings and locks. `deploy` allows deploying, releasing and rolling
+                back the sites at or below its prefixes.
             admin: Allow everything that S3, HTTP and the console offer.
             valid_s: The time until it expires. By default, it does not expire.
             imported: An existing access key id and secret, to use instead of random ones.
         """
         name, now = validation.checked_key_name(name), time.time()
-        grants = [validation.checked_prefixes(each) for each in (read, write, deploy)]
-        if not (admin or any(grants)):
-            raise BadRequest(
-                "an access key needs at least one grant: a prefix to read, write or deploy"
-            )
+        read, write, deploy, objects = map(validation.checked_prefixes, (read, write, deploy, objects))
+        if not (admin or read or write or deploy or objects):
+            raise BadRequest("an access key needs at least one grant: a prefix to read, write or deploy")
         if valid_s is not None and not 0 < valid_s < float("inf"):
             raise BadRequest(f"valid_s must be None or a positive number of seconds, got {valid_s!r}")
         key_id, secret, sealed, sealed_for = self._sealed_credentials(imported)
@@ -335,7 +345,7 @@ class ConfigCalls(VersionCalls):
                 raise Refused(f"the access key {other.name!r} already has the id {key_id}")
         expires_at = now + valid_s if valid_s else 0.0
         key = AccessKey(
-            name, key_id, sealed, sealed_for, grants[0], grants[1], grants[2], admin, now, expires_at
+            name, key_id, sealed, sealed_for, read, write, deploy, admin, now, expires_at, objects=objects
         )
         await self._change(key, version, by, "access-key create", name, key.grants_text)
         return Credentials(key, secret)

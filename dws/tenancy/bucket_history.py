@@ -13,16 +13,18 @@ from msgspec.structs import replace
 from dws.errors import BadRequest, Refused
 from dws.primitives.years import YEARS_MAX, longest_years_s
 from dws.protocol.limits import NAME_MAX_BYTES, TIME_MAX
-from dws.protocol.messages import LOCK_MODES
+from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy.history import DEFAULT_HISTORY_S, history_of
 from dws.tenancy.lifecycle_prefixes import check_prefix
 from dws.tenancy.records import (
+    BY_ADMIN,
     ENABLED,
     FOREVER,
     ROOT,
     SUSPENDED,
     Bucket,
     LifecycleRule,
+    LockLimits,
     LockSettings,
     check_bucket_size,
 )
@@ -38,6 +40,8 @@ class HistoryChange(Struct, frozen=True):
     versioning: str | None = None
     object_lock: LockSettings | None = None
     lifecycle: Sequence[LifecycleRule] | None = None
+    allows_compliance: bool | None = None
+    retention_max_s: int | None = None
 
     @property
     def text(self) -> str:
@@ -52,6 +56,10 @@ class HistoryChange(Struct, frozen=True):
             parts.append(f"Object Lock {lock.mode} {lock.retain_s:,} s" if lock.mode else "Object Lock")
         if self.lifecycle is not None:
             parts.append(f"lifecycle rules: {len(self.lifecycle)}")
+        if self.allows_compliance is not None:
+            parts.append(f"compliance mode {'allowed' if self.allows_compliance else 'only for admins'}")
+        if (max_s := self.retention_max_s) is not None:
+            parts.append(f"longest retention {max_s:,} s" if max_s else "no longest retention")
         return ", ".join(parts)
 
 
@@ -72,13 +80,33 @@ def changed(bucket: Bucket, change: HistoryChange, before: Mapping[str, Bucket],
     if change.history_s is not None:
         bucket = replace(bucket, history_s=_checked_history(change.history_s))
     if change.object_lock is not None:
+        if bucket.object_lock is None and bucket.belongs_to_admin:
+            # With limits in the record, the balancer stops older clients from dropping its creator.
+            bucket = replace(bucket, creator=BY_ADMIN, lock_limits=bucket.lock_limits or LockLimits())
         bucket = replace(bucket, object_lock=_checked_lock(change.object_lock), versioning=ENABLED)
     if change.versioning is not None:
         bucket = replace(bucket, versioning=_checked_versioning(change.versioning, bucket))
     if change.lifecycle is not None:
         bucket = replace(bucket, lifecycle=_checked_rules(change.lifecycle, bucket))
         check_bucket_size(bucket, "too many lifecycle rules")
-    return bucket
+    return _with_lock_limits(bucket, change)
+
+
+def _with_lock_limits(bucket: Bucket, change: HistoryChange) -> Bucket:
+    limits, default = bucket.lock_limits, bucket.object_lock or LockSettings()
+    if change.allows_compliance is not None:
+        limits = replace(limits or LockLimits(), allows_compliance=change.allows_compliance)
+    if change.retention_max_s is not None:
+        _check_seconds("the longest retention", change.retention_max_s)
+        limits = replace(limits or LockLimits(), retention_max_s=change.retention_max_s)
+    if limits and 0 < limits.retention_max_s < default.retain_s:
+        raise Refused(
+            f"a default retention of {default.retain_s:,} s exceeds the bucket's longest retention of"
+            f" {limits.retention_max_s:,} s; change --retention or --max-retention with `dws bucket set`"
+        )
+    if limits and limits.allows_compliance is False and default.mode == COMPLIANCE:
+        raise Refused("a default retention in compliance mode needs `dws bucket set --allow-compliance`")
+    return replace(bucket, lock_limits=limits)
 
 
 def after_removal(bucket: Bucket, before: Mapping[str, Bucket], now: float) -> Bucket:

@@ -1,11 +1,10 @@
-"""A snapshot of the cluster's configuration: where each host name leads, and who may read a page."""
+"""A snapshot of the cluster's configuration: its buckets and keys, and where each host name leads."""
 
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Final
 
 from dws.protocol.messages import Record
-from dws.protocol.names import is_below
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, HostCertificate, checksum_of, setting_of
 
 DEFAULTS: Final = Bucket(ROOT)
@@ -25,7 +24,7 @@ def is_public(buckets: Mapping[str, Bucket], folder: str) -> bool:
 def is_public_page(buckets: Mapping[str, Bucket], name: str) -> bool:
     """Return True if anyone may read a page or folder: its bucket is public, or a policy covers it."""
     folder, _, key = name[1:].partition("/")
-    return is_public(buckets, folder) or buckets.get(folder, DEFAULTS).publishes(key)
+    return is_public(buckets, folder) or key.startswith(buckets.get(folder, DEFAULTS).public_prefixes)
 
 
 def is_in_site(buckets: Mapping[str, Bucket], name: str) -> bool:
@@ -93,24 +92,3 @@ class ClusterConfig:
     def domain_of(self, host: str) -> Domain | None:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
         return self.domains.get(host) or self.domains.get(wildcard_for(host))
-
-    def is_kept_private(self, name: str) -> bool:
-        """Return True if the balancer's `private` setting closes a page, whatever its bucket says."""
-        return any(is_below(name, prefix) for prefix in self.private)
-
-    def needs_token(self, name: str, host: str = "") -> bool:
-        """Return True if reading a page or folder over HTTP takes a credential when `host` is requested.
-
-        A domain opens its own prefix, but neither the `private` setting nor, if it serves `/`, a private
-        bucket.
-        """
-        if self.private and self.is_kept_private(name):
-            return True
-        if is_public_page(self.buckets, name):
-            return False
-        domain = self.domain_of(host) if host else None
-        if domain is None or not domain.prefix:
-            return True
-        if domain.prefix == ROOT:
-            return self.buckets.get(top_folder(name), DEFAULTS).has_admin_settings
-        return not is_below(name, domain.prefix)

@@ -6,8 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.protocol.names import RELEASES_FOLDER, RESERVED_PREFIX
-from dws.protocol.releases import LOCKS
+from dws.protocol.names import RELEASES_FOLDER
+from dws.protocol.namespace import kind_of
 from dws.tenancy.records import ENABLED, FOREVER, ROOT, Bucket, LifecycleRule, LockSettings
 
 #: The history of a new bucket.
@@ -61,7 +61,7 @@ def folder_of(name: str) -> str:
 
 def can_have_history(name: str) -> bool:
     """Return False for pages that never have a history: deploy locks, multipart parts and configuration."""
-    return not (name.startswith(RESERVED_PREFIX) or name.endswith(LOCKS))
+    return kind_of(name).has_history
 
 
 def history_of(buckets: Mapping[str, Bucket], folder: str) -> HistoryPolicy:

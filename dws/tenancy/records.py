@@ -17,8 +17,7 @@ from dws.errors import BadRequest
 from dws.primitives.years import longest_years_s, years_after
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import COMPLIANCE, Record
-from dws.protocol.names import CONFIG_PREFIX, is_below, page_key, record_hash
-from dws.protocol.releases import DEPLOY
+from dws.protocol.names import CONFIG_PREFIX, page_key, record_hash
 
 #: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
 ROOT: Final = "/"
@@ -60,12 +59,6 @@ class Grant(Struct, frozen=True):
     read: tuple[str, ...]
     until: float
 
-    def may_write(self, name: str) -> bool:
-        return any(is_below(name, prefix) for prefix in self.write)
-
-    def may_read(self, name: str) -> bool:
-        return self.may_write(name) or any(is_below(name, prefix) for prefix in self.read)
-
 
 class LockSettings(Struct, frozen=True, omit_defaults=True):
     """A bucket's Object Lock. With a `mode`, each new version is retained for `retain_s` seconds.
@@ -105,7 +98,7 @@ class LockLimits(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         allows_compliance: Whether keys other than admin keys may use compliance mode. None is the default.
-        retention_max_s: The longest retention that a version can be given. 0 means no limit.
+        retention_max_s: The longest retention that an S3 client can give a version. 0 means no limit.
     """
 
     allows_compliance: bool | None = None
@@ -208,18 +201,9 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         return not self.belongs_to_admin or (self.object_lock or LockSettings()).mode == COMPLIANCE
 
     @property
-    def has_admin_settings(self) -> bool:
-        """True if it has its own visibility, quota or history period."""
-        return self.public is not None or self.is_managed
-
-    @property
     def is_managed(self) -> bool:
         """True if it has a setting that only an administrator or a named access key can make."""
         return self.public is False or bool(self.quota_bytes) or self.history_s is not None
-
-    def publishes(self, key: str) -> bool:
-        """Return True if the bucket's own settings let anyone read the page `/BUCKET/KEY`."""
-        return self.public is True or key.startswith(self.public_prefixes)
 
     def with_visibility(self, public: bool | None) -> "Bucket":
         """Return these settings with one visibility for the whole bucket, which replaces any policy."""
@@ -250,11 +234,6 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
     expires_at: float = 0.0
     revoked_at: float = 0.0
     objects: tuple[str, ...] = ()
-
-    @property
-    def grant(self) -> Grant:
-        write = (ROOT,) if self.admin else (*self.write, *(DEPLOY + prefix for prefix in self.deploy))
-        return Grant(write, self.read, self.expires_at or float("inf"))
 
     @property
     def author(self) -> str:

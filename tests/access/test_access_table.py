@@ -31,6 +31,7 @@ GRANTS = {
     "other": ("write", "/BUCKET-b/"),
     "read": ("read", "/BUCKET/"),
     "deploy": ("deploy", "/BUCKET/"),
+    "objects": ("objects", "/BUCKET/"),
     "part": ("write", "/BUCKET/a/"),
     "write": ("write", "/BUCKET/"),
 }

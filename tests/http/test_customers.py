@@ -266,7 +266,7 @@ def test_only_admins_change_the_configuration(cluster: RealCluster, keys: Path, 
             lambda: writer.set_bucket("bbb", public=True),
             lambda: writer.create_access_key("mine", admin=True),
             lambda: writer.add_domain("b.test", to="/bbb"),
-            lambda: writer.remove(["/_dws/config/buckets/bbb"]),
+            lambda: writer.remove(["/_dws/config/buckets/bbb"], with_config=True),
             lambda: writer.remove([entry]),
             lambda: writer.put({entry: b"x"}),
         ):
@@ -312,7 +312,7 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: RealCluster, k
     dws_("domain add shop.test --to /shop")
     [row] = [line for line in dws_("bucket ls").splitlines() if line.startswith("shop ")]
     assert row.split()[:6] == ["shop", "5", "B", "1", "5.0", "GiB"]
-    assert "visitors of shop.test" in row and "shop-app" in row
+    assert "published at shop.test" in row and "shop-app" in row
     assert "write /shop/" in dws_("bucket show shop") and "write /shop/" in dws_("access-key ls")
     assert "serves /shop/" in dws_("domain ls")
     for line in ("rm /shop/x", "domain rm shop.test", "access-key revoke shop-app", "bucket rm shop"):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.s3.auth.permissions import Permissions
+from dws.access.visibility import Visibility, visibility
 from dws.s3.operations.policies import public_prefixes
 from dws.s3.wire.errors import S3Error
 from dws.tenancy.config import ClusterConfig
@@ -70,5 +70,5 @@ def test_a_policy_without_the_right_shape(policy: dict) -> None:
 )
 def test_who_may_read_without_credentials(settings: dict, key: str, over_s3: bool, over_http: bool) -> None:
     config = ClusterConfig([stored(Bucket("b", **settings))], private=["/b/closed/"])
-    assert Permissions.anonymous(config).is_published("b", key) == over_s3
-    assert config.needs_token(f"/b/{key}") != over_http
+    assert (visibility(config, f"/b/{key}") is Visibility.PUBLIC) == over_s3
+    assert visibility(config, f"/b/{key}").is_open == over_http

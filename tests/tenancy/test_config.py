@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from dws.access.visibility import Visibility, visibility
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
 from dws.tenancy.config import ClusterConfig, quota_of
@@ -58,7 +59,8 @@ def test_which_reads_need_a_token(
     name: str, host: str, with_public_root: bool, with_private_root: bool
 ) -> None:
     for root, expected in ((Bucket("/"), with_public_root), (Bucket("/", public=False), with_private_root)):
-        assert config_of(*SETTINGS, root, private=("/a/secret/",)).needs_token(name, host) == expected
+        config = config_of(*SETTINGS, root, private=("/a/secret/",))
+        assert visibility(config, name, host).is_open != expected
 
 
 def test_a_bucket_without_a_quota_takes_that_of_the_root() -> None:
@@ -69,16 +71,10 @@ def test_a_bucket_without_a_quota_takes_that_of_the_root() -> None:
 @pytest.mark.parametrize("extra", [{}, {"config": "{"}, extra_of(Bucket("other", public=True))])
 def test_an_unreadable_bucket_is_private(extra: dict[str, str]) -> None:
     damaged = replace(stored(Bucket("a")), packed_extra=pack_extra(extra))
-    assert ClusterConfig([damaged]).needs_token("/a/x")
+    assert visibility(ClusterConfig([damaged]), "/a/x") is Visibility.PRIVATE
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_valid_key_takes_over_the_id_of_a_revoked_one(order: int) -> None:
     keys = [AccessKey("old", "ID1", revoked_at=1.0), AccessKey("new", "ID1")]
     assert config_of(*keys[::order]).keys["ID1"].name == "new"
-
-
-def test_a_deploy_grant_allows_no_direct_access() -> None:
-    grant = AccessKey("ci", "ID1", deploy=("/a/",)).grant
-    assert grant.may_write("/_dws/deploy/a/") and not grant.may_write("/_dws/deploy/ab/")
-    assert not grant.may_read("/a/x")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_options, json_option, pass_session
@@ -44,13 +45,14 @@ def access_key() -> None:
     epilog="""\b
 Examples:
   dws access-key create shop-ci --deploy /shop/ --for 90d
-  dws access-key create backups --write /backups/ > backups.env
-  dws access-key create old-app --write /media/ --import credentials.json
+  dws access-key create backups --objects /backups/ > backups.env
+  dws access-key create old-app --objects /media/ --import credentials.json
 """
 )
 @click.argument("name")
 @_grant_option("--read", help="Allow reading under PREFIX; repeatable.")
-@_grant_option("--write", help="Allow writing, removing and reading under PREFIX; repeatable.")
+@_grant_option("--objects", help="Allow reading, writing and removing under PREFIX. Best for applications.")
+@_grant_option("--write", help="As --objects, and allow changing bucket settings, visibility and locks.")
 @_grant_option("--deploy", help="Allow deploys and rollbacks of the sites at or under PREFIX; repeatable.")
 @click.option(
     "--admin",
@@ -70,25 +72,26 @@ Examples:
 @pass_session
 def create(
     session: Session, /, name: str, read: _Prefixes, write: _Prefixes, deploy: _Prefixes, admin: bool,
-    valid_s: float | None, imported: str | None,
+    objects: _Prefixes, valid_s: float | None, imported: str | None,
 ) -> None:  # fmt: skip
     """Create an access key, and print its secret once.
 
     S3 clients use AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. `dws deploy` and HTTP clients use DWS_TOKEN.
     """
-    if not (read or write or deploy or admin):
-        raise click.UsageError("no access given; pass --read, --write or --deploy with a prefix, or --admin")
+    if not (read or objects or write or deploy or admin):
+        raise click.UsageError("no access given; pass --read, --objects, --write, --deploy or --admin")
     credentials = None
     if imported is not None:
         with click.open_file(imported, "rb") as file:
             credentials = read_credentials(file)
     with session.client() as client:
         made = client.create_access_key(
-            name, read=read, write=write, deploy=deploy, admin=admin, valid_s=valid_s, imported=credentials
-        )
+            name, read=read, write=write, deploy=deploy, admin=admin, valid_s=valid_s, imported=credentials,
+            objects=objects,
+        )  # fmt: skip
         key = made.key
         if session.json:
-            output.emit_json(_document(key) | {"secret": made.secret, "token": made.token})
+            output.emit_json(key.document | {"secret": made.secret, "token": made.token})
         else:
             output.data(f"AWS_ACCESS_KEY_ID={shlex.quote(key.id)}")
             output.data(f"AWS_SECRET_ACCESS_KEY={shlex.quote(made.secret)}")
@@ -96,7 +99,7 @@ def create(
         until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"
         output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
         output.say("save the secret now; it cannot be shown again")
-        _warn_of_missing_buckets(client, key.write + key.deploy)
+        _warn_of_missing_buckets(client, Principal.of_key(FrontEnd.HTTP, key))
 
 
 @access_key.command(epilog="\b\nExamples:\n  dws access-key ls\n")
@@ -108,7 +111,7 @@ def ls(session: Session, /) -> None:
     with session.client() as client:
         infos = client.access_keys()
     if session.json:
-        output.emit_json_list(_document(it.key) | {"last_used_at": it.last_used_at or None} for it in infos)
+        output.emit_json_list(it.key.document | {"last_used_at": it.last_used_at or None} for it in infos)
     elif infos:
         rows = (
             (
@@ -135,8 +138,9 @@ def revoke(session: Session, /, name: str) -> None:
         output.say(f"revoked the access key {client.revoke_access_key(name).name}")
 
 
-def _warn_of_missing_buckets(client: "Client", prefixes: _Prefixes) -> None:
+def _warn_of_missing_buckets(client: "Client", owner: Principal) -> None:
     """Warn of each grant for a missing bucket. It may be a typo, or create a public folder later."""
+    prefixes = owner.folders(Action.WRITE, Action.DEPLOY)
     for name in dict.fromkeys(filter(is_bucket, map(top_folder, prefixes))):
         try:
             client.bucket(name)
@@ -153,17 +157,3 @@ def _expiry_text(key: "AccessKey") -> str:
     if key.why_invalid(time.time()):
         return "expired"
     return output.time_text(key.expires_at) if key.expires_at else "never"
-
-
-def _document(key: "AccessKey") -> dict[str, object]:
-    return {
-        "name": key.name,
-        "id": key.id,
-        "read": key.read,
-        "write": key.write,
-        "deploy": key.deploy,
-        "admin": key.admin,
-        "created_at": key.created_at,
-        "expires_at": key.expires_at or None,
-        "revoked_at": key.revoked_at or None,
-    }

@@ -20,7 +20,7 @@ from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.lifecycle_prefixes import check_prefix, prefix_problem
-from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockSettings
+from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockLimits, LockSettings
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -90,6 +90,14 @@ def retention_options(command: Callable[_Arguments, _Result]) -> Callable[_Argum
             help="Lock each new version by default: governance:30d, compliance:1y or `off`.",
         ),
         click.option(
+            "--allow-compliance/--no-allow-compliance", "allows_compliance", default=None,
+            help="Let keys with a --write grant use compliance mode, which not even an admin can undo.",
+        ),
+        click.option(
+            "--max-retention", "retention_max_s", metavar="PERIOD", callback=_age,
+            help="The longest retention that an S3 client can set, such as 90d, or `off`.",
+        ),
+        click.option(
             "--expire", "expire_s", metavar="AGE", callback=_age,
             help="Lifecycle: remove pages this long after they were stored, such as 90d, or `off`.",
         ),
@@ -121,6 +129,8 @@ class RetentionFlags(Struct, frozen=True):
     abort_s: int | None = None
     clear_lifecycle: bool = False
     prefix: str | None = None
+    allows_compliance: bool | None = None
+    retention_max_s: int | None = None
 
     @property
     def ages(self) -> dict[str, int]:
@@ -138,7 +148,9 @@ def change_for(flags: RetentionFlags, info: "BucketInfo") -> HistoryChange:
     if lock is None and flags.object_lock:
         lock = bucket.object_lock or LockSettings()
     rules = _changed_rules(flags, bucket) if flags.ages or flags.clear_lifecycle else None
-    change = HistoryChange(flags.history_s, flags.versioning, lock, rules)
+    change = HistoryChange(
+        flags.history_s, flags.versioning, lock, rules, flags.allows_compliance, flags.retention_max_s
+    )
     # This validates the change before the user is asked to confirm it.
     after = bucket_history.changed(bucket, change, {}, 0.0)
     if flags.noncurrent_s and not after.versioning:
@@ -254,6 +266,11 @@ def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
     if (lock := info.history.object_lock) is not None:
         default = f"new versions are locked in {lock.mode} mode for {_retention_text(lock)}"
         yield "Object Lock", default if lock.mode else "on, with no default retention"
+    if info.settings and (lock or info.settings.lock_limits):
+        max_s = (info.settings.lock_limits or LockLimits()).retention_max_s
+        users = "keys with a --write grant" if info.settings.allows_compliance else "only admin keys"
+        longest = output.period_text(max_s) if max_s else "unlimited"
+        yield "lock limits", f"{users} may use compliance mode; the longest retention is {longest}"
     for rule in _rules_of(info):
         notes = "".join([f" (rule {rule.id})"] * bool(rule.id) + [" (disabled)"] * (not rule.is_enabled))
         if problem := prefix_problem(rule.prefix):
@@ -278,13 +295,15 @@ def _actions(rule: LifecycleRule) -> list[str]:
 
 def settings_json(info: "BucketInfo") -> dict[str, object]:
     """Return the keys that describe a bucket's history in `--json`. A `history_s` of None means forever."""
-    policy = info.history
+    policy, bucket = info.history, info.settings or Bucket(info.name)
     return {
         "history_s": None if policy.keep_s == inf else int(policy.keep_s),
         "kept_versions": info.kept_versions,
         "kept_bytes": info.kept_bytes,
         "versioning": policy.versioning or None,
         "object_lock": None if policy.object_lock is None else _lock_json(policy.object_lock),
+        "allows_compliance": bucket.allows_compliance,
+        "retention_max_s": (bucket.lock_limits or LockLimits()).retention_max_s or None,
         "lifecycle": list(map(asdict, _rules_of(info))),
     }
 

@@ -3,7 +3,9 @@
 from typing import TYPE_CHECKING, Final
 
 import click
+from msgspec.structs import asdict, replace
 
+from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.tenancy import bucket_retention
@@ -11,8 +13,7 @@ from dws.cli.tenancy.bucket_retention import RetentionFlags
 from dws.cli.versions import prompts
 from dws.primitives.units import parse_size
 from dws.tenancy.bucket_history import HistoryChange
-from dws.tenancy.config import top_folder
-from dws.tenancy.records import Bucket, LockSettings
+from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.validation import checked_bucket
 
 if TYPE_CHECKING:
@@ -129,9 +130,7 @@ Examples:
 @pass_session
 def set_(
     session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
-    history_s: float | None, versioning: str | None, object_lock: bool, retention: LockSettings | None,
-    expire_s: int | None, noncurrent_s: int | None, abort_s: int | None, clear_lifecycle: bool,
-    prefix: str | None, is_site: bool | None, yes: bool,
+    is_site: bool | None, yes: bool, **retention: object,
 ) -> int:  # fmt: skip
     """Change the settings of a bucket or top-level folder.
 
@@ -142,18 +141,8 @@ def set_(
     they are. `dws bucket show` lists the rules.
     """
     visibility = _visibility(public, private)
-    flags = RetentionFlags(
-        history_s,
-        versioning,
-        object_lock,
-        retention,
-        expire_s,
-        noncurrent_s,
-        abort_s,
-        clear_lifecycle,
-        prefix,
-    )
-    if prefix is not None and not (flags.ages or clear_lifecycle):
+    flags = replace(RetentionFlags(), **retention)
+    if flags.prefix is not None and not (flags.ages or flags.clear_lifecycle):
         raise click.UsageError("--prefix requires a lifecycle flag, such as --expire")
     if visibility is None and quota_bytes is None and is_site is None and flags == RetentionFlags():
         raise click.UsageError("nothing to change; pass --public, --private, --quota or --history")
@@ -163,14 +152,12 @@ def set_(
             info = client.bucket(name)
             change = bucket_retention.change_for(flags, info)
             bucket_retention.check_prefix_matches(client, flags, info.name)
-            may_purge = bucket_retention.confirm_purge(client, info.name, history_s, yes=yes)
+            may_purge = bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
             if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
                 return exits.FAILED
         changed = client.set_bucket(
-            name, public=visibility, quota_bytes=quota_bytes, history_s=change.history_s,
-            versioning=change.versioning, object_lock=change.object_lock, lifecycle=change.lifecycle,
-            is_site=is_site,
-        )  # fmt: skip
+            name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change)
+        )
         _print_settings(session, client, changed.name, shows_site=is_site is not None)
     return exits.OK
 
@@ -220,6 +207,7 @@ def show(session: Session, /, name: str) -> None:
     if session.json:
         output.emit_json(_document(info, keys))
         return
+    holders = [key for key in keys if _has_grant(key, info.name, Action.READ, Action.DEPLOY)]
     lines = [
         ("bucket", info.name),
         ("created", output.time_text(info.settings.created_at if info.settings else 0.0)),
@@ -233,7 +221,7 @@ def show(session: Session, /, name: str) -> None:
         *(("tag", f"{key}={value}") for key, value in _settings_of(info).tags),
         ("readable by", _readers_text(info, keys)),
         *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
-        *(("access key", f"{key.name}: {key.grants_text}") for key in keys if _has_grant(key, info.name)),
+        *(("access key", f"{key.name}: {key.grants_text}") for key in holders),
     ]
     for label, text in lines:
         output.data(f"{label:<12} {output.printable(text)}")
@@ -259,7 +247,7 @@ def _keys_granted(client: "Client", bucket: str) -> str:
     """Return the names of the valid keys that have a grant for this bucket in particular."""
     return ", ".join(
         key.name for key in _valid_keys(client)
-        if bucket in map(top_folder, (*key.read, *key.write, *key.deploy))
+        if Principal.of_key(FrontEnd.S3, key).has_grant_in(bucket, Action.READ, Action.DEPLOY)
     )  # fmt: skip
 
 
@@ -277,6 +265,8 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
     output.say(
         f"the bucket {output.printable(name)} is {'public' if info.public else 'private'}, with {quota}"
     )
+    if info.published_at and not info.public:
+        output.say(f"it is published at {', '.join(info.published_at)}, where anyone can read it")
     period = {"off": "no history", "forever": "its history forever"}.get(
         text := bucket_retention.history_text(info)
     )
@@ -300,16 +290,13 @@ def _valid_keys(client: "Client") -> "list[AccessKey]":
     return [info.key for info in client.access_keys() if info.is_valid]
 
 
-def _has_grant(key: "AccessKey", bucket: str) -> bool:
-    return key.admin or _touches((*key.read, *key.write, *key.deploy), bucket)
-
-
-def _touches(prefixes: tuple[str, ...], bucket: str) -> bool:
-    return any(prefix == "/" or prefix.startswith(f"/{bucket}/") for prefix in prefixes)
+def _has_grant(key: "AccessKey", bucket: str, *actions: Action) -> bool:
+    owner = Principal.of_key(FrontEnd.S3, key)
+    return owner.has_grant_in(bucket, *actions) or owner.folders(*actions) == [ROOT]
 
 
 def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
-    return [key.name for key in keys if key.admin or _touches((*key.read, *key.write), info.name)]
+    return [key.name for key in keys if _has_grant(key, info.name, Action.READ)]
 
 
 def _settings_of(info: "BucketInfo") -> Bucket:
@@ -327,9 +314,9 @@ def _quota_text(info: "BucketInfo") -> str:
 def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
     if info.public:
         return "anyone"
-    hosts, names = ", ".join(domain.host for domain in info.domains), ", ".join(_reading_keys(info, keys))
+    hosts, names = ", ".join(info.published_at), ", ".join(_reading_keys(info, keys))
     parts = [f"anyone in /{info.name}/{prefix}*" for prefix in _settings_of(info).public_prefixes]
-    parts += [f"visitors of {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
+    parts += [f"anyone, published at {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
     return "; ".join(parts) or "nobody yet"
 
 
@@ -341,6 +328,7 @@ def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
         "size_bytes": info.size_bytes,
         "objects": info.pages,
         "domains": [domain.host for domain in info.domains],
+        "published_at": info.published_at,
         "readers": _reading_keys(info, keys),
         "created_at": info.settings.created_at if info.settings else None,
         "removed": _is_removed(info),

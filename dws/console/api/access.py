@@ -4,14 +4,15 @@ from collections import deque
 from typing import Annotated, Final
 
 from msgspec import Meta
+from msgspec.structs import asdict
 
+from dws.access.principal import Action
 from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
 from dws.tenancy import audit
-from dws.tenancy.records import AccessKey
 
 _AUDIT_ENTRIES: Final = 200
 
@@ -21,6 +22,7 @@ class _NewKey(Parameters):
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
     deploy: tuple[str, ...] = ()
+    objects: tuple[str, ...] = ()
     admin: bool = False
     valid_s: float | None = None
 
@@ -38,40 +40,37 @@ async def session(call: Call) -> Document:
     call.query(Parameters)
     caller = call.caller
     return {
-        "key": caller.key and _key_document(caller.key),
-        "is_admin": caller.is_admin,
-        "folders": caller.folders,
-        "deploy_folders": caller.deploy_folders,
+        "key": caller.principal.key and caller.principal.key.document,
+        "is_admin": caller.may(Action.ADMINISTER),
+        "folders": caller.principal.folders(Action.READ),
+        "deploy_folders": caller.principal.folders(Action.DEPLOY),
         "gateway_url": call.services.gateway_url,
     }
 
 
 async def list_keys(call: Call) -> Document:
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     call.query(Parameters)
     infos = await call.client.access_keys()
-    return {"keys": [_key_document(it.key) | {"last_used_at": it.last_used_at or None} for it in infos]}
+    return {"keys": [it.key.document | {"last_used_at": it.last_used_at or None} for it in infos]}
 
 
 async def create_key(call: Call) -> Document:
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     new = await call.body(_NewKey)
-    made = await call.client.create_access_key(
-        new.name, read=new.read, write=new.write, deploy=new.deploy, admin=new.admin, valid_s=new.valid_s,
-        by=call.caller.author,
-    )  # fmt: skip
-    return _key_document(made.key) | {"secret": made.secret, "token": made.token}
+    made = await call.client.create_access_key(**asdict(new), by=call.caller.author)
+    return made.key.document | {"secret": made.secret, "token": made.token}
 
 
 async def revoke_key(call: Call) -> Document:
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     name = call.query(_KeyName).name
-    return _key_document(await call.client.revoke_access_key(name, by=call.caller.author))
+    return (await call.client.revoke_access_key(name, by=call.caller.author)).document
 
 
 async def audit_log(call: Call) -> Document:
     """Return the newest entries before the cursor. Listings run forwards, so all older ones are read too."""
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     query = call.query(_AuditQuery)
     newest: deque[Record] = deque(maxlen=_AUDIT_ENTRIES + 1)
     after, more = audit.first_page_at(query.since), True
@@ -82,11 +81,3 @@ async def audit_log(call: Call) -> Document:
     shown = list(reversed(newest))[:_AUDIT_ENTRIES]
     cursor = shown[-1].name if len(newest) > len(shown) else None
     return {"entries": list(map(audit.entry_of, shown)), "cursor": cursor}
-
-
-def _key_document(key: AccessKey) -> Document:
-    return {
-        "name": key.name, "id": key.id, "read": key.read, "write": key.write, "deploy": key.deploy,
-        "admin": key.admin, "created_at": key.created_at, "expires_at": key.expires_at or None,
-        "revoked_at": key.revoked_at or None,
-    }  # fmt: skip

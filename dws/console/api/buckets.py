@@ -5,11 +5,13 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from dws.access.principal import Action
+from dws.access.visibility import published_at, visibility
 from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters
 from dws.errors import NotConfigured
 from dws.sdk.config_calls import BucketInfo
-from dws.tenancy.config import top_folder
+from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.history import HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ENABLED, ROOT
 
@@ -30,16 +32,16 @@ class _Settings(Parameters):
 async def list_buckets(call: Call) -> Document:
     """Return the buckets that the caller may read, and the folders that it may read in other buckets."""
     call.query(Parameters)
-    caller = call.caller
-    if caller.folders == [ROOT]:
+    folders = call.caller.principal.folders(Action.READ)
+    if folders == [ROOT]:
         infos = [info for info in await call.client.buckets() if info.name != ROOT]
         found = [_bucket_document(call, info) for info in infos]
         return {"buckets": [*found, folder_document(call, ROOT)]}
-    return {"buckets": [await _granted_document(call, folder) for folder in caller.folders]}
+    return {"buckets": [await _granted_document(call, folder) for folder in folders]}
 
 
 async def create_bucket(call: Call) -> Document:
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     new = await call.body(_Settings)
     bucket = await call.client.create_bucket(
         new.name, public=new.public, quota_bytes=new.quota_bytes or 0, history_s=new.keep_s,
@@ -49,7 +51,7 @@ async def create_bucket(call: Call) -> Document:
 
 
 async def set_bucket(call: Call) -> Document:
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     new = await call.body(_Settings)
     bucket = await call.client.set_bucket(
         new.name, public=new.public, quota_bytes=new.quota_bytes, history_s=new.keep_s, by=call.caller.author
@@ -60,11 +62,14 @@ async def set_bucket(call: Call) -> Document:
 def folder_document(call: Call, folder: str) -> Document:
     """Describe the settings that apply to the files in a folder, or to one file."""
     config = call.services.watch.config
-    policy = history_of(config.buckets, folder_of(folder))
+    bucket = folder_of(folder)
+    policy, opened = history_of(config.buckets, bucket), config.buckets.get(bucket, DEFAULTS).public_prefixes
     return {
         "path": folder,
-        "may_write": call.caller.may_write(folder),
-        "public": not config.needs_token(folder),
+        "may_write": call.caller.may(Action.WRITE, folder),
+        "public": visibility(config, folder).is_open,
+        "published_at": published_at(config, folder),
+        "public_prefixes": [it for it in opened if f"/{bucket}/{it}".startswith(folder)],
         "history_s": _period(policy),
         "is_versioned": policy.versioning == ENABLED,
     }
@@ -85,7 +90,6 @@ def _bucket_document(call: Call, info: BucketInfo) -> Document:
     return folder_document(call, f"/{info.name}/") | {
         "name": info.name, "size_bytes": info.size_bytes, "kept_bytes": info.kept_bytes, "files": info.pages,
         "quota_bytes": info.quota_bytes or None, "domains": [domain.host for domain in info.domains],
-        "public_prefixes": settings.public_prefixes if settings else (),
         "is_removed": bool(settings and settings.removed_at),
     }  # fmt: skip
 

@@ -8,6 +8,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from dws.access.principal import Action
 from dws.console.api.call import Call, Document
 from dws.console.api.sites import SiteName, SiteRelease, release_document
 from dws.console.services.spool import receive_files
@@ -26,7 +27,7 @@ class _Deploy(SiteName):
 
 async def deploy(call: Call) -> Document:
     query, services = call.query(_Deploy), call.services
-    prefix = call.caller.checked_site(query.site, deploys=True)
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
 
     def publish(site: Site) -> tuple[DeployResult, list[Domain], list[str]]:
         domains, warnings = site.domains(), _rule_warnings(plan, site.prefix)
@@ -37,7 +38,7 @@ async def deploy(call: Call) -> Document:
         try:
             plan = await receive_files(call.reader, prefix[:-1], directory)
             # The key may have been revoked during a long upload.
-            (await services.authenticator.caller_of(call.request)).checked_site(prefix, deploys=True)
+            (await services.authenticator.caller_of(call.request)).checked_site(prefix, Action.DEPLOY)
             (result, domains, warnings), notices = await call.on_site(prefix, publish)
         finally:
             await asyncio.to_thread(shutil.rmtree, directory)
@@ -49,7 +50,7 @@ async def deploy(call: Call) -> Document:
 
 async def remove_preview(call: Call) -> Document:
     query = call.query(SiteRelease)
-    prefix = call.caller.checked_site(query.site, deploys=True)
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
     with Claim(call.services.sites.deploys, 1):
         number, notices = await call.on_site(prefix, lambda site: site.remove_preview(query.release))
     return {"release": number, "warnings": notices}

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from dws.access.principal import Action
 from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters, version_in
@@ -73,14 +74,14 @@ async def folder_size(call: Call) -> Document:
 async def remove_folder(call: Call) -> Document:
     """Remove the files below a folder, but not the releases of its sites."""
     path = call.query(Folder).path
-    call.caller.check_folder(path, writes=True)
+    call.caller.check_folder(path, Action.WRITE)
     # `_headers` files go in a second pass, so that a file never outlives its password.
     removed = await _remove_all(call, path, with_headers=False)
     return {"removed": removed + await _remove_all(call, path, with_headers=True)}
 
 
 async def describe_file(call: Call) -> Document:
-    name = _file_name(call, writes=False)
+    name = _file_name(call, Action.READ)
     [stat] = await call.client.stat([name])
     if stat is None:
         raise NotFound(f"no such file: {name}")
@@ -89,15 +90,15 @@ async def describe_file(call: Call) -> Document:
 
 async def write_file(call: Call) -> None:
     """Store or remove a file, exactly as a PUT or DELETE at a gateway does."""
-    await call.services.uploads.handle(call.request, _file_name(call, writes=True))
+    await call.services.uploads.handle(call.request, _file_name(call, Action.WRITE))
 
 
 async def create_link(call: Call) -> Document:
     new = await call.body(_NewLink)
     call.caller.check_file(new.name)
-    key, version = call.caller.key, version_in(new.version)
+    key, version = call.caller.principal.key, version_in(new.version)
     async with await call.client.open(new.name, version=version):
-        expires = ceil(min(time.time() + new.valid_s, call.caller.credential.grant.until))
+        expires = ceil(min(time.time() + new.valid_s, call.caller.principal.expires_at))
         return {"url": call.services.links.url_for(key, new.name, version, expires), "expires_at": expires}
 
 
@@ -109,10 +110,10 @@ def file_document(record: Record) -> Document:
     }  # fmt: skip
 
 
-def _file_name(call: Call, *, writes: bool) -> str:
+def _file_name(call: Call, action: Action) -> str:
     call.query(Parameters)
     name = call.request.path.removeprefix(FILES)
-    call.caller.check_file(name, writes=writes)
+    call.caller.check_file(name, action)
     return name
 
 
@@ -134,6 +135,7 @@ async def _remove_all(call: Call, path: str, *, with_headers: bool) -> int:
     batch: list[str] = []
     async for record in ordinary_pages(call.client, path[:-1]):
         if with_headers or not protects_pages(record.name):
+            call.caller.check(Action.WRITE, record.name)
             batch.append(record.name)
         if len(batch) == BATCH_MAX_PAGES:
             removed += (await call.client.remove(batch, is_wanted=call.request.is_awaited)).removed

@@ -8,6 +8,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Meta
 
+from dws.access.principal import Action
 from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
 from dws.console.api.files import Folder, file_document
@@ -15,7 +16,8 @@ from dws.console.requests.parameters import Parameters, version_in
 from dws.errors import BadRequest, Conflict
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import PageVersion
-from dws.protocol.names import format_version, is_in_releases, site_name_error, site_of
+from dws.protocol.names import format_version, site_name_error, site_of
+from dws.protocol.namespace import Kind, kind_of
 from dws.sdk.history_calls import UndoResult
 from dws.sdk.undo_plan import UndoChange
 
@@ -67,7 +69,7 @@ async def list_versions(call: Call) -> Document:
 
 async def restore_version(call: Call) -> Document:
     wanted = await call.body(_Version)
-    call.caller.check_file(wanted.name, writes=True)
+    call.caller.check_file(wanted.name, Action.WRITE)
     if not (version := version_in(wanted.version)):
         raise BadRequest("the version must not be empty")
     await call.client.restore_version(wanted.name, version)
@@ -103,11 +105,13 @@ async def preview_undo(call: Call) -> Document:
 
 async def undo(call: Call) -> Document:
     wanted = await call.body(_Undo)
-    call.caller.check_folder(wanted.path, writes=True)
+    call.caller.check_folder(wanted.path, Action.WRITE)
     changes = (await _plan(call, wanted)).changes
     # An undo also brings back releases, which a write grant alone must not change.
     for site in _sites_in(changes):
-        call.caller.checked_site(site, deploys=True)
+        call.caller.checked_site(site, Action.DEPLOY)
+    for change in changes:
+        call.caller.check(Action.WRITE, change.name)
     if _digest_of(changes) != wanted.plan:
         raise Conflict(f"files in {wanted.path} have changed since the preview; nothing was restored")
     result = await call.client.undo(
@@ -130,7 +134,7 @@ def _version_document(page: PageVersion) -> Document:
 
 
 def _undo_document(result: UndoResult) -> Document:
-    files = [change for change in result.changes if not is_in_releases(change.name)]
+    files = [change for change in result.changes if kind_of(change.name) is not Kind.RELEASE]
     return {
         "plan": _digest_of(result.changes),
         "counts": Counter(change.kind.value for change in files),
@@ -146,7 +150,7 @@ def _undo_document(result: UndoResult) -> Document:
 
 
 def _sites_in(changes: list[UndoChange]) -> list[str]:
-    return sorted({f"{site_of(change.name)}/" for change in changes if is_in_releases(change.name)})
+    return sorted({f"{site_of(it.name)}/" for it in changes if kind_of(it.name) is Kind.RELEASE})
 
 
 def _digest_of(changes: list[UndoChange]) -> str:

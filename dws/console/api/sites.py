@@ -4,11 +4,14 @@ import time
 from typing import Final
 from urllib.parse import quote, urlsplit
 
+from dws.access.principal import Action
+from dws.access.visibility import visibility
 from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters
 from dws.console.services.traffic import INTERVAL_S
 from dws.deploy.domains import url_on_domain
 from dws.deploy.site import Activation, ReleaseInfo, Site
+from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo
@@ -39,11 +42,13 @@ async def list_sites(call: Call) -> Document:
     caller = call.caller
     found: list[SiteInfo] = []
     warnings: list[str] = []
-    for folder in caller.site_folders:
+    for folder in caller.principal.folders(Action.READ, Action.DEPLOY):
+        if folder[:-1].count("/") > SITE_DEPTH_MAX:
+            continue
         listing = await call.client.sites(folder)
         found += listing.sites
         # Other warnings name servers, or sites outside the folder.
-        warnings += (it for it in listing.warnings if caller.is_admin or it.startswith(folder))
+        warnings += (it for it in listing.warnings if caller.may(Action.ADMINISTER) or it.startswith(folder))
     sites = [
         {
             "site": it.prefix, "domains": list(map(unicode_host, it.domains)), "release": it.release,
@@ -58,11 +63,11 @@ async def describe_site(call: Call) -> Document:
     prefix = call.caller.checked_site(call.query(SiteName).site)
     (releases, domains), _ = await call.on_site(prefix, lambda site: (site.releases(), site.domains()))
     certificates = {it.host: it for it in await call.client.certificates()} if domains else {}
-    may_deploy = call.caller.may_deploy(prefix)
+    may_deploy = call.caller.may(Action.DEPLOY, prefix)
     return {
         "site": prefix,
         "may_deploy": may_deploy,
-        "is_reachable": bool(domains) or not call.services.watch.config.needs_token(prefix),
+        "is_reachable": bool(domains) or visibility(call.caller.config, prefix).is_open,
         "leave_preview_url": site_url(call, domains, f"{quote(prefix[:-1])}{PREVIEW}off"),
         "url": site_url(call, domains, quote(prefix)),
         "domains": [_domain_document(call, it, prefix, certificates.get(it.host)) for it in domains],
@@ -73,7 +78,7 @@ async def describe_site(call: Call) -> Document:
 async def activate_release(call: Call) -> Document:
     """Roll back to an earlier release, or publish a preview."""
     wanted = await call.body(SiteRelease)
-    prefix = call.caller.checked_site(wanted.site, deploys=True)
+    prefix = call.caller.checked_site(wanted.site, Action.DEPLOY)
 
     def activate(site: Site) -> Activation:
         was_shown = site.state().kept_release(wanted.release).shown_at
@@ -96,18 +101,18 @@ async def traffic(call: Call) -> Document:
 
 
 async def add_domain(call: Call) -> Document:
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     new = await call.body(_NewDomain)
     return {"host": (await call.client.add_domain(new.host, to=new.site, by=call.caller.author)).host}
 
 
 async def remove_domain(call: Call) -> Document:
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     return {"host": (await call.client.remove_domain(call.query(_Host).host, by=call.caller.author)).host}
 
 
 async def retry_certificate(call: Call) -> Document:
-    call.caller.check_admin()
+    call.caller.check(Action.ADMINISTER)
     host = checked_host((await call.body(_Host)).host)
     await call.client.retry_certificate(host)
     return {"host": host}

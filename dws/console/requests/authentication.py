@@ -2,8 +2,9 @@
 
 from typing import Final
 
+from dws.access.principal import FrontEnd, Principal
 from dws.auth.access_keys import UnknownKey
-from dws.console.requests.caller import LOCAL_USER, Caller
+from dws.console.requests.caller import Caller
 from dws.gateway.auth import csrf
 from dws.gateway.auth.access import extract_token, is_bearer
 from dws.gateway.auth.permission import HttpError, Permission, authorization
@@ -12,6 +13,7 @@ from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.records import TOKEN_PREFIX, BadToken
 
 _CHALLENGE: Final = (("www-authenticate", 'Bearer realm="dws"'),)
+_KEYLESS: Final = Principal(FrontEnd.CONSOLE, is_keyless=True, author="console")
 
 
 class Authenticator:
@@ -30,17 +32,16 @@ class Authenticator:
         if not permission.has_keys:
             # Reads are checked too, because they return private data.
             permission.check_origin(request)
-            await self._watch.current()
-            return LOCAL_USER
+            return Caller(await self._watch.current(), _KEYLESS)
         # Basic credentials are refused, because a browser would add them to other sites' requests.
         token = extract_token(fields[0]) if is_bearer(fields) else ""
         if not token.startswith(TOKEN_PREFIX):
             raise HttpError(
                 401, "send an access key's token as Authorization: Bearer dwskey:ID:SECRET", _CHALLENGE
             )
-        await self._watch.current()
+        config = await self._watch.current()
         try:
-            return Caller(permission.verify(token))
+            return Caller(config, permission.verify(token, FrontEnd.CONSOLE))
         except UnknownKey:
             raise HttpError(401, "the access key's id or secret is wrong", _CHALLENGE) from None
         except BadToken as error:

@@ -16,6 +16,8 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec import Struct
 
+from dws.access.policy import decide
+from dws.access.principal import Action, FrontEnd, Principal
 from dws.auth.access_keys import AccessKeyChecker
 from dws.auth.keyring import Keyring
 from dws.console.requests.parameters import query_of
@@ -78,7 +80,8 @@ class Links:
                     await stream.send_bytes(chunk)
 
     async def _verified_version(self, name: str, link: _Signature) -> int:
-        key = (await self._watch.current()).keys.get(link.key)
+        config = await self._watch.current()
+        key = config.keys.get(link.key)
         try:
             expected = self._signature(key, name, link.version, link.expires)
         except BadToken:
@@ -86,8 +89,9 @@ class Links:
                 403, "this link no longer works, because its access key was revoked or has expired"
             ) from None
         is_signed = hmac.compare_digest(expected.encode(), link.signature.encode())
+        owner = Principal.of_key(FrontEnd.CONSOLE, key) if key else None
         # An imported key may have the id and secret of a revoked one, with other grants.
-        if not is_signed or (key is not None and not key.grant.may_read(name)):
+        if not is_signed or (owner and decide(owner, Action.READ, name, config)):
             raise HttpError(403, "this link is not valid; check that it was copied whole")
         if time.time() >= link.expires:
             raise HttpError(403, "this link has expired")

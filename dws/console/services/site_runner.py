@@ -28,7 +28,7 @@ class _RequestedSite(Site):
         super().__init__(client, prefix, on_notice=on_notice)
         self._blocking_client = client
         self._by = "console"
-        self._key_name = caller.key.name if caller.key else None
+        self._key_name = caller.principal.key.name if caller.principal.key else None
         # Unlike `request.is_awaited`, this flag may be read from another thread.
         self._has_left = request.connection.left.is_set
 

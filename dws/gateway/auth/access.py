@@ -1,9 +1,4 @@
-"""Token authorization for HTTP reads and writes, as pure functions.
-
-If the cluster has security keys, every write requires a token, and so does every read of a private bucket or
-of a prefix in the `private` setting. Without keys, all requests are allowed except reads of private pages,
-because no valid token exists. Names are page names or /_dws/ paths, decoded once and without dot segments.
-"""
+"""The Authorization header of HTTP requests, and the responses to denied ones (RFC 6750)."""
 
 import base64
 import shlex
@@ -12,11 +7,14 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.access.policy import Denial, Reason
+from dws.access.principal import FrontEnd, Principal
 from dws.protocol.names import is_below
 from dws.tenancy.config import top_folder
-from dws.tenancy.records import AccessKey, BadToken, Grant
+from dws.tenancy.records import BadToken
 
 _NAME_MAX_CHARS: Final = 200
+_TEXT_MAX_CHARS: Final = 2000
 #: Browsers do not support Bearer. They prompt for a user name and password, and the token is the password.
 _BASIC: Final = ("www-authenticate", 'Basic realm="dws", charset="UTF-8"')
 
@@ -29,55 +27,26 @@ class Refusal(Struct, frozen=True):
     challenges: tuple[tuple[str, str], ...] = ()
 
 
-class Credential(Struct, frozen=True):
-    """What a valid token allows. `key` is its named access key, or None for a token from `dws token`."""
-
-    grant: Grant
-    key: AccessKey | None = None
-
-
-#: Returns the credential of a token, or raises BadToken.
-Verify = Callable[[str], Credential]
-
-
-def check_access(
-    writes: bool, protected: Sequence[str], authorization: Sequence[str], verify: Verify | None,
-    private: Sequence[str] = (),
-) -> Refusal | Credential:  # fmt: skip
-    """Return the reason to deny a request that needs a token, or else the credential that allows it.
-
-    Args:
-        protected: The names that the request reads or writes, and that need a token. There is at least one.
-        authorization: The values of all its Authorization headers.
-        verify: The function that verifies a token, or None if the cluster has no keys.
-        private: The prefixes of the `private` setting, for the advice in an error message.
-    """
-    if verify is None:
-        return Refusal(
-            403, f"{_printable(protected[0])} is private, and this server has no keys to verify access tokens"
-        )
+def principal_of(
+    authorization: Sequence[str], verify: Callable[[str], Principal], writes: bool
+) -> Principal | Refusal:
+    """Return the sender that a request's Authorization headers prove. `verify` raises BadToken."""
     if len(authorization) > 1:
         return _refused(400, "invalid_request", "the request has more than one Authorization header", writes)
     token = extract_token(authorization[0]) if authorization else ""
-    if not token:
-        return _token_required(writes, protected, private)
     try:
-        credential = verify(token)
+        return verify(token) if token else Principal(FrontEnd.HTTP)
     except BadToken as error:
         return _refused(401, "invalid_token", f"the token {error}", writes)
-    return check_grant(credential, writes, protected) or credential
 
 
-def check_grant(credential: Credential, writes: bool, names: Sequence[str]) -> Refusal | None:
-    """Return the reason why a credential may not read or write all of `names`, or None if it may."""
-    grant = credential.grant
-    is_allowed = grant.may_write if writes else grant.may_read
-    denied = next((name for name in names if not is_allowed(name)), None)
-    if denied is None:
-        return None
-    key = credential.key
-    scope = f"its grants are {_printable(key.grants_text)}" if key else _describe_scope(grant, writes)
-    text = f"the token does not grant access to {_printable(denied)}: {scope}"
+def refusal_for(denial: Denial, writes: bool, names: Sequence[str], private: Sequence[str]) -> Refusal:
+    """Return the response to a denial. The denied names and the `private` setting determine its advice."""
+    if denial.reason is Reason.NO_CREDENTIAL:
+        return _token_required(writes, names, private)
+    text = _printable(denial.text, _TEXT_MAX_CHARS)
+    if denial.reason is Reason.NO_CLUSTER_KEYS:
+        return Refusal(403, text)
     return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)
 
 
@@ -133,12 +102,5 @@ def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
     return (("www-authenticate", bearer), *(() if writes else (_BASIC,)))
 
 
-def _describe_scope(grant: Grant, writes: bool) -> str:
-    verb, prefixes = ("write", grant.write) if writes else ("read", (*grant.write, *grant.read))
-    return f"it may {verb} " + (
-        f"only below {', '.join(map(_printable, prefixes))}" if prefixes else "nothing"
-    )
-
-
-def _printable(name: str) -> str:
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in name[:_NAME_MAX_CHARS])
+def _printable(text: str, max_chars: int = _NAME_MAX_CHARS) -> str:
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:max_chars])

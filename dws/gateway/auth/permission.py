@@ -2,17 +2,22 @@
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Self
+from typing import Final, Self
 
+from dws.access.policy import decide
+from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.visibility import visibility
 from dws.auth.keyring import Keyring
 from dws.errors import ConfigError
 from dws.gateway.auth import access, csrf
-from dws.gateway.auth.access import Credential, Refusal, Verify
+from dws.gateway.auth.access import Refusal
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import TOKEN_PREFIX, AccessKey
+
+_KEYLESS: Final = Principal(FrontEnd.HTTP, is_keyless=True)
 
 
 class HttpError(Exception):
@@ -49,27 +54,23 @@ class Permission:
     def has_keys(self) -> bool:
         return self._verify is not None
 
-    def verify(self, token: str) -> Credential:
-        """Return what a token allows, on a cluster with keys, and note its use. Raises BadToken."""
+    def verify(self, token: str, front_end: FrontEnd = FrontEnd.HTTP) -> Principal:
+        """Return the owner of a token, on a cluster with keys, and note its use. Raises BadToken."""
         assert self._verify is not None
-        if (credential := self._verify(token)).key is not None:
-            self.on_key_use(credential.key)
-        return credential
+        return self._verify(token, front_end)
 
     def check_read(self, request: Exchange, names: Sequence[str], host: str = "") -> None:
-        """Require a token that may read each private one of `names`. `host` is the request's domain."""
+        """Require the right to look up the first name, which is a URL, and to read the pages that follow."""
         config = self.config()
-        if protected := [name for name in names if config.needs_token(name, host)]:
-            self._check(False, request, protected, config.private)
+        if protected := [name for name in names if not visibility(config, name, host).is_open]:
+            actions = {name: Action.READ if name in names[1:] else Action.LIST for name in protected}
+            self._check(request, actions, writes=False)
 
     def check_write(self, request: Exchange, name: str) -> AccessKey | None:
-        """Raise HttpError for a cross-site write, or if a required write token is missing or invalid.
-
-        Return the named access key that the request used, or None if it used none.
-        """
-        key = self._check(True, request, (name,)) if self.has_keys else None
+        """Require the right to write, and refuse a cross-site write. Return the named access key, if any."""
+        principal = self._check(request, {name: Action.WRITE}, writes=True)
         self.check_origin(request)
-        return key
+        return principal.key
 
     def check_origin(self, request: Exchange, host: str = "") -> None:
         """Reject a cross-site request, which could abuse a browser's network access or cached password."""
@@ -79,29 +80,30 @@ class Permission:
         if reason := csrf.csrf_error(request.headers, self._own_hosts | {host} if host else self._own_hosts):
             raise HttpError(403, reason)
 
-    def _check(
-        self, writes: bool, request: Exchange, names: Sequence[str], private: Sequence[str] = ()
-    ) -> AccessKey | None:
-        result = access.check_access(writes, names, authorization(request), self._verify, private)
-        if isinstance(result, Refusal):
-            raise HttpError.of(result)
-        if result.key is not None:
-            self.on_key_use(result.key)
-        return result.key
+    def _check(self, request: Exchange, actions: dict[str, Action], *, writes: bool) -> Principal:
+        config, fields = self.config(), authorization(request)
+        sender = access.principal_of(fields, self.verify, writes) if self.has_keys else _KEYLESS
+        if isinstance(sender, Refusal):
+            raise HttpError.of(sender)
+        for name, action in actions.items():
+            if denial := decide(sender, action, name, config):
+                raise HttpError.of(access.refusal_for(denial, writes, list(actions), config.private))
+        return sender
 
-    def _verifier(self, keyring: Keyring) -> Verify:
+    def _verifier(self, keyring: Keyring) -> Callable[[str, FrontEnd], Principal]:
         # Imported lazily, because clusters without keys never need these packages.
         from dws.auth import tokens
         from dws.auth.access_keys import AccessKeyChecker
 
         checker = AccessKeyChecker(keyring.identity)
 
-        def verify(token: str) -> Credential:
+        def verify(token: str, front_end: FrontEnd) -> Principal:
             if not token.startswith(TOKEN_PREFIX):
-                return Credential(tokens.check(token, keyring.secrets(), time.time()))
+                return Principal(front_end, tokens.check(token, keyring.secrets(), time.time()))
             key_id, _, secret = token.removeprefix(TOKEN_PREFIX).partition(":")
             key = checker.verify(self.config(), key_id, secret, time.time())
-            return Credential(key.grant, key)
+            self.on_key_use(key)
+            return Principal.of_key(front_end, key)
 
         return verify
 

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec import Struct
 
+from dws.access.visibility import visibility
 from dws.errors import DwsError
 from dws.http.static.attribution import hosts_by_prefix, is_published
 from dws.protocol.limits import LOCATE_MAX_NAMES
@@ -36,7 +37,7 @@ async def query_bucket_sizes(
     still be shown then.
     """
     published = {top_folder(prefix) for prefix in hosts_by_prefix(config) if is_published(config, prefix)}
-    names = [it for it in config.buckets if it in published or not config.needs_token(f"/{it}/")]
+    names = [it for it in config.buckets if it in published or visibility(config, f"/{it}/").is_open]
     sizes = []
     for start in range(0, len(names), LOCATE_MAX_NAMES):
         some = names[start : start + LOCATE_MAX_NAMES]

@@ -6,6 +6,7 @@ A site is named by its prefix with a trailing slash, such as `/shop/`. The empty
 from collections.abc import Mapping
 from functools import lru_cache
 
+from dws.access.visibility import visibility
 from dws.gateway.auth.basic_auth import states_above
 from dws.http.static.routes import PageTarget, Route, RouteKey
 from dws.protocol.names import site_of
@@ -29,7 +30,7 @@ def assign_site(key: RouteKey, route: Route, config: ClusterConfig) -> None:
 def is_published(config: ClusterConfig, site: str) -> bool:
     """Return True if a domain serves exactly this prefix, and the `private` setting does not close it."""
     host = hosts_by_prefix(config).get(site)
-    return host is not None and not config.needs_token(site, host)
+    return host is not None and visibility(config, site, host).is_open
 
 
 @lru_cache(1)

@@ -7,6 +7,7 @@ credentials, so its result holds for every client. The query string has no speci
 from functools import partial
 from typing import Final
 
+from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
 from dws.gateway.auth.basic_auth import AuthFiles, auth_rule_for
@@ -37,7 +38,7 @@ from dws.http.app_proxy.router import AppRouter
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
 from dws.httpd.headers import ANY_ORIGIN, NO_STORE, url_path
 from dws.primitives.cache import Cache, Section
-from dws.protocol.names import INTERNAL_PREFIXES, is_in_releases
+from dws.protocol.namespace import Kind, kind_of
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.history import folder_of, history_of
@@ -85,7 +86,7 @@ class Resolver:
         route = Route(None, lookups=view.lookups)
         if not (reason := page_name_error(name)):
             route.target = await self._site_url(key, name, view, route)
-        elif not is_in_releases(name):
+        elif kind_of(name) not in (Kind.RELEASE, Kind.LOCK):
             route.target = _html(name_error_status(name), builtin_pages.bad_name(reason))
         elif headers := await view.preview(key.path, key.query):
             route.target, route.uses_query = Reply(302, headers), True
@@ -114,7 +115,7 @@ class Resolver:
 
     def is_private(self, name: str) -> bool:
         """Return True if a page is known to need a token or password, or is internal to dws."""
-        if is_in_releases(name) or name.startswith(INTERNAL_PREFIXES) or self._watch.config.needs_token(name):
+        if not (kind_of(name).is_listed and visibility(self._watch.config, name).is_open):
             return True
         return auth_rule_for(name, self._files.last_seen_passwords(name)) is not None
 
@@ -192,10 +193,10 @@ class Resolver:
         name = key.root + key.path
         prefix = name if name.endswith("/") else f"{name}/"
         folder = await view.folder(prefix) or await list_folder(self._lookups.ask, prefix)
-        needs_token = partial(self._watch.config.needs_token, host=key.host)
-        if not needs_token(name):
-            folder.files = [each for each in folder.files if not needs_token(each.name)]
-            folder.folders = [each for each in folder.folders if not needs_token(f"{prefix}{each}/")]
+        seen = partial(visibility, self._watch.config, host=key.host)
+        if seen(name).is_open:
+            folder.files = [each for each in folder.files if seen(each.name).is_open]
+            folder.folders = [each for each in folder.folders if seen(f"{prefix}{each}/").is_open]
         hide_protected(folder, name, auth)
         if not folder.files and not folder.folders:
             return None
@@ -213,6 +214,9 @@ class Resolver:
         # find a newer page with a newer password.
         route.is_private |= view.is_private
         self._require_access(route, name, found.auth, key.host)
+        if route.is_private and name not in route.names[1:]:
+            # The right to look up the URL /a, which a grant for /a/ gives, does not cover a page named /a.
+            route.names = (*route.names, name)
         page, released = found.pages[name], await view.released_file(name)
         if page.name == name and not key.host:
             self._remember_if_public(route, page)
@@ -267,7 +271,7 @@ class Resolver:
         if name not in route.names:
             route.names = (*route.names, name)
         # A request has only one Authorization header, so the operator's token overrides the site's password.
-        if self._watch.config.needs_token(name, host):
+        if not visibility(self._watch.config, name, host).is_open:
             route.is_private = True
         elif auth and (rule := auth_rule_for(name, auth)) is not None:
             route.is_private = True

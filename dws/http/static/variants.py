@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
 from dws.gateway.auth.basic_auth import auth_rule_for, names_above
@@ -111,7 +112,8 @@ class VariantSelector:
             its = await self._lookups.record(page)
             is_current = blobs is not None or its.version >= record.version or its.modified >= record.modified
             readers = {
-                (config.needs_token(it, key.host), auth_rule_for(it, target.auth)) for it in (own, name)
+                (visibility(config, it, key.host).is_open, auth_rule_for(it, target.auth))
+                for it in (own, name)
             }
             if is_current and len(readers) == 1:
                 files[encoding] = page

@@ -7,12 +7,13 @@ signature is anonymous.
 
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from dws.access.principal import FrontEnd, Principal
 from dws.auth.keyring import Keyring
 from dws.httpd.exchange import Exchange
 from dws.s3.auth import access_keys
-from dws.s3.auth.permissions import Permissions, not_signed
+from dws.s3.auth.permissions import NOT_SIGNED, Permissions
 from dws.s3.wire import signatures, signatures_v2
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.form_parser import Form
@@ -20,6 +21,9 @@ from dws.s3.wire.signatures import UNSIGNED_PAYLOAD, SignatureChain, Unverified
 from dws.s3.wire.targets import READS, Target
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, BadToken
+
+_ANONYMOUS: Final = Principal(FrontEnd.S3)
+_KEYLESS: Final = Principal(FrontEnd.S3, is_keyless=True, author="S3 client")
 
 
 class Authenticated(NamedTuple):
@@ -65,25 +69,25 @@ class Authenticator:
         signature = _form_signature(form.fields) if form else _head_signature(exchange, target)
         if signature is None:
             if exchange.method not in READS or not (target.key or "location" in target.query):
-                raise not_signed()
-            return Authenticated(Permissions.anonymous(await self.current_config()), UNSIGNED_PAYLOAD, None)
+                raise S3Error("AccessDenied", NOT_SIGNED)
+            return Authenticated(Permissions(await self.current_config(), _ANONYMOUS), UNSIGNED_PAYLOAD, None)
         config = await self.current_config()
         if self._keyring is None:
-            return Authenticated(Permissions(config), signature.payload, None)
+            return Authenticated(Permissions(config, _KEYLESS), signature.payload, None)
         # Named keys come first: an imported id can have any form, even that of a stateless key.
         if (key := config.keys.get(signature.access_key)) is not None:
             try:
-                grant, secret = key.grant, self._checker.secret_of(key, time.time())
+                sender, secret = Principal.of_key(FrontEnd.S3, key), self._checker.secret_of(key, time.time())
             except BadToken as error:
                 raise access_keys.invalid_key(str(error)) from None
         else:
             secrets = tuple(self._keyring.secrets())
             grant, secret = access_keys.check(signature.access_key, secrets, time.time())
+            sender = Principal(FrontEnd.S3, grant, author=f"stateless key {signature.access_key}")
         chain = signature.verify(secret)
         if key is not None:
             self._on_key_use(key)
-        author = key.author if key else f"stateless key {signature.access_key}"
-        return Authenticated(Permissions(config, grant, key, author), signature.payload, chain)
+        return Authenticated(Permissions(config, sender), signature.payload, chain)
 
 
 def _head_signature(exchange: Exchange, target: Target) -> Unverified | None:

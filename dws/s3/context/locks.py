@@ -4,7 +4,8 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from dws.protocol.messages import LOCK_MODES, ObjectLock
+from dws.access.principal import Action
+from dws.protocol.messages import COMPLIANCE, LOCK_MODES, ObjectLock
 from dws.s3.context.request import S3Request
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.periods import format_time, parse_time
@@ -34,10 +35,22 @@ def sent_lock(request: S3Request) -> ObjectLock | None:
         if name in names and headers[name] not in allowed:
             text = f"{name} must be {' or '.join(allowed)}, got {headers[name][:40]!r}"
             raise S3Error("InvalidArgument", text)
-    legal_hold = HOLD_STATES[headers.get(_HOLD, "OFF")]
-    if _MODE in names:
-        return ObjectLock(MODES[headers[_MODE]], parse_retain_until(_UNTIL, headers[_UNTIL]), legal_hold)
-    return ObjectLock(legal_hold=True) if legal_hold else None
+    until = parse_retain_until(_UNTIL, headers[_UNTIL]) if _UNTIL in names else 0.0
+    lock = ObjectLock(MODES[headers[_MODE]] if until else "", until, HOLD_STATES[headers.get(_HOLD, "OFF")])
+    if lock == ObjectLock():
+        return None
+    check_lock(request, lock)
+    return lock
+
+
+def check_lock(request: S3Request, lock: ObjectLock) -> None:
+    """Raise S3Error unless the sender may give the request's object this lock."""
+    action = Action.LOCK_FOR_COMPLIANCE if lock.mode == COMPLIANCE else Action.LOCK
+    request.permissions.check(action, request.bucket, request.key)
+    limits = request.settings.lock_limits
+    if limits and limits.is_exceeded_by(lock.retain_until - time.time()):
+        latest = format_time(time.time() + limits.retention_max_s)
+        raise S3Error("AccessDenied", f"the bucket's --max-retention allows a retention only until {latest}")
 
 
 def lock_headers(lock: ObjectLock | None) -> dict[str, str]:
@@ -61,12 +74,12 @@ def require_object_lock(request: S3Request) -> None:
 
 def bypasses_governance(request: S3Request) -> bool:
     """Return True if the request asks to override governance retention, and its sender may do that."""
-    return _asks_bypass(request.headers) and request.permissions.is_admin
+    return _asks_bypass(request.headers) and request.permissions.allows(Action.UNLOCK, request.bucket)
 
 
 def locked_error(request: S3Request, reason: str) -> S3Error:
     """Return the error for a change that the balancer refused because of a lock."""
-    is_denied = _asks_bypass(request.headers) and not request.permissions.is_admin
+    is_denied = _asks_bypass(request.headers) and not bypasses_governance(request)
     return S3Error("AccessDenied", reason + f"; {_BYPASS} requires an admin access key" * is_denied)
 
 

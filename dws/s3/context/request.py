@@ -8,6 +8,7 @@ depends on the operation.
 from collections.abc import Sequence
 from urllib.parse import quote
 
+from dws.access.principal import Action
 from dws.httpd.exchange import Exchange, Stream
 from dws.httpd.request_fields import HeaderFields
 from dws.s3.auth.authentication import Authenticated
@@ -39,13 +40,14 @@ class S3Request:
         self.method = exchange.method
         self.bucket, self.key, self.query, self.is_virtual = target
         self.permissions, self._payload, self._chain = sender
-        self.form = form
+        self.sender, self.form = self.permissions.principal, form
         writes = self.method not in READS
         if self.key:
-            self.permissions.check(self.bucket, self.key, writes=writes)
+            self.permissions.check(Action.WRITE if writes else Action.READ, self.bucket, self.key)
         elif self.bucket or writes:
             # A PUT may be a CreateBucket of an existing bucket, which changes nothing.
-            self.permissions.check_part_of(self.bucket, writes=writes and self.method != "PUT")
+            action = Action.WRITE if writes and self.method != "PUT" else Action.READ
+            self.permissions.check_part_of(action, self.bucket)
         self.headers = _effective_headers(exchange.headers, self.query) if form is None else form.headers()
         self._raw_body = raw_body
         self._body: Body | None = None

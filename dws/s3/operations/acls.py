@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from dws.access.visibility import Visibility
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import ACCOUNT, OWNER, OWNER_ID, respond_xml
 from dws.s3.context.storage import Storage
@@ -57,7 +58,7 @@ async def put_object_acl(storage: Storage, request: S3Request) -> None:
 
 def check_upload_acl(request: S3Request) -> None:
     """Raise S3Error if the ACL headers of a new object ask for a right that the object will not have."""
-    if request.permissions.named_key is not None and asks_for_public(request):
+    if request.sender.key is not None and asks_for_public(request):
         _check_is_published(request, "AccessControlListNotSupported")
 
 
@@ -67,13 +68,13 @@ def asks_for_public(request: S3Request) -> bool:
     Raises S3Error for an unsupported ACL, but only with a named access key. Programs that use other
     keys rely on being able to send any ACL header.
     """
-    if request.permissions.named_key is None:
+    if request.sender.key is None:
         return request.headers.get(_CANNED) == "public-read"
     return bool(_parse_headers(request.headers))
 
 
 def _check_is_published(request: S3Request, code: str) -> None:
-    if not request.permissions.is_published(request.bucket, request.key):
+    if request.permissions.visibility(request.bucket, request.key) is not Visibility.PUBLIC:
         raise S3Error(
             code,
             f"an object ACL cannot make {request.key[:80]!r} public. Send no ACL, or first open its bucket or"
@@ -125,7 +126,7 @@ def _is_public_grant(grantee: str, permission: str) -> bool:
 
 def _respond(request: S3Request) -> None:
     grants = _grant_xml("CanonicalUser", ACCOUNT, "FULL_CONTROL")
-    if request.permissions.is_published(request.bucket, request.key):
+    if request.permissions.visibility(request.bucket, request.key) is Visibility.PUBLIC:
         grants += _grant_xml("Group", fields(URI=_ALL_USERS), "READ")
     respond_xml(request, "AccessControlPolicy", OWNER, element("AccessControlList", grants))
 

@@ -3,6 +3,7 @@
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from dws.access.principal import Action
 from dws.primitives.years import YEARS_MAX
 from dws.protocol.messages import COMPLIANCE
 from dws.s3.context.locks import MODES
@@ -45,9 +46,15 @@ async def put_lock_configuration(storage: Storage, request: S3Request) -> None:
     def plan(settings: Bucket) -> HistoryChange | None:
         if settings.versioning != ENABLED:
             raise S3Error("InvalidBucketState", "Object Lock requires versioning: first set it to Enabled")
-        if settings.object_lock is not None and _is_weaker(wanted, settings.object_lock):
-            request.permissions.check_admin("weaken or remove a bucket's default retention")
-        return None if wanted == settings.object_lock else HistoryChange(object_lock=wanted)
+        if wanted == settings.object_lock:
+            return None
+        if settings.object_lock is None:
+            request.permissions.check(Action.ENABLE_LOCK, request.bucket, settings=settings)
+        elif _is_weaker(wanted, settings.object_lock):
+            request.permissions.check(Action.UNLOCK, request.bucket)
+        if wanted.mode == COMPLIANCE:
+            request.permissions.check(Action.LOCK_FOR_COMPLIANCE, request.bucket, settings=settings)
+        return HistoryChange(object_lock=wanted)
 
     await change_settings(storage, request, plan)
     request.respond(200)

@@ -43,7 +43,7 @@ async def change_settings(
         if (change := plan(settings)) is not None:
             await storage.client.set_bucket(
                 request.bucket, versioning=change.versioning, object_lock=change.object_lock,
-                lifecycle=change.lifecycle, expected=settings, by=request.permissions.author,
+                lifecycle=change.lifecycle, expected=settings, by=request.sender.author,
             )  # fmt: skip
 
     await retry_conflicts(storage, request.bucket, attempt)
@@ -65,7 +65,7 @@ async def store_settings(
         if (wanted := plan(stored)) == stored:
             return
         check_bucket_size(wanted, "the settings are too large")
-        entry = AuditEntry(now, request.permissions.author, "bucket set", name, detail)
+        entry = AuditEntry(now, request.sender.author, "bucket set", name, detail)
         await put_audited(
             storage.client, {page: b""}, entry, conditions={page: record.version if record else ABSENT},
             extras={page: extra_of(replace(wanted, removed_at=0.0))},

@@ -7,6 +7,7 @@ a folder without settings, for which a hidden marker page does the same.
 from typing import Final
 from urllib.parse import quote
 
+from dws.access.principal import Action
 from dws.errors import Conflict, Refused
 from dws.protocol.messages import View
 from dws.s3.context.request import S3Request
@@ -15,15 +16,15 @@ from dws.s3.context.storage import Storage
 from dws.s3.operations.acls import asks_for_public
 from dws.s3.operations.bucket_settings import change_settings, retry_conflicts
 from dws.s3.operations.tagging import replace_bucket_tags
-from dws.s3.operations.visibility import may_change, publish
+from dws.s3.operations.visibility import publish
 from dws.s3.wire.arguments import parse_token, parse_uint, token_after
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
 from dws.s3.wire.tags import BUCKET_TAGS_MAX, parse_tag_set
 from dws.s3.wire.xml import XML_MAX_BYTES, element, escaped, fields, parse_document, timestamp
 from dws.tenancy.bucket_history import HistoryChange
-from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import Bucket, LockSettings
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import BY_ADMIN, BY_KEY, Bucket, LockSettings
 from dws.tenancy.validation import is_bucket
 
 #: The query parameters of ListBuckets.
@@ -72,35 +73,34 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
     tag_set = None if document is None else document.find("Tags")
     tags = () if tag_set is None else parse_tag_set(tag_set, BUCKET_TAGS_MAX)
     bucket, permissions, wants_public = request.bucket, request.permissions, asks_for_public(request)
-    # A removed bucket keeps some of its settings.
-    before, is_new = permissions.config.buckets.get(bucket) or Bucket(bucket), False
-    if permissions.named_key is None:
-        permissions.check(bucket, writes=True)
+    is_new = False
+    if request.sender.key is None:
+        permissions.check(Action.CONFIGURE, bucket)
     if permissions.config.bucket(bucket) is None and not await storage.is_marked(bucket):
         is_new = not await storage.has_pages(bucket)
         if is_new:
-            permissions.check(bucket, writes=True)
+            permissions.check(Action.CONFIGURE if lock is None else Action.ENABLE_LOCK, bucket)
             check_new_bucket(bucket)
-        if permissions.named_key is None:
+        if request.sender.key is None:
             await storage.mark(bucket)
             if is_new and lock is not None:
                 await change_settings(
                     storage, request, lambda it: None if it.object_lock else HistoryChange(object_lock=lock)
                 )
         elif is_new:
-            await _create_private(storage, bucket, lock, permissions.author)
+            await _create_private(storage, request, lock)
     if is_new and tags:
         await replace_bucket_tags(storage, request, tags)
-    if is_new and wants_public and may_change(permissions, before):
+    if is_new and wants_public and permissions.allows(Action.CHANGE_VISIBILITY, bucket):
         await publish(storage, request, [""])
     settings = (await storage.current_config()).bucket(bucket) or Bucket(bucket)
     if lock is not None and settings.object_lock is None:
         raise _exists(
             bucket, "without Object Lock: enable versioning, and then use PutObjectLockConfiguration"
         )
-    if wants_public and permissions.named_key is not None and not settings.public:
+    if wants_public and request.sender.key is not None and not settings.public:
         raise _exists(bucket, "without the ACL public-read: use PutBucketAcl")
-    if tags and permissions.named_key is not None and tags != settings.tags:
+    if tags and request.sender.key is not None and tags != settings.tags:
         raise _exists(bucket, "with other tags: use PutBucketTagging")
     request.respond(200, [("location", f"/{quote(bucket)}")])
 
@@ -109,9 +109,13 @@ def _exists(bucket: str, how: str) -> S3Error:
     return S3Error("BucketAlreadyOwnedByYou", f"the bucket {bucket!r} already exists {how}")
 
 
-async def _create_private(storage: Storage, bucket: str, lock: LockSettings | None, author: str) -> None:
+async def _create_private(storage: Storage, request: S3Request, lock: LockSettings | None) -> None:
+    bucket = request.bucket
+    creator = BY_ADMIN if request.permissions.allows(Action.ADMINISTER, bucket) else BY_KEY
     try:
-        await storage.client.create_bucket(bucket, object_lock=lock, by=author)
+        await storage.client.create_bucket(
+            bucket, object_lock=lock, creator=creator, by=request.sender.author
+        )
     except (Conflict, Refused):
         # Parallel uploads of one client may all try to create the bucket.
         if (await storage.current_config()).bucket(bucket) is None:
@@ -143,7 +147,7 @@ async def delete_bucket(storage: Storage, request: S3Request) -> None:
         await storage.remove_below(f"{UPLOADS}{bucket}/")
         await storage.remove_below(f"{PARTS}{bucket}/")
         if settings is not None:
-            await storage.client.remove_bucket(bucket, by=request.permissions.author)
+            await storage.client.remove_bucket(bucket, by=request.sender.author)
 
     await retry_conflicts(storage, bucket, attempt)
     await storage.unmark(bucket)
@@ -163,16 +167,7 @@ async def _check_empty(storage: Storage, settings: Bucket) -> None:
 
 def _check_may_delete(request: S3Request, settings: Bucket) -> None:
     """Raise S3Error if the sender may not remove what an administrator has set."""
-    permissions = request.permissions
-    key, domains = permissions.named_key, permissions.config.domains.values()
-    host = next((it.host for it in domains if top_folder(it.prefix) == settings.name), "")
-    has = f"the bucket {settings.name!r} has"
-    if key is None and settings.is_managed:
-        text = f"{has} settings, so only a named access key or `dws bucket rm` can delete it"
-        raise S3Error("AccessDenied", text)
-    retention = settings.object_lock is not None and settings.object_lock.mode
-    for name, value in (("domain", host), ("quota", settings.quota_bytes), ("default retention", retention)):
-        if value and not permissions.is_admin:
-            raise S3Error("AccessDenied", f"{has} a {name}, so only an admin key can delete it")
-    if host:
-        raise S3Error("InvalidBucketState", f"{has} a domain; first remove it with `dws domain rm {host}`")
+    request.permissions.check(Action.DELETE_BUCKET, settings.name, settings=settings)
+    if domains := request.permissions.config.domains_by_folder.get(settings.name):
+        advice = f"first remove it with `dws domain rm {domains[0].host}`"
+        raise S3Error("InvalidBucketState", f"the bucket {settings.name!r} has a domain; {advice}")

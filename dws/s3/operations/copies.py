@@ -6,6 +6,7 @@ from base64 import b64encode
 from typing import Final, NamedTuple
 from urllib.parse import unquote, unquote_to_bytes
 
+from dws.access.principal import Action
 from dws.client.download import Replaced
 from dws.errors import SourceChanged
 from dws.protocol.messages import ANY, ObjectLock, Record, Span
@@ -117,7 +118,7 @@ async def source_of(storage: Storage, request: S3Request) -> CopySource:
     except UnicodeError:
         raise S3Error("InvalidArgument", f"{COPY_SOURCE} is not valid UTF-8") from None
     check_bucket(bucket)
-    request.permissions.check(bucket, key)
+    request.permissions.check(Action.READ, bucket, key)
     version = parse_id(unquote(version_id))
     try:
         record, revision = await storage.require_object(request.permissions.settings_of(bucket), key, version)

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.access import principal
 from dws.errors import Conflict, Locked, OverBound
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ANY, NULL_VERSION, Action, Step
@@ -77,7 +78,7 @@ async def delete_objects(storage: Storage, request: S3Request) -> None:
 async def _prepare(storage: Storage, request: S3Request, deletion: _Deletion) -> None:
     """Check a deletion's permission and preconditions, and set its `step` or its `error`."""
     try:
-        request.permissions.check(request.bucket, deletion.key, writes=True)
+        request.permissions.check(principal.Action.WRITE, request.bucket, deletion.key)
         name, version = name_of(request.bucket, deletion.key), parse_id(deletion.version_id)
         if version != LATEST and request.settings.versioning:
             await _prepare_version(storage, deletion, name, version)

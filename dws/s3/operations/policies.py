@@ -4,6 +4,7 @@ import json
 import re
 from typing import Final
 
+from dws.access.visibility import Visibility
 from dws.protocol.limits import KIB
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import respond_xml
@@ -26,7 +27,7 @@ _PREFIX: Final = re.compile(r"((?:[^*?$]|\$(?!\{))*)\*")
 async def get_policy(storage: Storage, request: S3Request) -> None:
     policy = (await read_settings(storage, request)).policy
     if not policy:
-        if not request.permissions.is_published(request.bucket):
+        if request.permissions.visibility(request.bucket) is not Visibility.PUBLIC:
             raise S3Error("NoSuchBucketPolicy", f"the bucket {request.bucket!r} has no policy")
         statement = dict(
             zip(_REQUIRED, ("Allow", "*", "s3:GetObject", f"{_ARN}{request.bucket}/*"), strict=True)
@@ -49,8 +50,7 @@ async def delete_policy(storage: Storage, request: S3Request) -> None:
 async def get_policy_status(storage: Storage, request: S3Request) -> None:
     """Report whether anyone can read a part of the bucket, even if only at the HTTP gateway."""
     prefixes = ("", *(await read_settings(storage, request)).public_prefixes)
-    needs_token = request.permissions.config.needs_token
-    is_public = not all(needs_token(f"/{request.bucket}/{prefix}") for prefix in prefixes)
+    is_public = any(request.permissions.visibility(request.bucket, prefix).is_open for prefix in prefixes)
     respond_xml(request, "PolicyStatus", fields(IsPublic=is_public))
 
 

@@ -65,7 +65,7 @@ class ObjectReader:
 
     async def _read(self, request: S3Request, name: str) -> None:
         settings, version = request.settings, request.version
-        if request.permissions.is_anonymous:
+        if request.sender.is_anonymous:
             return await self._read_anonymously(request, name)
         if version != LATEST and (settings.versioning or version != NULL_VERSION):
             return await self._read_version(request, version)

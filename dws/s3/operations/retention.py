@@ -4,12 +4,14 @@ The balancer enforces locks, but allows a gateway everything that an admin may d
 whether the access key is an admin key.
 """
 
+from dws.access import principal
 from dws.errors import Locked, NotFound
 from dws.protocol.messages import Action, ObjectLock, Step
 from dws.s3.context.locks import (
     HOLD_STATES,
     MODES,
     bypasses_governance,
+    check_lock,
     locked_error,
     parse_retain_until,
     require_object_lock,
@@ -54,7 +56,7 @@ async def put_legal_hold(storage: Storage, request: S3Request) -> None:
     found = await _lockable(storage, request)
     if is_on != found.lock.legal_hold:
         if not is_on:
-            request.permissions.check_admin("release a legal hold")
+            request.permissions.check(principal.Action.UNLOCK, request.bucket, request.key)
         await _change_lock(storage, request, found, Action.HOLD, ObjectLock(legal_hold=is_on))
     request.respond(200)
 
@@ -68,6 +70,7 @@ async def _lockable(storage: Storage, request: S3Request) -> StoredObject:
 async def _change_lock(
     storage: Storage, request: S3Request, found: StoredObject, action: Action, lock: ObjectLock
 ) -> None:
+    check_lock(request, lock)
     step = Step(action, found.record.name, found.record.version, lock=lock)
     try:
         await storage.revise(request, [step], bypass_governance=bypasses_governance(request))

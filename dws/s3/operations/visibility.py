@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from dws.s3.auth.permissions import Permissions
+from dws.access.principal import Action
+from dws.access.visibility import Visibility
 from dws.s3.context.request import S3Request
 from dws.s3.context.storage import Storage
 from dws.s3.operations.bucket_settings import store_settings
@@ -19,7 +20,7 @@ async def publish(storage: Storage, request: S3Request, prefixes: Sequence[str],
     """Open exactly these key prefixes to anonymous readers. "" is the whole bucket. Raises S3Error."""
     permissions = request.permissions
     for prefix in prefixes:
-        if permissions.config.is_kept_private(f"/{request.bucket}/{prefix}"):
+        if permissions.visibility(request.bucket, prefix) is Visibility.CLOSED:
             text = "cannot be made public, because the balancer's `private` setting covers it"
             raise S3Error("AccessDenied", f"{f'/{request.bucket}/{prefix}'!r} {text}")
 
@@ -28,11 +29,11 @@ async def publish(storage: Storage, request: S3Request, prefixes: Sequence[str],
             wanted = replace(settings.with_visibility(True), policy=policy)
         else:
             # Only a named access key can still use a private bucket. For others, the default of `/` returns.
-            closed = False if permissions.named_key else None
+            closed = False if permissions.allows(Action.MAKE_PRIVATE, request.bucket) else None
             public = closed if settings.public or prefixes else settings.public
             wanted = replace(settings, public=public, public_prefixes=tuple(prefixes), policy=policy)
         if wanted != settings:
-            _check_may_change(permissions, settings)
+            permissions.check(Action.CHANGE_VISIBILITY, request.bucket, settings=settings)
         return wanted
 
     opened = ", ".join(f"{prefix}*" for prefix in prefixes)
@@ -45,26 +46,7 @@ async def make_private(storage: Storage, request: S3Request) -> None:
     def plan(settings: Bucket) -> Bucket:
         if settings.public is False and not settings.public_prefixes:
             return settings
-        if request.permissions.named_key is None:
-            raise S3Error(
-                "AccessDenied", "only a named access key or `dws bucket set` can make a bucket private"
-            )
+        request.permissions.check(Action.MAKE_PRIVATE, request.bucket)
         return settings.with_visibility(False)
 
     await store_settings(storage, request, plan, "private")
-
-
-def may_change(permissions: Permissions, settings: Bucket) -> bool:
-    """Return True if a sender who may write the whole bucket may also change who reads it.
-
-    A stateless key may do so only if the bucket has no settings from an administrator, and is public anyway.
-    """
-    if permissions.named_key is not None or permissions.is_admin:
-        return True
-    return not settings.is_managed and not permissions.config.needs_token(f"/{settings.name}/")
-
-
-def _check_may_change(permissions: Permissions, settings: Bucket) -> None:
-    if not may_change(permissions, settings):
-        text = f"only a named access key or `dws bucket set` can change who may read {settings.name!r}"
-        raise S3Error("AccessDenied", text)

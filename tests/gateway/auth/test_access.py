@@ -4,7 +4,7 @@ import base64
 import json
 from datetime import UTC, datetime, timedelta
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import jwt
 import pytest
@@ -12,7 +12,7 @@ import pytest
 from dws.auth.keys import ClusterKeys, Secret
 from dws.auth.tokens import TOKEN_MAX_CHARS, BadToken, Grant, check, issue
 from dws.errors import ConfigError
-from dws.gateway.auth.access import Credential, Refusal, check_access, is_bearer
+from dws.gateway.auth.access import Refusal, is_bearer
 from dws.gateway.auth.permission import HttpError, Permission
 from dws.gateway.content.urls import names_read_by, normalize_path
 from dws.httpd.request_fields import HeaderFields
@@ -101,13 +101,15 @@ def refusal(
     writes: bool, names: tuple[str, ...], fields: tuple[str, ...], secrets: list[Secret],
     private: tuple[str, ...], now: float,
 ) -> Refusal | None:  # fmt: skip
-    protected = [name for name in names if writes or ClusterConfig(private=private).needs_token(name)]
-    if not protected:
-        return None
-    result = check_access(
-        writes, protected, fields, lambda token: Credential(check(token, secrets, now)), private
-    )
-    return result if isinstance(result, Refusal) else None
+    keyring = Mock(secrets=lambda: secrets)
+    permission, request = Permission(keyring), Mock(headers=Mock(get_all=lambda _: list(fields)))
+    permission.config = lambda: ClusterConfig(private=private)
+    with patch("dws.gateway.auth.permission.time", time=lambda: now):
+        try:
+            permission.check_write(request, *names) if writes else permission.check_read(request, names)
+        except HttpError as error:
+            return Refusal(error.status, error.text, error.challenges)
+    return None
 
 
 def status(writes: bool, name: str, *fields: str, private: tuple[str, ...] = PRIVATE) -> int:
@@ -124,7 +126,7 @@ READER = f"Bearer {token(read=('/internal/', '/site/'))}"
     ("path", "expected"),
     [
         ("/site/a.html", 200),
-        ("/site", 200),
+        ("/site", 403),
         ("/site/", 200),
         ("//site//a.html", 200),
         ("/other/../site/a", 200),

@@ -33,8 +33,11 @@ function row(bucket, session) {
   ];
 }
 
-export const visibility = folder =>
-  folder.public ? pill("public", "warn") : folder.public_prefixes?.length ? pill("partly public", "warn") : pill("private", "good");
+export function visibility({public: isPublic, published_at: hosts, public_prefixes: prefixes}) {
+  if (isPublic) return pill("public", "warn");
+  if (hosts.length) return pill(`published at ${hosts[0]}${hosts.length > 1 ? ` and ${hosts.length - 1} more` : ""}`, "warn");
+  return prefixes.length ? pill("partly public", "warn") : pill("private", "good");
+}
 
 function usage({size_bytes: sizeBytes, quota_bytes: quotaBytes, kept_bytes: keptBytes}) {
   const kept = keptBytes > 0 && sub(`includes ${bytes(keptBytes)} of history`);

@@ -9,7 +9,8 @@ import {actions, button, card, checkbox, command, copyable, el, field, input, me
 import {DAY_S, date, period} from "../wording.js";
 
 const COLUMNS = ["Key", "State", "Grants", ["Expires", DATE], ["Last used", DATE], BUTTONS];
-const GRANTS = {read: "May read", write: "May read, upload and delete", deploy: "May deploy and roll back"};
+const GRANTS = {read: "May read", objects: "May read, upload and delete", write: "May also change settings and locks", deploy: "May deploy and roll back"};
+const HINTS = {objects: "Recommended for applications.", write: "Includes reading, uploading, deleting, and making a bucket public."};
 const LIFETIMES = [1, 30, 90, 365].map(days => days * DAY_S);
 
 export const grantsText = key =>
@@ -43,7 +44,7 @@ function createDialog() {
     lifetime.value !== "0" && ["--for", periodArgument(Number(lifetime.value))]);
   openDialog("Create an access key", {
     body: [
-      field("Name", name), boxes.map(box => field(`${GRANTS[box.name]} in these folders`, box)),
+      field("Name", name), boxes.map(box => field(`${GRANTS[box.name]} in these folders`, box, HINTS[box.name])),
       checkbox("Administrator", admin, "May do everything here, including creating other keys."), field("Valid for", lifetime),
     ],
     line, submit: "Create",
