@@ -4,13 +4,31 @@ A node never raises because of a peer's mistake, such as a malformed message or 
 Error reply, or drops the message and increments a counter.
 """
 
+import re
+from enum import StrEnum
 from typing import Final
 
 
+class ErrorReason(StrEnum):
+    """The causes that programs can tell apart among errors with the same code."""
+
+    QUOTA = "quota"
+    OLD_NODE = "old-node"
+    OLD_CLIENT = "old-client"
+
+
 class DwsError(Exception):
-    """Base class of all dws exceptions. `code` identifies the error in replies on the wire."""
+    """Base class of all dws exceptions. `code` identifies the error in replies on the wire.
+
+    `reason` is empty, an ErrorReason, or a reason that only a later version knows.
+    """
 
     code = "failed"
+    reason = ""
+
+    def __init__(self, *args: object, reason: str = "") -> None:
+        super().__init__(*args)
+        self.reason = reason
 
 
 class BadName(DwsError):
@@ -180,8 +198,20 @@ BY_CODE: Final[dict[str, type[DwsError]]] = {
     )
 }  # fmt: skip
 
+#: Nodes before 0.3.0 send no reason, so it is inferred from their text, here and nowhere else. Clients of
+#: those versions match the same texts, which therefore must not change.
+_OLD_TEXTS: Final = {
+    Full.code: (r"^quota exceeded", ErrorReason.QUOTA),
+    Refused.code: (r" or later on every node; first upgrade ", ErrorReason.OLD_NODE),
+    BadName.code: (r"^page name ./_dws/(acme|audit|config)/.*: /_dws/ is reserved$", ErrorReason.OLD_NODE),
+    BadRequest.code: (r"`\$\.type`$", ErrorReason.OLD_NODE),
+}
 
-def from_code(code: str, text: str) -> DwsError:
+
+def from_code(code: str, text: str, reason: str = "") -> DwsError:
     """Return the exception for a node's error reply. An unknown code becomes a DwsError that quotes it."""
+    if not reason and code in _OLD_TEXTS:
+        pattern, meaning = _OLD_TEXTS[code]
+        reason = meaning if re.search(pattern, text) else ""
     kind = BY_CODE.get(code)
-    return kind(text) if kind else DwsError(f"{code}: {text}")
+    return kind(text, reason=reason) if kind else DwsError(f"{code}: {text}", reason=reason)

@@ -305,7 +305,7 @@ class Balancer:
         if refusal is not None:
             self.counters[f"hello refused: {refusal.code}"] += 1
             self.rejected.refused(hello, refusal, now)
-            refused: Effects = [Answer(token, Error(refusal.code, str(refusal), 1.0))]
+            refused: Effects = [Answer(token, Error.of(refusal, 1.0))]
             if self.members.behind is None and self.members.proves_outdated(hello, refusal):
                 refused += self._stop_serving(refusal, now)
             return [*refused, Log("error", str(refusal))]

@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from dws import errors
+from dws.protocol.error_table import report_of
 
 OK: Final = 0
 FAILED: Final = 1
@@ -35,24 +36,6 @@ class NotInHistory(errors.NotFound):
     """A page has no such version, or did not exist at the given time."""
 
 
-_CODES: Final[dict[type[BaseException], int]] = {
-    click.UsageError: USAGE,
-    errors.BadName: USAGE,
-    errors.ConfigError: USAGE,
-    errors.BadRequest: USAGE,
-    errors.NotFound: NOT_FOUND,
-    errors.Unreachable: UNREACHABLE,
-    errors.TimedOut: UNREACHABLE,
-    errors.OutcomeUnknown: UNREACHABLE,
-    errors.TryAgain: UNREACHABLE,
-    errors.Unavailable: UNREACHABLE,
-    errors.Conflict: CONFLICT,
-    errors.IntegrityError: CONFLICT,
-    errors.NotAllowed: NOT_ALLOWED,
-    KeyboardInterrupt: INTERRUPTED,
-    click.Abort: INTERRUPTED,
-}
-
 _HINTS: Final[dict[type[BaseException], str]] = {
     errors.NotFound: "run `dws ls` to list the pages",
     NotInHistory: "run `dws history NAME` to list the versions",
@@ -75,11 +58,12 @@ def looking_in_history() -> Iterator[None]:
 
 
 def code_of(error: BaseException) -> int:
-    """Return the exit code for an exception: the code of its nearest base class in `_CODES`, or 1."""
-    for kind in type(error).__mro__:
-        if kind in _CODES:
-            return _CODES[kind]
-    return FAILED
+    """Return the exit code for an exception."""
+    if isinstance(error, errors.DwsError):
+        return report_of(error).exit_code
+    if isinstance(error, KeyboardInterrupt | click.Abort):
+        return INTERRUPTED
+    return USAGE if isinstance(error, click.UsageError) else FAILED
 
 
 def line_of(error: BaseException) -> str:

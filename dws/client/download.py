@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from dws.client.locations import HOLDERS, VERSION, LookupStart, PageLocation
 from dws.client.operation import Directory, Operation, Send, timed_out
-from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable, from_code
+from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import (
     NO_ROOM,
@@ -110,7 +110,7 @@ class LocatePages(Operation):
             if message.retry_s:
                 self._last_error = message.text
                 return self.pause(now, message.retry_s)
-            self.fail(from_code(message.code, message.text))
+            self.fail(message.exception())
             return []
         if not self._is_valid_reply(message):
             self.fail(BadRequest("the balancer sent an unexpected reply to a page lookup"))

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from dws.client.locations import Locations
 from dws.client.replica_weights import ReplicaWeights
-from dws.errors import DwsError, TimedOut, Unreachable, from_code
+from dws.errors import DwsError, TimedOut, Unreachable
 from dws.protocol.limits import DIRECT_MAX_BYTES
 from dws.protocol.messages import Because, Error, List, Listing, Located, ServerRef, Stat, Stated, Why
 from dws.protocol.places import nearness
@@ -293,7 +293,7 @@ class SimpleRequest(Operation):
             if message.retry_s:
                 self._last_error = message.text
                 return self.pause(now, message.retry_s)
-            self.fail(from_code(message.code, message.text))
+            self.fail(message.exception())
         else:
             self.directory.observe_reply(self._message, message)
             self.finish(message)

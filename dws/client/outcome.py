@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Final
 
 from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Operation, Send
-from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, Stale, TimedOut, from_code
+from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, Stale, TimedOut
 from dws.protocol.messages import Abort, Await, Error, Outcome, Ping, Pong
 
 AWAIT_TIMEOUT_S: Final = 1.0
@@ -223,7 +223,7 @@ class BatchOperation(Operation):
             return self.conflicted(error.text, error.names, now)
         if error.code == NeverStored.code:
             return self._was_never(error.text)
-        return self.give_up(from_code(error.code, error.text), now)
+        return self.give_up(error.exception(), now)
 
     def await_(self) -> list[Send]:
         if self._awaiting == self._attempt:

@@ -11,7 +11,17 @@ from dws.client.outbox import Outbox, PutItem
 from dws.client.outcome import AWAIT_TIMEOUT_S, BatchOperation
 from dws.client.span_backups import SpanBackups
 from dws.client.spans import SpanOutbox, SpanSource
-from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, Unreachable, from_code
+from dws.errors import (
+    DwsError,
+    ErrorReason,
+    Full,
+    NeverStored,
+    NotHeld,
+    Refused,
+    Stale,
+    TryAgain,
+    Unreachable,
+)
 from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, EXTRA_LEVEL, HISTORY_LEVEL, KIB, SPANS_LEVEL
 from dws.protocol.messages import (
     ANY,
@@ -341,7 +351,7 @@ class PutBatch(BatchOperation):
                 bucket = top_folder(self._items[0].name) or ROOT
                 room = f"the bucket {bucket!r} has room for only {room_bytes:,} more bytes"
                 advice = "Remove files, or raise the quota with `dws bucket set`"
-                return self.give_up(Full(f"quota exceeded: {room}. {advice}"), now)
+                return self.give_up(Full(f"quota exceeded: {room}. {advice}", reason=ErrorReason.QUOTA), now)
         return self._stage_more(now)
 
     def _assemble(self, server: ServerRef, kind: str, version: int, parts: list[AssemblePart]) -> Send:
@@ -398,7 +408,7 @@ class PutBatch(BatchOperation):
             self._met_full = True
             return self._place_elsewhere(now)
         if error.code not in (Stale.code, NotHeld.code):
-            return self.give_up(from_code(error.code, error.text), now)
+            return self.give_up(error.exception(), now)
         if not self.can_repeat():
             text = f"the upload was lost ({error.text}) and its source cannot be read again"
             return self.give_up(NeverStored(text), now)
@@ -580,10 +590,12 @@ class RemovePages(_CatalogWrite):
     """Removes pages from the cluster atomically. The result is the number of pages that existed."""
 
     def __init__(
-        self, directory: Directory, deadline: float, new_id: Callable[[], bytes], names: dict[str, int]
-    ) -> None:
+        self, directory: Directory, deadline: float, new_id: Callable[[], bytes], names: dict[str, int],
+        with_config: bool = False,
+    ) -> None:  # fmt: skip
         super().__init__(directory, deadline, new_id)
         self._names = names
+        self._with_config = with_config
 
     @property
     def names(self) -> Iterable[str]:
@@ -591,7 +603,7 @@ class RemovePages(_CatalogWrite):
 
     def request(self, deadline_s: float) -> Remove:
         pages = [RemovePage(name, condition) for name, condition in self._names.items()]
-        return Remove(self._batch, self._epoch, pages, deadline_s, self._decision)
+        return Remove(self._batch, self._epoch, pages, deadline_s, self._decision, self._with_config)
 
     def settled(self, outcome: Outcome) -> None:
         self.finish(len(self._names) - len(outcome.names))

@@ -6,7 +6,7 @@ from typing import Final
 from dws.console.api.call import Call, Services
 from dws.console.api.routes import handler_for
 from dws.console.assets import Assets
-from dws.console.requests.responses import INERT, send_error, send_json, status_of
+from dws.console.requests.responses import INERT, send_error, send_json
 from dws.console.services.links import LINKS
 from dws.errors import DwsError
 from dws.gateway.auth.permission import HttpError
@@ -15,6 +15,7 @@ from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT
 from dws.httpd.writer import ClientGone
+from dws.protocol.error_table import report_of
 
 _log = logging.getLogger("dws.console")
 
@@ -44,7 +45,7 @@ class Console:
         except BodyFailed as error:
             status, text = error.status, error.text
         except DwsError as error:
-            status, text = status_of(error), str(error)
+            status, text = report_of(error).http_status, str(error)
         except ClientGone:
             raise
         except Exception:

@@ -7,7 +7,7 @@ Certificates are verified against the system's certificate authorities, or those
 import ssl
 from contextlib import closing
 from functools import partial
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from pathlib import Path
 from typing import BinaryIO, Final
 from urllib.parse import quote, urlsplit
@@ -15,13 +15,14 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from dws.deploy.store import Step, StepResult
-from dws.errors import BadRequest, ConfigError, DwsError, GatewayUnreachable, NotAllowed, Refused, from_code
+from dws.errors import ConfigError, DwsError, ErrorReason, GatewayUnreachable, NotAllowed, Refused, from_code
 from dws.protocol.addresses import ascii_url
 from dws.protocol.limits import MIB
 from dws.protocol.releases import DEPLOY
 
-#: The response header that carries the code of a DwsError.
+#: The response headers that carry the code and the reason of a DwsError.
 ERROR_FIELD: Final = "dws-error"
+REASON_FIELD: Final = "dws-error-reason"
 #: The response timeout. It is longer than the timeout of a put in the gateway.
 _RESPONSE_TIMEOUT_S: Final = 120.0
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
@@ -44,13 +45,7 @@ class GatewayLink:
         self._connection = secure if url.startswith("https:") else partial(HTTPConnection)
 
     def take(self, step: Step) -> StepResult:
-        try:
-            return self._request("POST", "", msgspec.msgpack.encode(step))
-        except BadRequest as error:
-            if not str(error).endswith("`$.type`"):  # the decoder's error for an unknown kind of step
-                raise
-            features = "deploy messages, named previews and removing previews"
-            raise Refused(f"{self._url} is too old: {features} need dws 0.2.0 or later there") from None
+        return self._request("POST", "", msgspec.msgpack.encode(step))
 
     def store_large(self, digest: bytes, path: Path) -> None:
         with path.open("rb") as file:
@@ -74,16 +69,21 @@ class GatewayLink:
                 raise ConfigError(f"{self._url} has no certificate for that name; {advice}") from None
             raise GatewayUnreachable(f"no answer from {self._url}: {error!r}") from None
         if response.status != 200:
-            raise self._error(response.status, response.getheader(ERROR_FIELD, ""), data)
+            raise self._error(response, data)
         try:
             return msgspec.msgpack.decode(data, type=StepResult)
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise GatewayUnreachable(f"{self._url} sent a truncated response or is not a gateway") from None
 
-    def _error(self, status: int, code: str, body: bytes) -> DwsError:
+    def _error(self, response: HTTPResponse, body: bytes) -> DwsError:
         text = "".join(filter(str.isprintable, body[:500].decode(errors="replace")))
-        if code:
-            return from_code(code, text)
+        status = response.status
+        if code := response.getheader(ERROR_FIELD):
+            error = from_code(code, text, response.getheader(REASON_FIELD, ""))
+            if status == 400 and error.reason == ErrorReason.OLD_NODE:  # the gateway does not know the step
+                needs = "deploy messages, named previews and removing previews need dws 0.2.0 or later there"
+                return Refused(f"{self._url} is too old: {needs}", reason=error.reason)
+            return error
         if status in (401, 403):
             why = text if self._headers or status == 403 else "a token is required"
             grant = f"--deploy {self._site}/"

@@ -12,13 +12,14 @@ from typing import Final
 
 import msgspec
 
-from dws.deploy.http_client import ERROR_FIELD
+from dws.deploy.http_client import ERROR_FIELD, REASON_FIELD
 from dws.deploy.store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
-from dws.errors import BadName, BadRequest, DwsError, Full, IntegrityError, OverBound, Refused
+from dws.errors import BadRequest, DwsError, OverBound
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import NO_STORE, TEXT_HEADERS
+from dws.protocol.error_table import deploy_status_of
 from dws.protocol.limits import MIB
 from dws.protocol.names import checked_site
 from dws.protocol.releases import DEPLOY
@@ -27,7 +28,6 @@ from dws.sdk.sources import SizedStream
 
 _REQUESTS_MAX: Final = 16
 _STEP_MAX_BYTES: Final = STORE_MAX_BYTES + MIB
-_STATUS: Final = {BadName: 400, BadRequest: 400, IntegrityError: 409, Refused: 409, OverBound: 413, Full: 507}
 _decoder: Final = msgspec.msgpack.Decoder(Step)
 
 
@@ -50,15 +50,16 @@ class DeployHandler:
             with Claim(self._requests, 1):
                 result = await self._run_step(store, request, reader)
         except BodyFailed as error:
-            status, code, text = error.status, DwsError.code, error.text
+            status, failure = error.status, DwsError(error.text)
         except DwsError as error:
-            status, code, text = _STATUS.get(type(error), 503), error.code, str(error)
+            status, failure = deploy_status_of(error), error
             await reader.drain()
         else:
             headers = [NO_STORE, ("content-type", "application/vnd.msgpack")]
             request.response_bytes(200, headers, msgspec.msgpack.encode(result))
             return
-        request.response_str(status, [*TEXT_HEADERS, (ERROR_FIELD, code)], f"{text}\n")
+        headers = [*TEXT_HEADERS, (ERROR_FIELD, failure.code), (REASON_FIELD, str(failure.reason))]
+        request.response_str(status, headers, f"{failure}\n")
 
     async def _run_step(self, store: ReleaseStore, request: Exchange, reader: BodyReader) -> StepResult:
         if request.method == "PUT":

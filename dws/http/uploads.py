@@ -21,29 +21,14 @@ from urllib.parse import quote
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.errors import (
-    BadName,
-    BadRequest,
-    BehindCatalog,
-    Conflict,
-    DwsError,
-    Full,
-    NeverStored,
-    NotAllowed,
-    OutcomeUnknown,
-    OverBound,
-    TimedOut,
-    TooFewServers,
-    TryAgain,
-    Unavailable,
-    Unreachable,
-)
+from dws.errors import Conflict, DwsError, TryAgain
 from dws.gateway.auth.permission import HttpError, Permission
 from dws.gateway.content.conditional import etag_matches_page, etags_of, parse_http_date
 from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader, too_large
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.request_fields import HeaderFields
+from dws.protocol.error_table import report_of
 from dws.protocol.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.protocol.messages import ABSENT, ANY, Record
 from dws.protocol.names import is_content_type, site_name_error
@@ -57,12 +42,6 @@ _PUT_TIMEOUT_S: Final = 45.0
 #: After a put result has reported whether its page was new, skip the separate existence check this long.
 _SKIP_STAT_S: Final = 1.0
 _RETRY_AFTER_S: Final = "2"
-
-_STATUS: Final[dict[type[DwsError], int]] = {
-    BadName: 400, BadRequest: 400, OverBound: 413, Full: 507, TryAgain: 503, TooFewServers: 503,
-    Unavailable: 503, NeverStored: 503, Unreachable: 503, TimedOut: 503, OutcomeUnknown: 504,
-    BehindCatalog: 503, NotAllowed: 503,
-}  # fmt: skip
 
 
 class UploadBounds(Struct, frozen=True, kw_only=True):
@@ -153,7 +132,7 @@ class UploadHandler:
         except HttpError as error:
             status, text, challenges = error.status, error.text, error.challenges
         except DwsError as error:
-            status, text = _STATUS.get(type(error), 500), str(error)
+            status, text = report_of(error).http_status, str(error)
         except Exception:
             _log.exception("internal error during an upload")
             status, text = 500, "internal server error; see the server log"

@@ -14,7 +14,7 @@ from typing import Final
 
 import zmq
 
-from dws.errors import BadRequest, DwsError, Stale, TimedOut, TryAgain, from_code
+from dws.errors import BadRequest, DwsError, Stale, TimedOut, TryAgain
 from dws.protocol import messages
 from dws.protocol.limits import CHUNK_BYTES, FRAME_MAX_BYTES
 from dws.protocol.messages import CatalogData, Error, ReadCatalog, encode
@@ -123,7 +123,7 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
             elif time.monotonic() - data_at > _STALL_TIMEOUT_S:
                 raise TimedOut(f"received no catalog data from {endpoint} for {_STALL_TIMEOUT_S:.0f} s")
             elif isinstance(answer, Error) and answer.code != TryAgain.code:
-                raise from_code(answer.code, answer.text)
+                raise answer.exception()
             elif isinstance(answer, Error):
                 time.sleep(answer.retry_s)
     finally:

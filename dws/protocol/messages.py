@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from dws.errors import DwsError, from_code
 from dws.protocol.extras import unpack_extra
 from dws.protocol.limits import (
     APPS_MAX,
@@ -251,9 +252,17 @@ class Error(_Message, tag="error"):
     retry_s: Seconds = 0.0
     names: Annotated[list[Name], Meta(max_length=BATCH_MAX_PAGES)] = []
     leader: Text | None = None
+    reason: Text = ""  # see dws.errors.ErrorReason
 
     def __post_init__(self) -> None:
         self.text = self.text[:TEXT_MAX]
+
+    @classmethod
+    def of(cls, error: DwsError, retry_s: float = 0.0) -> "Error":
+        return cls(error.code, str(error), retry_s, reason=error.reason)
+
+    def exception(self) -> DwsError:
+        return from_code(self.code, self.text, self.reason)
 
 
 # -- client → balancer ----------------------------------------------------------
@@ -441,6 +450,7 @@ class Remove(_Message, tag="remove"):
     pages: Annotated[list["RemovePage"], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
     deadline_s: Seconds
     decision: Annotated[int, Meta(ge=-1)] = -1  # copied from the preceding Pong; -1: not given
+    with_config: bool = False  # if False, configuration records and logs stay, and are reported as missing
 
 
 class RemovePage(_Message):
@@ -866,6 +876,9 @@ class ClusterStatus(_Message, tag="cluster"):
     # The replaced and removed versions that buckets keep. Unlike `pages`, `page_copies` counts them too.
     kept_versions: Count = 0
     kept_bytes: Count = 0
+    # The users' files among `pages` and `bytes_visible`. The rest are internal records. None before 0.3.0.
+    files: Count | None = None
+    file_bytes: Count | None = None
 
 
 class Drain(_Message, tag="drain"):

@@ -9,9 +9,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.errors import BadName, Refused
+from dws.errors import BadName, ErrorReason, Refused
 from dws.protocol.messages import ABSENT
-from dws.protocol.names import RESERVED_PREFIX
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry
@@ -48,6 +47,6 @@ async def put_audited(
             is_wanted=is_wanted,
         )  # fmt: skip
     except BadName as error:
-        if str(error).endswith(f"{RESERVED_PREFIX} is reserved"):
-            raise Refused(OLD_BALANCER) from None
+        if error.reason == ErrorReason.OLD_NODE:
+            raise Refused(OLD_BALANCER, reason=error.reason) from None
         raise

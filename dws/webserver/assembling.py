@@ -28,7 +28,6 @@ from dws.errors import (
     TryAgain,
     Unavailable,
     Unreachable,
-    from_code,
 )
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Purpose
@@ -390,7 +389,7 @@ def _located(reply: Any, names: int) -> Located:
     except MalformedMessage as error:
         raise BadRequest(f"the balancer's reply to a lookup is malformed: {error}") from None
     if isinstance(answer, Error):
-        raise TryAgain(answer.text) if answer.retry_s else from_code(answer.code, answer.text)
+        raise TryAgain(answer.text) if answer.retry_s else answer.exception()
     if not isinstance(answer, Located) or len(answer.pages) != names:
         raise BadRequest("the balancer sent an unexpected reply to a lookup")
     return answer

@@ -82,7 +82,7 @@ def test_a_named_key_signs_every_kind_of_request_while_it_is_valid(
 
 
 def test_a_quota_error_is_final_and_differs_from_full_disks() -> None:
-    found = [s3_error(errors.Full(text)) for text in ("quota exceeded: the bucket", "no server has space")]
+    found = [s3_error(errors.Full(reason=reason)) for reason in (errors.ErrorReason.QUOTA, "")]
     assert [(it.code, it.status) for it in found] == [("QuotaExceeded", 403), ("InsufficientStorage", 507)]
 
 

@@ -58,7 +58,7 @@ class HistoryPlanner:
                 if page.lock is not None:
                     check_lockable(page.name, self._catalog.tenants.policy_of_page(page.name))
         except DwsError as error:
-            return Error(error.code, str(error))
+            return Error.of(error)
         return None
 
     def plan(
@@ -82,7 +82,7 @@ class HistoryPlanner:
             self._plan_writes(decision, pages, moment)
             self._plan_steps(decision, steps, moment)
         except DwsError as error:
-            return Error(error.code, str(error))
+            return Error.of(error)
         if (
             max(len(decision.history), len(steps)) > SAFE_PAGES
             and len(encode(decision)) > _DECISION_MAX_BYTES

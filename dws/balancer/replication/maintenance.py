@@ -63,10 +63,10 @@ class Maintenance:
     def asked(self, token: int, request: Request, now: float) -> Effects:
         server = self._members.named(request.server, request.number)
         if isinstance(server, DwsError):
-            return [Answer(token, Error(server.code, str(server)))]
+            return [Answer(token, Error.of(server))]
         refusal = self._refusal(server, request)
         if refusal is not None:
-            return [Answer(token, Error(refusal.code, str(refusal)))]
+            return [Answer(token, Error.of(refusal))]
         if isinstance(request, Forget):
             return self._decide(None, server.number, partial(self._forget, token, server))
         if isinstance(request, Pause):

@@ -13,7 +13,7 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tenants import charged_folder
 from dws.balancer.requests.batch import Batch
-from dws.errors import Full
+from dws.errors import ErrorReason, Full
 from dws.protocol.messages import Error
 from dws.tenancy.config import quota_of
 
@@ -101,6 +101,7 @@ class Quotas:
                     f"quota exceeded: the bucket {folder!r} may hold {quota_bytes:,} bytes. It holds"
                     f" {used_bytes:,}{kept}{in_progress}, and this write adds {more_bytes:,}. {remedy}, or"
                     " raise the quota with `dws bucket set`",
+                    reason=ErrorReason.QUOTA,
                 )
         return None
 

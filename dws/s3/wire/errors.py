@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from html import escape
 from typing import Final
 
-from dws import errors
+from dws.errors import DwsError
+from dws.protocol.error_table import report_of
 from dws.protocol.limits import TEXT_MAX
 
 _CODES: Final = {
@@ -36,17 +37,6 @@ _CODES: Final = {
 }
 STATUS: Final = {code: status for status, codes in _CODES.items() for code in codes.split()}
 
-_CODE_BY_CLUSTER_ERROR: Final[dict[type[errors.DwsError], str]] = {
-    errors.BadName: "InvalidArgument",
-    errors.BadRequest: "InvalidRequest",
-    errors.OverBound: "EntityTooLarge",
-    errors.NotFound: "NoSuchKey",
-    errors.Conflict: "PreconditionFailed",
-    errors.Full: "InsufficientStorage",
-    errors.TryAgain: "SlowDown",
-    errors.IntegrityError: "InternalError",
-}
-
 
 class S3Error(Exception):
     """An S3 error response with an AWS error code, such as NoSuchKey, and optional additional headers.
@@ -74,10 +64,6 @@ def _text(value: str) -> str:
     return escape(printable, quote=False)
 
 
-def s3_error(error: errors.DwsError) -> S3Error:
-    """Convert a dws error to the matching S3 error, or to ServiceUnavailable if none matches."""
-    if isinstance(error, errors.Full) and str(error).startswith("quota exceeded"):
-        # Ceph's code and status. Some clients retry every 5xx status, and a retry would not help.
-        return S3Error("QuotaExceeded", str(error))
-    # NotAllowed is not AccessDenied: the cluster rejected the gateway's credentials, not the client's.
-    return S3Error(_CODE_BY_CLUSTER_ERROR.get(type(error), "ServiceUnavailable"), str(error))
+def s3_error(error: DwsError) -> S3Error:
+    """Convert a dws error to the matching S3 error."""
+    return S3Error(report_of(error).s3_code, str(error))

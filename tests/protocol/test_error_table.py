@@ -1,0 +1,56 @@
+"""The error table, and the reasons that errors carry over the wire."""
+
+from copy import copy
+
+import msgspec
+import pytest
+
+from dws import errors
+from dws.errors import ErrorReason
+from dws.protocol.error_table import deploy_status_of, report_of
+from dws.protocol.messages import Error, decode_reply, encode
+from dws.s3.wire.errors import STATUS
+
+
+@pytest.mark.parametrize(
+    ("error", "report"),
+    [
+        (errors.Refused(), (409, "ServiceUnavailable", 1)),
+        (errors.NotAllowed(), (503, "ServiceUnavailable", 6)),
+        (errors.GatewayUnreachable(), (503, "ServiceUnavailable", 4)),
+        (errors.Full(reason="quota"), (507, "QuotaExceeded", 1)),
+        (errors.Full(reason="of-a-later-version"), (507, "InsufficientStorage", 1)),
+    ],
+)
+def test_error_is_reported_by_its_reason_or_nearest_class(error: errors.DwsError, report: object) -> None:
+    assert report_of(error) == report
+
+
+def test_every_error_has_a_known_s3_code() -> None:
+    assert {report_of(kind()).s3_code for kind in errors.BY_CODE.values()} <= set(STATUS)
+
+
+def test_deploys_differ_only_for_a_wrong_checksum() -> None:
+    differing = [it for it in errors.BY_CODE.values() if deploy_status_of(it()) != report_of(it()).http_status]
+    assert differing == [errors.IntegrityError]
+
+
+def test_reason_survives_the_wire_and_a_copy() -> None:
+    sent = Error.of(errors.Full("any text", reason=ErrorReason.QUOTA))
+    error = copy(decode_reply(encode(sent)).exception())
+    assert (type(error), str(error), error.reason) == (errors.Full, "any text", "quota")
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "reason"),
+    [
+        ("full", "quota exceeded: the bucket 'shop' may hold 100 bytes", "quota"),
+        ("full", "no server has space", ""),
+        ("refused", "domains need dws 0.2.0 or later on every node; first upgrade web-1", "old-node"),
+        ("bad-name", "page name '/_dws/audit/1': /_dws/ is reserved", "old-node"),
+        ("bad-name", "page name '/_dws/mine': /_dws/ is reserved", ""),
+        ("bad-request", "Invalid value 'RemovePreview' - at `$.type`", "old-node"),
+    ],
+)
+def test_reason_of_an_older_node_is_inferred_from_its_text(code: str, text: str, reason: str) -> None:
+    assert decode_reply(msgspec.msgpack.encode(["error", code, text])).exception().reason == reason
