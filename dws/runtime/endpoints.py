@@ -86,6 +86,16 @@ def announce(data: Path, role: str, name: str, endpoint: str) -> None:
     write_atomic(data / "node.json", json.dumps(info) + "\n")
 
 
+def announced_endpoint(data: Path, pid: int | None) -> str:
+    """Return the endpoint that the process `pid` has published in node.json, or "" if it has not."""
+    try:
+        info = json.loads((data / "node.json").read_text("utf-8"))
+    except (OSError, ValueError):
+        return ""
+    # A previous process that was killed, or that is still exiting, has a different pid.
+    return str(info["endpoint"]) if info.get("pid") == pid else ""
+
+
 def withdraw(data: Path) -> None:
     with suppress(FileNotFoundError, NotADirectoryError):
         (data / "node.json").unlink()

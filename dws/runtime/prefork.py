@@ -1,15 +1,12 @@
 """Prefork worker processes, which are restarted with backoff and never outlive their parent."""
 
 import logging
-import os
-import signal
-import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from dws.runtime.processes import Backoff, node_environment, restart_text
+from dws.runtime.processes import Backoff, ChildProcess, restart_text
 from patterns.zeromq import interrupts
 
 _POLL_INTERVAL_S: Final = 0.1
@@ -31,36 +28,22 @@ class WorkerSlot:
         self._inherited = inherited
         self._backoff = Backoff(0.5, 30.0)
         self._start_at = 0.0
-        self._started_at = 0.0
         self._starts = 0
-        self._process: subprocess.Popen[bytes] | None = None
-        self._lifeline = -1
-        self._old: list[tuple[subprocess.Popen[bytes], int]] = []
-        """Replaced workers that are finishing their requests, each with its pipe to the parent."""
+        self._process: ChildProcess | None = None
+        self._old: list[ChildProcess] = []
+        """Replaced workers that are finishing their requests."""
 
     def start(self) -> None:
-        read, self._lifeline = os.pipe()
-        try:
-            self._process = subprocess.Popen(
-                [*self._command, "--lifeline", str(read)],
-                stdin=subprocess.DEVNULL,
-                pass_fds=[read, *self._inherited],
-                # Ctrl-C reaches only the parent, which then stops the worker.
-                start_new_session=True,
-                env=node_environment() | {"PYTHONUNBUFFERED": "1"},
-            )
-        finally:
-            os.close(read)
-        self._started_at = time.monotonic()
+        self._process = ChildProcess(self._command, self._inherited, {"PYTHONUNBUFFERED": "1"})
         self._starts += 1
 
     def look(self, now: float) -> int | None:
         """Restart the worker if it has exited. If its first start failed with a usage error, return that exit
         code instead. Later usage errors are retried: the worker may have read a half-written file."""
         for old in list(self._old):
-            if old[0].poll() is not None:
+            if old.poll() is not None:
                 self._old.remove(old)
-                os.close(old[1])
+                old.finish()
         if self._process is None:
             if now >= self._start_at:
                 self.start()
@@ -68,11 +51,11 @@ class WorkerSlot:
         code = self._process.poll()
         if code is None:
             return None
-        self._process = None
-        os.close(self._lifeline)
+        process, self._process = self._process, None
+        process.finish()
         if code == _USAGE_EXIT_CODE and self._starts == 1:
             return code
-        pause_s = self._backoff.after(now - self._started_at)
+        pause_s = self._backoff.after(now - process.started_at)
         self._start_at = now + pause_s
         self._log.error("%s exited with status %d; %s", self._name, code, restart_text(pause_s))
         return None
@@ -81,26 +64,13 @@ class WorkerSlot:
         """Start a new worker, and let the current one exit once it has finished its requests."""
         if self._process is not None:
             self._process.terminate()
-            self._old.append((self._process, self._lifeline))
+            self._old.append(self._process)
+            self._process = None
         self.start()
 
-    def stop(self) -> None:
-        for process in self._all():
-            process.send_signal(signal.SIGTERM)
-            process.send_signal(signal.SIGCONT)
-
-    def wait(self, until: float) -> None:
-        for process in self._all():
-            try:
-                process.wait(max(0.0, until - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-
-    def _all(self) -> Iterator[subprocess.Popen[bytes]]:
-        if self._process is not None:
-            yield self._process
-        yield from (process for process, _ in self._old)
+    @property
+    def processes(self) -> list[ChildProcess]:
+        return [process for process in (self._process, *self._old) if process is not None]
 
 
 @contextmanager
@@ -122,8 +92,9 @@ def supervise_slots(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
                 slot.start()
             yield look
         finally:
-            for slot in slots:
-                slot.stop()
+            processes = [process for slot in slots for process in slot.processes]
+            for process in processes:
+                process.terminate()
             until = time.monotonic() + _STOP_TIMEOUT_S
-            for slot in slots:
-                slot.wait(until)
+            for process in processes:
+                process.finish(until)

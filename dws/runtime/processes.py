@@ -4,22 +4,21 @@ Each node runs in its own Unix session, so Ctrl-C reaches only the supervisor. T
 lifeline) and exits when the supervisor dies. Its output is appended to its log, so the log can be truncated.
 """
 
-import json
 import os
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Final
 
 from msgspec import Struct
 
 import dws
 from dws.errors import ConfigError
-from dws.runtime.endpoints import withdraw
+from dws.runtime.endpoints import announced_endpoint, withdraw
 
 # The size at which a log is rotated, and the number of old logs that are kept.
 LOG_MAX_BYTES: Final = 16 << 20
@@ -77,6 +76,44 @@ def restart_text(delay_s: float) -> str:
     return f"restarting it in {delay_s:g} s" if delay_s else "restarting it"
 
 
+class ChildProcess(subprocess.Popen[bytes]):
+    """One run of a `dws serve` command, in its own session and with a lifeline. Call `finish` once."""
+
+    def __init__(
+        self, command: Sequence[str], inherited: Sequence[int] = (), variables: Mapping[str, str] = {},
+        stdout: IO[bytes] | None = None, stderr: IO[bytes] | None = None,
+    ) -> None:  # fmt: skip
+        read, self._lifeline = os.pipe()
+        try:
+            super().__init__(
+                [*command, "--lifeline", str(read)], stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr,
+                pass_fds=[read, *inherited], start_new_session=True, env={**node_environment(), **variables},
+            )  # fmt: skip
+        except BaseException:
+            os.close(self._lifeline)
+            raise
+        finally:
+            os.close(read)
+        self.started_at = time.monotonic()
+
+    def terminate(self) -> None:
+        """Send SIGTERM, and then SIGCONT so that a suspended process can handle it."""
+        self.send_signal(signal.SIGTERM)
+        self.send_signal(signal.SIGCONT)
+
+    def finish(self, until: float = 0.0) -> bool:
+        """Wait for the process to exit, and return True. At `until`, kill it and return False."""
+        try:
+            self.wait(max(0.0, until - time.monotonic()))
+            return True
+        except subprocess.TimeoutExpired:
+            self.kill()
+            self.wait()
+            return False
+        finally:
+            os.close(self._lifeline)
+
+
 class NodeProcess:
     """The child process of one named node, across restarts. This class is not thread-safe."""
 
@@ -92,11 +129,9 @@ class NodeProcess:
         self.shares_stdout = False
         """If True, the node's stdout goes to the supervisor's stdout and not to the log file."""
         self.endpoint = ""
-        self.starts = 0
         self.restart_at: float | None = None
         self._backoff = backoff
-        self._process: subprocess.Popen[bytes] | None = None
-        self._lifeline: int | None = None
+        self._process: ChildProcess | None = None
         self._started_at = 0.0
         self._log_from = 0
 
@@ -105,29 +140,13 @@ class NodeProcess:
         self.log.parent.mkdir(parents=True, exist_ok=True)
         # Remove any stale node.json. The new process could get the same pid, for example in a container.
         withdraw(self.data)
-        read, write = os.pipe()
-        try:
-            with self.log.open("ab") as log:
-                self._log_from = log.tell()
-                self._process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "dws", "serve", *self.arguments, "--lifeline", str(read)],
-                    stdin=subprocess.DEVNULL,
-                    stdout=None if self.shares_stdout else log,
-                    stderr=log,
-                    pass_fds=[read],
-                    start_new_session=True,
-                    env=node_environment(),
-                )
-        except BaseException:
-            os.close(write)
-            raise
-        finally:
-            os.close(read)
-        self._lifeline = write
+        command = [sys.executable, "-P", "-m", "dws", "serve", *self.arguments]
+        with self.log.open("ab") as log:
+            self._log_from = log.tell()
+            self._process = ChildProcess(command, stdout=None if self.shares_stdout else log, stderr=log)
         self._started_at = time.monotonic()
         self.restart_at = None
         self.endpoint = ""
-        self.starts += 1
 
     @property
     def pid(self) -> int | None:
@@ -142,22 +161,13 @@ class NodeProcess:
 
     def announced(self) -> bool:
         """Return True once the current process has published its endpoint in node.json."""
-        if not self.endpoint:
-            try:
-                info: dict[str, Any] = json.loads((self.data / "node.json").read_text("utf-8"))
-            except (OSError, ValueError):
-                return False
-            # Ignore a file written by a previous process that is still exiting.
-            if info.get("pid") == self.pid:
-                self.endpoint = str(info["endpoint"])
+        self.endpoint = self.endpoint or announced_endpoint(self.data, self.pid)
         return bool(self.endpoint)
 
     def ended(self) -> float:
         """Record that the process has exited, and return the delay before its restart."""
-        self._close_lifeline()
+        self.wait(0.0)
         delay = self._backoff.after(time.monotonic() - self._started_at)
-        self._process = None
-        self.endpoint = ""
         self.restart_at = time.monotonic() + delay
         return delay
 
@@ -171,31 +181,14 @@ class NodeProcess:
             self._process.wait()
 
     def terminate(self) -> None:
-        """Send SIGTERM, and then SIGCONT so that a suspended process can handle it."""
-        self.signal(signal.SIGTERM)
-        self.signal(signal.SIGCONT)
+        if self._process is not None:
+            self._process.terminate()
 
     def wait(self, until: float) -> bool:
         """Wait for the process to exit, and return True. At `until`, kill it and return False. Killing a node
         is safe, because all acknowledged data is already fsynced."""
-        if self._process is None:
-            return True
-        try:
-            self._process.wait(max(0.0, until - time.monotonic()))
-            return True
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-            return False
-        finally:
-            self._close_lifeline()
-            self._process = None
-            self.endpoint = ""
-
-    def _close_lifeline(self) -> None:
-        if self._lifeline is not None:
-            os.close(self._lifeline)
-            self._lifeline = None
+        process, self._process, self.endpoint = self._process, None, ""
+        return process is None or process.finish(until)
 
     def tail(self) -> list[str]:
         """Return the last lines that the node has logged since it was last started."""

@@ -2,6 +2,7 @@
 
 import re
 import socket
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -193,32 +194,28 @@ def _check_http(port: int) -> None:
         raise ConfigError(f"{how_to_install()}; or use --no-http to run without a gateway")
 
 
-def check_http_port(host: str, port: int) -> None:
-    """Raise DwsError if the gateway's port is in use."""
-    reason = fault_of_port(host, port)
-    if reason:
-        raise DwsError(
-            f"port {port} on {host}: {reason}. The gateway needs it: stop the program that uses it, or choose"
-            " another --http-port (0 picks a free one; --no-http starts no gateway)"
+def check_ports(options: ClusterOptions) -> None:
+    """Raise DwsError if one of the cluster's fixed ports is in use."""
+
+    def check_free(ports: Iterable[int | None], remedy: str) -> None:
+        for port in filter(None, ports):
+            if reason := fault_of_port(options.host, port):
+                raise DwsError(f"port {port} on {options.host}: {reason}. {remedy}")
+
+    for first in options.first_balancer_ports:
+        check_free(
+            range(first, first + BALANCER_PORTS),
+            f"The balancer needs {first} to {first + BALANCER_PORTS - 1}: free these ports, or choose another"
+            " --port (0 picks free ones)",
         )
-
-
-def check_free_port(host: str, port: int, flag: str) -> None:
-    """Raise DwsError if the port that `flag` sets is in use."""
-    if reason := fault_of_port(host, port):
-        raise DwsError(f"port {port} on {host}: {reason}. Free the port, or choose another {flag}")
-
-
-def check_ports(host: str, port: int) -> None:
-    """Raise DwsError if one of the balancer's three ports is in use."""
-    for number in range(port, port + BALANCER_PORTS):
-        reason = fault_of_port(host, number)
-        if reason:
-            raise DwsError(
-                f"port {number} on {host}: {reason}. The balancer needs"
-                f" {port} to {port + BALANCER_PORTS - 1}: free these ports, or choose another --port"
-                " (0 picks free ones)"
-            )
+    check_free(options.webserver_ports, "Free the port, or choose another --webserver-port")
+    check_free(
+        [options.http_port],
+        "The gateway needs it: stop the program that uses it, or choose another --http-port (0 picks a free"
+        " one; --no-http starts no gateway)",
+    )
+    check_free([options.s3_port], "Free the port, or choose another --s3-port")
+    check_free([options.console_port], "Free the port, or choose another --console-port")
 
 
 def fault_of_port(host: str, port: int) -> str:
@@ -273,7 +270,8 @@ def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]
     values |= options.node_settings
     started_before = {"s3": [options.http_port], "console": [options.http_port, options.s3_port]}
     if any(port is not None for port in started_before.get(role, ())):
-        values["redirect_port"] = None  # the first process has that port, and answers the challenges of all
+        # Only the first gateway listens on the redirect port. It answers the others' ACME challenges too.
+        values["redirect_port"] = None
     values["place"] = places[(number - 1) % len(places)] if places else None
     return flags_for(role, values) + config_flags(options.config)
 

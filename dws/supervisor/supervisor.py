@@ -23,7 +23,6 @@ import time
 from collections.abc import Callable, Sequence
 from operator import itemgetter
 from pathlib import Path
-from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, Final, Self
 
 import msgspec
@@ -48,8 +47,6 @@ from dws.supervisor.options import (
     address,
     balancer_name,
     check,
-    check_free_port,
-    check_http_port,
     check_ports,
     check_private,
     node_flags,
@@ -131,7 +128,7 @@ class Supervisor:
             etcd_members.check_installed()
         if not self.options.data.exists():
             # The ports are checked again below. Checking now avoids creating the directory for nothing.
-            self._check_ports()
+            check_ports(self.options)
         try:
             self._lock()
             self._refuse_fewer()
@@ -161,19 +158,6 @@ class Supervisor:
         catalog = self.options.data / balancer_name(1) / CATALOG_NAME
         size_bytes = catalog.stat().st_size if catalog.exists() else 0
         return self.options.start_timeout_s + size_bytes // _CATALOG_BYTES_S
-
-    def _check_ports(self) -> None:
-        options = self.options
-        for port in options.first_balancer_ports:
-            check_ports(options.host, port)
-        for port in options.webserver_ports:
-            check_free_port(options.host, port, "--webserver-port")
-        if options.http_port:
-            check_http_port(options.host, options.http_port)
-        if options.s3_port:
-            check_free_port(options.host, options.s3_port, "--s3-port")
-        if options.console_port:
-            check_free_port(options.host, options.console_port, "--console-port")
 
     def _lock(self) -> None:
         self.options.data.mkdir(parents=True, exist_ok=True)
@@ -221,7 +205,7 @@ class Supervisor:
 
     def _start_balancers(self) -> None:
         options = self.options
-        self._check_ports()
+        check_ports(self.options)
         alone = options.balancers == 1
         has_catalog = not alone and self._last_ran_alone()
         peers = self._leave_etcd() if alone else self._start_etcd(reset=has_catalog)
@@ -233,14 +217,11 @@ class Supervisor:
             name = balancer_name(number + 1)
             if not alone:
                 arguments += ["--name", name, "--advertise", options.advertise or options.host]
-            node = self._node(name, BALANCER, arguments)
-            node.start()
+            node = self._start_node(name, BALANCER, arguments)
             if has_catalog and number == 0:
                 self._await_lead(node)
         for node in self._balancers:
-            self._await_announced(node)
-            # Pin the port, so that clients and web servers still find the balancer after a restart.
-            node.arguments[node.arguments.index("--port") + 1] = str(Address.parse(node.endpoint).port)
+            self._pin_port(node)
         self.endpoint = ",".join(map(self._address, self._balancers))
 
     def _last_ran_alone(self) -> bool:
@@ -275,7 +256,7 @@ class Supervisor:
             etcd_members.forget(data)
         members = etcd_members.members_in(data, self.options.balancers)
         for member in members:
-            self._node(member.name, ETCD, etcd_members.flags_of(member, members)).start()
+            self._start_node(member.name, ETCD, etcd_members.flags_of(member, members))
         return etcd_members.peers_of(members)
 
     def _leave_etcd(self) -> str:
@@ -306,37 +287,34 @@ class Supervisor:
 
     def _start_front(self, role: str, port: int, flags: Sequence[str] = ()) -> str:
         """Start a gateway or the console, and return its URL. `flags` override the usual ones."""
-        arguments = [
-            *(role, "--name", role, "--balancer", self.endpoint, "--port", str(port)),
-            *("--bind", address(self.options.host)),
-            *("--advertise", self.options.advertise or self.options.host),
-            *flags,
-        ]
-        node = self._node(role, role, arguments)
-        node.start()
-        self._await_announced(node)
-        # Pin the port, so that the URL stays valid after a restart.
-        node.arguments[node.arguments.index("--port") + 1] = str(Address.parse(node.endpoint).port)
+        node = self._start_member(role, role, ["--port", str(port), *flags])
+        self._pin_port(node)
         return node.endpoint
+
+    def _start_member(self, name: str, role: str, flags: Sequence[str]) -> NodeProcess:
+        """Start a node that connects to the balancers."""
+        options = self.options
+        arguments = [role, "--name", name, "--balancer", self.endpoint, "--bind", address(options.host)]
+        arguments += ["--advertise", options.advertise or options.host, *flags]
+        return self._start_node(name, role, arguments)
+
+    def _pin_port(self, node: NodeProcess) -> None:
+        """Wait until the node is up, and make it keep its port, so that its address survives a restart."""
+        self._await_announced(node)
+        node.arguments[node.arguments.index("--port") + 1] = str(Address.parse(node.endpoint).port)
 
     def _start_webservers(self) -> None:
         fixed_ports = iter(self.options.webserver_ports)
         for number in range(1, self.options.webservers + 1):
-            name = f"web-{number}"
             pages_port, jobs_port, http_port = (str(next(fixed_ports, 0)) for _ in range(WEBSERVER_PORTS))
-            arguments = [
-                *(WEBSERVER, "--name", name, "--balancer", self.endpoint),
-                *("--port", pages_port, "--jobs-port", jobs_port),
-                *("--bind", address(self.options.host)),
-                *("--advertise", self.options.advertise or self.options.host),
-                *(("--http-port", http_port) if self.options.has_http_endpoints else ()),
-            ]
-            self._node(name, WEBSERVER, arguments).start()
+            flags = ["--port", pages_port, "--jobs-port", jobs_port]
+            flags += ["--http-port", http_port] if self.options.has_http_endpoints else []
+            self._start_member(f"web-{number}", WEBSERVER, flags)
         for node in self._nodes:
             self._await_announced(node)
         self._write_cluster_file()
 
-    def _node(self, name: str, role: str, arguments: Sequence[str]) -> NodeProcess:
+    def _start_node(self, name: str, role: str, arguments: Sequence[str]) -> NodeProcess:
         options = self.options
         data = options.data / name
         log = options.data / "logs" / f"{name}.log"
@@ -352,6 +330,7 @@ class Supervisor:
         node.shares_stdout = role in (GATEWAY, S3, CONSOLE, WEBSERVER) and log_path == STANDARD_OUTPUT
         node.rotate_log()
         self._nodes.append(node)
+        node.start()
         return node
 
     def _await_announced(self, node: NodeProcess) -> None:
@@ -556,9 +535,7 @@ class Supervisor:
     def __enter__(self) -> Self:
         return self.start()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
     def _unlink_cluster_file(self) -> None:
