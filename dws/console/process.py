@@ -18,7 +18,7 @@ from dws.console.services.traffic import TrafficHistory
 from dws.console.services.traffic_sampler import sample_traffic
 from dws.errors import ConfigError
 from dws.gateway.link import ClusterLink
-from dws.gateway.process import FrontEnd, Process
+from dws.gateway.process import FrontEndApp, Process
 from dws.gateway.settings import ProcessSettings
 from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.uploads import UploadHandler
@@ -59,7 +59,7 @@ class ConsoleSettings(ProcessSettings, frozen=True, kw_only=True):
         return self.console_hosts
 
 
-class ConsoleFrontEnd(FrontEnd):
+class ConsoleFrontEnd(FrontEndApp):
     def __init__(self, link: ClusterLink, settings: ConsoleSettings) -> None:
         client, watch, balancer, permission = link.client, link.watch, link.balancer, link.permission()
         self._services = services = Services(

@@ -1,7 +1,7 @@
 """The listeners, workers, start-up and shutdown of a gateway, a console or a web server's HTTP endpoint.
 
 A `Process` opens the ports, and serves them itself or passes them to workers. Each serving process connects
-to the cluster once, and builds a `FrontEnd` from that link. A front end only answers requests.
+to the cluster once, and builds a `FrontEndApp` from that link. A front end only answers requests.
 """
 
 import socket
@@ -28,7 +28,7 @@ from dws.runtime.endpoints import announce, withdraw
 _Settings = TypeVar("_Settings", bound=ProcessSettings)
 
 
-class FrontEnd(ABC):
+class FrontEndApp(ABC):
     """An application for the HTTP server (dws/httpd/service.py) that serves one of the cluster's APIs."""
 
     access_log: AccessLog | None = None
@@ -66,7 +66,7 @@ class Process(ABC, Generic[_Settings]):
         """The file descriptors that all workers inherit."""
 
     @abstractmethod
-    def front_end(self, link: ClusterLink, port: int) -> FrontEnd:
+    def front_end(self, link: ClusterLink, port: int) -> FrontEndApp:
         """Build the front end for the main port. Called on the event loop, once in each worker."""
 
     def prepare(self, stack: ExitStack) -> None:

@@ -30,16 +30,16 @@ from dws.gateway.content.urls import (
     normalize_path,
 )
 from dws.gateway.link import ClusterLink
-from dws.gateway.process import FrontEnd
+from dws.gateway.process import FrontEndApp
 from dws.gateway.settings import ProcessSettings
 from dws.http.app_proxy.reservations import AppReservations
 from dws.http.app_proxy.router import AppRouter
 from dws.http.deploys import DeployHandler
-from dws.http.static.pipeline import READS, Pipeline
+from dws.http.static.pipeline import Pipeline
 from dws.http.uploads import UploadHandler
 from dws.httpd.eager import run_eagerly
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import ALLOW, TEXT_HEADERS
+from dws.httpd.headers import ALLOW, READS, TEXT_HEADERS
 from dws.httpd.request_fields import host_of
 from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
@@ -53,7 +53,7 @@ _WRITES: Final = ("PUT", "DELETE")
 _ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
 
 
-class Application(FrontEnd):
+class Application(FrontEndApp):
     """The base class for request handling in gateways and web servers.
 
     Subclasses create the `pipeline`, which serves pages and apps, and add their own routes. `own_hosts` are

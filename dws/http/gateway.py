@@ -35,7 +35,7 @@ from dws.http.static.pipeline import Pipeline
 from dws.http.static.routes import PageTarget
 from dws.httpd.certificates import url_of
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, Headers
+from dws.httpd.headers import ANY_ORIGIN, NO_STORE, READS, TEXT_HEADERS, Headers
 from dws.httpd.server import listen
 from dws.https.settings import HTTPS_PORT
 from dws.protocol.addresses import host_name
@@ -179,7 +179,7 @@ class Gateway(Application):
             return False
         if await self._monitoring.handle(path, request):
             return True
-        if request.method not in ("GET", "HEAD"):
+        if request.method not in READS:
             return False
         if path == "/_dws/livez" and "application/json" not in request.headers.get("accept", "").lower():
             request.response_str(200, TEXT_HEADERS, "ok\n")

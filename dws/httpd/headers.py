@@ -25,6 +25,7 @@ _USUAL_NAMES: Final = frozenset(
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 #: The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
 _SAFE_IN_PATH: Final = "/-._~!$&'()*+,;=:@"
+READS: Final = ("GET", "HEAD")
 WITHOUT_BODY: Final = frozenset({204, 304})
 
 Headers = list[tuple[str, str]]

@@ -7,7 +7,7 @@ from typing import Final
 from dws.errors import BadName, DwsError
 from dws.httpd.access_log import AccessLog
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import TEXT_HEADERS, Headers
+from dws.httpd.headers import READS, TEXT_HEADERS, Headers
 from dws.httpd.request_fields import host_of
 from dws.protocol.addresses import origin_of
 from dws.sdk.async_client import AsyncClient
@@ -20,7 +20,6 @@ CHALLENGES: Final = "/.well-known/acme-challenge/"
 _OTHER_CHALLENGE: Final = re.compile(rf"{re.escape(CHALLENGES)}[\w-]+", re.ASCII)
 #: A load balancer has no host name for its health checks, so it could not complete a TLS handshake.
 _HEALTH_CHECKS: Final = ("/health", "/_dws/livez", "/_dws/readyz")
-_READS: Final = ("GET", "HEAD")
 _RETRY: Final[Headers] = [*TEXT_HEADERS, ("retry-after", "5")]
 
 
@@ -30,7 +29,7 @@ async def answer_challenge(request: Exchange, client: AsyncClient) -> bool:
     Return False for any other request, so that a site can still hold the files of another ACME client.
     Raises DwsError.
     """
-    if request.method not in _READS or not request.path.startswith(CHALLENGES):
+    if request.method not in READS or not request.path.startswith(CHALLENGES):
         return False
     try:
         host = checked_host(host_of(request.known))
@@ -71,12 +70,12 @@ class RedirectApplication:
             request.response_str(503, _RETRY, "the cluster's balancer is not responding\n")
             return
         is_health_check = request.path in _HEALTH_CHECKS and not could_be_domain(host)
-        if request.method in _READS and (is_health_check or _OTHER_CHALLENGE.fullmatch(request.path)):
+        if request.method in READS and (is_health_check or _OTHER_CHALLENGE.fullmatch(request.path)):
             await self._main(request, request)
         elif not (host and self._has_certificate(host)):
             # A redirect would end in a TLS error, which explains nothing.
             request.response_str(503, _RETRY, "this host name has no certificate; see `dws cert ls`\n")
         else:
             origin = origin_of("https", str(Address(host, self._https_port)))
-            status = 301 if request.method in _READS else 308
+            status = 301 if request.method in READS else 308
             request.response_empty(status, [("location", origin + request.path_and_query)])

@@ -11,7 +11,7 @@ from dws.errors import ConfigError, DwsError
 from dws.gateway.auth.csrf import own_hosts
 from dws.gateway.content.builtin_pages import RETRY_AFTER
 from dws.gateway.link import ClusterLink
-from dws.gateway.process import FrontEnd, Process
+from dws.gateway.process import FrontEndApp, Process
 from dws.gateway.settings import ProcessSettings
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS
@@ -52,7 +52,7 @@ class S3GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
         return (*self.s3_hosts, *self.s3_domains)
 
 
-class S3FrontEnd(FrontEnd):
+class S3FrontEnd(FrontEndApp):
     def __init__(self, link: ClusterLink, settings: S3GatewaySettings) -> None:
         self._lookups = link.lookups
         self._limits = UploadLimits()

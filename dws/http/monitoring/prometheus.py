@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from math import inf, isfinite
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import psutil
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
@@ -22,6 +22,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from dws.http.monitoring.buckets import BucketSize
+from dws.http.monitoring.counters import GatewayStats
 from dws.protocol.limits import RESPONSE_BOUNDS_S
 from dws.protocol.messages import (
     ALIVE,
@@ -42,9 +43,6 @@ from dws.protocol.messages import (
     SilentPair,
 )
 from dws.tenancy.certificates import CertificateInfo
-
-if TYPE_CHECKING:
-    from dws.http.monitoring.counters import GatewayStats
 
 CONTENT_TYPE: Final[str] = CONTENT_TYPE_LATEST
 _STATES: Final = (ALIVE, SUSPECT, DEAD, JOINING, CONTESTED, DRAINING)
@@ -115,122 +113,107 @@ def exposition(
     status: ClusterStatus | None,
     stats: Sequence[NodeStatsAre],
     gateway: str,
-    redirects: "GatewayStats",
+    redirects: GatewayStats,
     certificate_end_s: float | None = None,
     buckets: Sequence[BucketSize] = (),
     certificates: Sequence[CertificateInfo] = (),
 ) -> bytes:
     """Render all metrics as Prometheus text. `status` is None if the balancer did not reply."""
+    text = "1 if the balancer responded to this scrape."
+    families = [
+        GaugeMetricFamily("dws_balancer_up", text, float(status is not None)),
+        *_gateway_metrics(gateway, redirects),
+        *(_status_metrics(status, stats) if status is not None else ()),
+        *_site_metrics(stats),
+        *_bucket_metrics(buckets),
+        *_node_metrics(stats),
+        _certificate_metric(stats, gateway, certificate_end_s),
+        *_host_certificate_metrics(certificates),
+        *(ProcessCollector(registry=None).collect() if redirects.workers == 1 else _worker_metrics()),
+    ]
     registry = CollectorRegistry()
-    registry.register(_Families(status, stats, gateway, redirects, certificate_end_s, buckets))
-    registry.register(_HostCertificates(certificates))
-    registry.register(ProcessCollector(registry=None) if redirects.workers == 1 else _AllWorkers())
-    text: bytes = generate_latest(registry)
-    return text
-
-
-class _HostCertificates(Collector):
-    """The state and the expiry of the certificates that are stored in the cluster, by host name."""
-
-    def __init__(self, infos: Sequence[CertificateInfo]) -> None:
-        self._infos = infos
-
-    def collect(self) -> Iterator[Metric]:
-        text = "1 for the current state of the host name's certificate, with the cause of any failure."
-        states = GaugeMetricFamily("dws_host_certificate_state", text, labels=["host", "state", "cause"])
-        text = "Unix time at which the host name's certificate expires."
-        expiries = GaugeMetricFamily("dws_host_certificate_expiry_timestamp_seconds", text, labels=["host"])
-        for info in self._infos:
-            states.add_metric([info.host, info.state.value, info.cause], 1)
-            if info.certificate is not None:
-                expiries.add_metric([info.host], info.certificate.not_after)
-        yield from (states, expiries)
-
-
-class _AllWorkers(Collector):
-    """The standard process metrics, summed over the gateway's parent process and all its workers.
-
-    Open files are the maximum instead of the sum, because the limit applies to each process.
-    """
-
-    def collect(self) -> Iterator[Metric]:
-        parent = psutil.Process(os.getppid())
-        cpu_s = resident = virtual = files = 0.0
-        for process in (parent, *parent.children()):
-            with suppress(psutil.Error):  # the process has just exited
-                # Include children that have exited, so that the counter never decreases.
-                cpu_s += sum(process.cpu_times()[:4])
-                memory = process.memory_info()
-                resident += memory.rss
-                virtual += memory.vms
-                files = max(files, process.num_fds())
-        yield CounterMetricFamily("process_cpu_seconds", "CPU time of all gateway processes.", cpu_s)
-        for name, text, value in (
-            ("process_resident_memory_bytes", "Resident memory of all gateway processes.", resident),
-            ("process_virtual_memory_bytes", "Virtual memory of all gateway processes.", virtual),
-            ("process_start_time_seconds", "Unix time at which the gateway started.", parent.create_time()),
-            ("process_open_fds", "Highest number of open file descriptors in any gateway process.", files),
-            ("process_max_fds", "Limit on open file descriptors per process.", os.sysconf("SC_OPEN_MAX")),
-        ):
-            yield GaugeMetricFamily(name, text, value)
+    registry.register(_Families(families))
+    return generate_latest(registry)
 
 
 class _Families(Collector):
-    def __init__(
-        self,
-        status: ClusterStatus | None,
-        stats: Sequence[NodeStatsAre],
-        gateway: str,
-        redirects: "GatewayStats",
-        certificate_end_s: float | None,
-        buckets: Sequence[BucketSize],
-    ) -> None:
-        self._buckets = buckets
-        self._status = status
-        self._stats = stats
-        self._gateway = gateway
-        self._redirects = redirects
-        self._certificate_end_s = certificate_end_s
+    def __init__(self, families: Iterable[Metric]) -> None:
+        self._families = families
 
-    def collect(self) -> Iterator[Metric]:
-        yield GaugeMetricFamily(
-            "dws_balancer_up", "1 if the balancer responded to this scrape.", float(self._status is not None)
-        )
-        yield from self._gateway_metrics()
-        if self._status is not None:
-            yield from _cluster_metrics(self._status)
-            yield from _placement_metrics(self._status)
-            if self._status.balancers:
-                yield from _balancer_metrics(self._status.balancers, self._status.log)
-            yield from _server_metrics(self._status.servers, self._stats)
-            yield _pair_metric(self._status.pairs)
-            if self._status.apps:
-                yield from _app_metrics(self._status.apps)
-        yield from _site_metrics(self._stats)
-        yield from _bucket_metrics(self._buckets)
-        yield from _node_metrics(self._stats)
-        yield self._certificate_metric()
+    def collect(self) -> Iterable[Metric]:
+        return self._families
 
-    def _certificate_metric(self) -> Metric:
-        text = "Unix time at which the node's HTTPS certificate expires."
-        family = GaugeMetricFamily("dws_certificate_end_timestamp_seconds", text, labels=["node"])
-        names = [*(each.name for each in self._stats), self._gateway]
-        ends = [*(each.counters.get(_CERTIFICATE_END) for each in self._stats), self._certificate_end_s]
-        for label, end_s in zip(_unique(names), ends, strict=True):
-            if end_s is not None:
-                family.add_metric([label], end_s)
-        return family
 
-    def _gateway_metrics(self) -> Iterator[Metric]:
-        redirects = self._redirects
-        text = "Time that the gateway took to redirect or serve a page request, including the lookup."
-        times = HistogramMetricFamily("dws_gateway_redirect_seconds", text, labels=["gateway"])
-        times.add_metric([self._gateway], _buckets(redirects.counts), sum_value=redirects.total_s)
-        yield times
-        text = "Page requests that the gateway failed to redirect or serve."
-        failed = CounterMetricFamily("dws_gateway_failed_redirects", text, labels=["gateway"])
-        failed.add_metric([self._gateway], redirects.failures)
-        yield failed
+def _host_certificate_metrics(infos: Sequence[CertificateInfo]) -> Iterator[Metric]:
+    """Yield the state and the expiry of the certificates that are stored in the cluster, by host name."""
+    text = "1 for the current state of the host name's certificate, with the cause of any failure."
+    states = GaugeMetricFamily("dws_host_certificate_state", text, labels=["host", "state", "cause"])
+    text = "Unix time at which the host name's certificate expires."
+    expiries = GaugeMetricFamily("dws_host_certificate_expiry_timestamp_seconds", text, labels=["host"])
+    for info in infos:
+        states.add_metric([info.host, info.state.value, info.cause], 1)
+        if info.certificate is not None:
+            expiries.add_metric([info.host], info.certificate.not_after)
+    yield from (states, expiries)
+
+
+def _worker_metrics() -> Iterator[Metric]:
+    """Yield the standard process metrics, summed over the gateway's parent process and all its workers.
+
+    Open files are the maximum instead of the sum, because the limit applies to each process.
+    """
+    parent = psutil.Process(os.getppid())
+    cpu_s = resident = virtual = files = 0.0
+    for process in (parent, *parent.children()):
+        with suppress(psutil.Error):  # the process has just exited
+            # Include children that have exited, so that the counter never decreases.
+            cpu_s += sum(process.cpu_times()[:4])
+            memory = process.memory_info()
+            resident += memory.rss
+            virtual += memory.vms
+            files = max(files, process.num_fds())
+    yield CounterMetricFamily("process_cpu_seconds", "CPU time of all gateway processes.", cpu_s)
+    for name, text, value in (
+        ("process_resident_memory_bytes", "Resident memory of all gateway processes.", resident),
+        ("process_virtual_memory_bytes", "Virtual memory of all gateway processes.", virtual),
+        ("process_start_time_seconds", "Unix time at which the gateway started.", parent.create_time()),
+        ("process_open_fds", "Highest number of open file descriptors in any gateway process.", files),
+        ("process_max_fds", "Limit on open file descriptors per process.", os.sysconf("SC_OPEN_MAX")),
+    ):
+        yield GaugeMetricFamily(name, text, value)
+
+
+def _status_metrics(status: ClusterStatus, stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
+    yield from _cluster_metrics(status)
+    yield from _placement_metrics(status)
+    if status.balancers:
+        yield from _balancer_metrics(status.balancers, status.log)
+    yield from _server_metrics(status.servers, stats)
+    yield _pair_metric(status.pairs)
+    if status.apps:
+        yield from _app_metrics(status.apps)
+
+
+def _certificate_metric(stats: Sequence[NodeStatsAre], gateway: str, gateway_end_s: float | None) -> Metric:
+    text = "Unix time at which the node's HTTPS certificate expires."
+    family = GaugeMetricFamily("dws_certificate_end_timestamp_seconds", text, labels=["node"])
+    names = [*(each.name for each in stats), gateway]
+    ends = [*(each.counters.get(_CERTIFICATE_END) for each in stats), gateway_end_s]
+    for label, end_s in zip(_unique(names), ends, strict=True):
+        if end_s is not None:
+            family.add_metric([label], end_s)
+    return family
+
+
+def _gateway_metrics(gateway: str, redirects: GatewayStats) -> Iterator[Metric]:
+    text = "Time that the gateway took to redirect or serve a page request, including the lookup."
+    times = HistogramMetricFamily("dws_gateway_redirect_seconds", text, labels=["gateway"])
+    times.add_metric([gateway], _buckets(redirects.counts), sum_value=redirects.total_s)
+    yield times
+    text = "Page requests that the gateway failed to redirect or serve."
+    failed = CounterMetricFamily("dws_gateway_failed_redirects", text, labels=["gateway"])
+    failed.add_metric([gateway], redirects.failures)
+    yield failed
 
 
 def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:

@@ -24,6 +24,7 @@ from dws.http.monitoring.dashboard_model import FIELDS, DashboardModel
 from dws.http.monitoring.dashboard_page import load_page
 from dws.http.static.attribution import is_published
 from dws.httpd.exchange import Exchange, Stream
+from dws.httpd.headers import NO_STORE, NOSNIFF, READS, TEXT, Headers
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import (
     ClusterStatus,
@@ -42,7 +43,7 @@ from dws.tenancy.config import ClusterConfig
 
 _log = logging.getLogger("dws.http.monitoring")
 
-PREFIX: Final = "/_dws/"
+_DASHBOARD: Final = "/_dws/"
 PATHS: Final = ("/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events")
 
 #: Dashboards that may be open at one gateway process. More get 503.
@@ -65,11 +66,9 @@ _HOT_EVERY: Final = 5
 _HOT_TOP: Final = 20
 _RECONNECT_MS: Final = 1000
 
-Headers = list[tuple[str, str]]
-_COMMON: Final[Headers] = [("x-content-type-options", "nosniff"), ("referrer-policy", "no-referrer")]
-_FRESH: Final[Headers] = [*_COMMON, ("cache-control", "no-store")]
+_FRESH: Final[Headers] = [NOSNIFF, ("referrer-policy", "no-referrer"), NO_STORE]
 _JSON: Final[Headers] = [*_FRESH, ("content-type", "application/json; charset=utf-8")]
-_TEXT: Final[Headers] = [*_FRESH, ("content-type", "text/plain; charset=utf-8")]
+_TEXT: Final[Headers] = [*_FRESH, TEXT]
 _EVENTS: Final[Headers] = [*_FRESH, ("content-type", "text/event-stream; charset=utf-8")]
 
 _json = msgspec.json.Encoder()
@@ -133,11 +132,11 @@ class MonitoringRoutes:
         """Handle the request if `path` is a monitoring route. Return False otherwise."""
         if path not in PATHS:
             return False
-        if request.method not in ("GET", "HEAD"):
+        if request.method not in READS:
             request.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only\n")
         elif path == "/_dws":
-            request.response_empty(302, [*_FRESH, ("location", PREFIX)])
-        elif path == PREFIX:
+            request.response_empty(302, [*_FRESH, ("location", _DASHBOARD)])
+        elif path == _DASHBOARD:
             request.response_bytes(200, [*_FRESH, *self._page_headers], self._page)
         elif path == "/_dws/events":
             if request.method == "HEAD":

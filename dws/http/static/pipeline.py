@@ -42,16 +42,16 @@ from dws.http.static.routes import PageTarget, Reply, Route, RouteKey, Variant, 
 from dws.http.static.variants import VariantSelector, is_in_future, response_headers
 from dws.http.static.visits import VisitLog
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import Headers, ResponseHead, response_head, url_path
+from dws.httpd.headers import READS, Headers, ResponseHead, response_head, url_path
 from dws.httpd.request_fields import NO_FIELDS, host_of
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.httpd.writer import ClientGone, send_stream
 from dws.primitives.cache import Section
+from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.tenancy.records import Domain
 
 _log = logging.getLogger("dws.http.site")
 
-READS: Final = ("GET", "HEAD")
 #: The maximum attempts to serve a page that keeps being replaced while it is read, and the time for them.
 _TRIES: Final = 3
 _AGAIN_WITHIN_S: Final = 2.0
@@ -400,4 +400,4 @@ class Pipeline:
         if isinstance(error, Unreachable):
             reason = "The cluster's balancer is not responding. It may be starting."
         body = builtin_pages.unavailable(reason, dashboard="" if host else "/_dws/")
-        request.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], body)
+        request.response_str(FAILED_READ_STATUS, [*PAGE_HEADERS, RETRY_AFTER], body)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import zmq
 
-from dws.errors import DwsError, Unreachable, from_code
+from dws.errors import DwsError, Unreachable
 from dws.protocol import messages
 from dws.protocol.messages import Error, encode
 from dws.sdk.transport.trace_hooks import PENDING_MAX, Observer, make_calls
@@ -186,5 +186,5 @@ def _decoded(endpoint: str, body: memoryview) -> Any:
     except messages.MalformedMessage as error:
         return Unreachable(f"{endpoint} sent a malformed reply: {error}")
     if type(message) is Error:
-        return from_code(message.code, message.text)
+        return message.exception()
     return message

@@ -24,6 +24,7 @@ import dws
 from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.auth.tokens import Grant, issue
+from dws.console.process import ConsoleFrontEnd, ConsoleSettings
 from dws.gateway.content import bodies
 from dws.gateway.link import ClusterLink
 from dws.gateway.sites.site_view import SiteView
@@ -35,6 +36,7 @@ from dws.protocol import messages
 from dws.protocol.limits import CACHE_BYTES
 from dws.protocol.messages import Fetch, Locate, Read, Stat
 from dws.runtime.processes import AccessLogSettings
+from dws.s3.process import S3FrontEnd, S3GatewaySettings
 from dws.sdk.transport import asyncio_rpc
 from tests.gateway.auth.test_basic_auth import basic
 from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster, eventually
@@ -94,7 +96,9 @@ class Bench:
         gateway = Gateway(link, settings, "", GatewayStats())
         service = HttpService(gateway, link.loop)
         self.gateways.append((gateway, service))
+        return self.requester(service)
 
+    def requester(self, service: HttpService) -> Callable[..., Awaitable[Response]]:
         async def request(target: str, *fields: str, method: str = "GET", host: str = "h") -> Response:
             connection, transport = Connection(service, -1, "127.0.0.1", 9), Recorder()
             connection.connection_made(transport)
@@ -453,3 +457,23 @@ def test_gateways_with_and_without_a_cache_answer_identically(play: Any, tmp_pat
 
     play(story)
     assert statuses.keys() >= {200, 206, 302, 304, 401, 404} and not statuses.keys() & {500, 503}, statuses
+
+
+def test_front_ends_share_one_link_and_its_cache(play: Any, sent: list[object]) -> None:
+    async def story(bench: Bench) -> None:
+        await bench.client.create_bucket("linked", public=True)
+        await bench.client.put({"/linked/page": TEXT})
+        get = bench.gateway()
+        link = bench.gateways[0][0].link
+        common = {"name": "g", "balancer": bench.endpoint, "bind": "127.0.0.1", "advertise": ""}
+        s3 = S3FrontEnd(link, S3GatewaySettings(**common))
+        console = ConsoleFrontEnd(link, ConsoleSettings(**common))
+        console.ending()
+        console.close()
+
+        assert (await get("/linked/page")).body == TEXT
+        sent.clear()
+        assert (await bench.requester(HttpService(s3, link.loop))("/linked/page")).body == TEXT
+        assert not [message for message in sent if isinstance(message, Fetch | Read)]
+
+    play(story)
