@@ -4,6 +4,7 @@
 PYTHON ?=
 BENCH  ?=
 TESTS  ?=
+FUZZ_S ?= 600
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMPS := $(VENV)/.stamps
@@ -11,7 +12,7 @@ LOWEST := $(VENV)/lowest
 PIP     = $(BIN)/python -m pip install -q --disable-pip-version-check
 # Always write bytecode, even if the environment disables it: the tests start hundreds of processes, and each would
 # otherwise compile the whole program. A dependency installs anyio's pytest plugin, which no test uses.
-PYTEST  = env PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -p no:anyio
+PYTEST  = env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(BIN)/python -m pytest -p no:anyio
 # Use more test processes than cores, because the tests mostly wait. With work stealing, each process starts with a
 # contiguous share of the tests, so tests that share a fixture stay together.
 SPREAD  = --dist worksteal -n 4
@@ -19,7 +20,7 @@ SPREAD  = --dist worksteal -n 4
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
-.PHONY: help venv install-test demo drill run wheel wheels bench test test-slow test-all test-lowest slow-machine check clean
+.PHONY: help venv install-test demo drill run wheel wheels bench test test-slow test-all test-lowest fuzz slow-machine check clean
 
 help: ## list the targets
 	@echo 'usage: make TARGET [PYTHON=python3.11]'
@@ -68,7 +69,10 @@ test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four
 test-all: test test-slow ## run test, then test-slow
 
 test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest versions that pyproject.toml allows
-	@env PYTHONDONTWRITEBYTECODE= $(LOWEST)/bin/python -m pytest -p no:anyio $(or $(TESTS),tests/cluster/operation/test_dependencies.py)
+	@env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(LOWEST)/bin/python -m pytest -p no:anyio $(or $(TESTS),tests/cluster/operation/test_dependencies.py)
+
+fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add those that fail to tests/fixed_seeds.txt
+	@$(BIN)/python -P tests/fuzz.py $(FUZZ_S) $(TESTS)
 
 slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
 	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')

@@ -5,12 +5,13 @@
   their threads and processes, and those processes' children, are no leaks. A fixture of wider scope that a
   test asks for by `request.getfixturevalue` would be.
 - `context` fails a test whose sockets are still open at its end; `sockets` makes ones that close themselves.
-- `seed` is DWS_TEST_SEED or random, and printed, so that a failure can be run again.
-- HYPOTHESIS_PROFILE is `dev` (20 new examples a run; the default) or `ci` (100; the default if CI is set).
+- DWS_TEST_SEED, by default 1, seeds the `seed` fixture, Hypothesis and the `random` module.
+- HYPOTHESIS_PROFILE is `dev` (20 examples; the default) or `ci` (100; the default if CI is set).
 """
 
 import gc
 import os
+import random
 import secrets
 import signal
 import sys
@@ -24,6 +25,7 @@ import hypothesis
 import psutil
 import pytest
 import zmq
+from hypothesis.internal.conjecture import providers
 
 # Only a test that fails waits as long.
 THREADS_END_WITHIN_S = 30.0
@@ -33,12 +35,15 @@ SOCKET_TIMEOUT_MS = 30_000
 
 COLLECT_EVERY_OBJECTS = 20_000
 
+SEED = int(os.environ.get("DWS_TEST_SEED") or 1)
+
+# Hypothesis mixes in constants from the modules that are loaded. The examples of a seed would then depend on
+# which other tests have run in the same process. There is no setting that turns this off.
+providers._get_local_constants = lambda: providers._local_constants
 hypothesis.settings.register_profile(
-    "dev", max_examples=20, deadline=None, derandomize=False, print_blob=True
+    "dev", max_examples=20, deadline=None, derandomize=False, database=None, print_blob=True
 )
-hypothesis.settings.register_profile(
-    "ci", parent=hypothesis.settings.get_profile("dev"), max_examples=100, derandomize=True
-)
+hypothesis.settings.register_profile("ci", parent=hypothesis.settings.get_profile("dev"), max_examples=100)
 PROFILE = os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "dev")
 hypothesis.settings.load_profile(PROFILE)
 
@@ -245,9 +250,20 @@ def sockets(context: zmq.Context[zmq.Socket[bytes]]) -> Iterator[Callable[..., z
 # Randomness
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    if getattr(config.option, "hypothesis_seed", None) is None:
+        config.option.hypothesis_seed = SEED
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    # Tests that share a cluster draw request ids from `random`, so each test gets a sequence of its own.
+    random.seed(f"{SEED} {item.nodeid}")
+
+
 @pytest.fixture
 def seed() -> int:
-    """Seeds the randomness of a test; run a failed one again with DWS_TEST_SEED set to what it printed."""
-    value = int(os.environ.get("DWS_TEST_SEED") or secrets.randbits(32))
-    print(f"DWS_TEST_SEED={value}")
-    return value
+    """Return the seed for a test's randomness. `make fuzz` runs the test with other seeds."""
+    print(f"DWS_TEST_SEED={SEED}")
+    return SEED

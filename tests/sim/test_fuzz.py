@@ -1,7 +1,7 @@
 """Seeds played: nothing that was promised is broken, all comes to rest, and each way to fail has its name.
 
 DWS_SIM_SEEDS plays more seeds in the first test, DWS_SIM_FIRST begins elsewhere. The slow test begins
-anywhere, and prints where.
+at DWS_TEST_SEED.
 """
 
 import os
@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from dws.balancer.ha.election import LeaderElection
+from dws.cli import main
 from dws.errors import ConfigError
 from dws.protocol.messages import Ping, encode
 from dws.sim.environment.observer import BrokenInvariant, ClientCall, SimObserver
@@ -44,6 +45,13 @@ def test_nothing_promised_is_broken_and_all_comes_to_rest(first: int) -> None:
         played(seed)
 
 
+def test_simulation_passes(seed: int) -> None:
+    """`make fuzz` records the simulator's failing seeds under this test."""
+    with pytest.raises(SystemExit) as ended:
+        main(["sim", "replay", str(seed)])
+    assert ended.value.code == 0, f"dws sim replay {seed} --trace"
+
+
 @pytest.mark.slow
 def test_puts_of_spans_keep_the_same_promises() -> None:
     for seed in range(GROUP):
@@ -52,7 +60,7 @@ def test_puts_of_spans_keep_the_same_promises() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_hundreds_of_seeds_from_anywhere_on_two_processes(
+def test_hundreds_of_seeds_pass_on_two_processes(
     seed: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     start = seed % 10_000_000

@@ -126,7 +126,7 @@ def test_a_drill_that_is_interrupted_leaves_nothing(fault: str, temporary: Path)
     """At other moments, and by other signals: test_interrupts.py."""
     skip_unless_possible(fault)
     running = subprocess.Popen(
-        [*DRILL, "--pages", "40", "--large", "1MiB", "--fault", *fault.split()],
+        [*DRILL, "--seed", "1", "--pages", "40", "--large", "1MiB", "--fault", *fault.split()],
         cwd=ROOT,
         env=os.environ | {"TMPDIR": str(temporary)},
         stdout=subprocess.PIPE,

@@ -141,7 +141,7 @@ def test_a_leader_that_is_cut_off_and_answers_on_is_found_out(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     report = tmp_path / "report.json"
     flags = ["--pages", "20", "--large", "1MiB", "--threads", "2", "--webservers", "3", "--json", str(report)]
-    assert cli.main(["drill", "--fault", "split", *flags]) == 1
+    assert cli.main(["drill", "--seed", "1", "--fault", "split", *flags]) == 1
     problems = json.loads(report.read_text("utf-8"))["problems"]
     assert any("/drill/" in problem for problem in problems)
 
@@ -155,7 +155,7 @@ def test_a_gateway_that_shows_a_replaced_page_is_found_out(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     report = tmp_path / "report.json"
     flags = ["--pages", "20", "--large", "1MiB", "--threads", "2", "--webservers", "3", "--json", str(report)]
-    assert cli.main(["drill", "--fault", "gateways", "--rounds", "1", *flags]) == 1
+    assert cli.main(["drill", "--seed", "1", "--fault", "gateways", "--rounds", "1", *flags]) == 1
     problems = json.loads(report.read_text("utf-8"))["problems"]
     assert any("/drill/" in problem for problem in problems)
 
@@ -209,6 +209,6 @@ def test_a_drill_that_does_not_hurt_fails(
     flags = ["--webservers", "3", "--pages", "20", "--large", "1MiB", "--threads", "2", "--json", str(report)]
     for setting, value in PATIENT.items():
         flags += ["--set", f"{setting}={value}"]
-    assert cli.main(["drill", "--fault", fault, *flags]) == 1
+    assert cli.main(["drill", "--seed", "1", "--fault", fault, *flags]) == 1
     [played] = json.loads(report.read_text("utf-8"))["rounds"]
     assert told in played["problems"][0]

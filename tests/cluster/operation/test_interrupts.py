@@ -47,7 +47,9 @@ else:
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 """
 
-DRILL: Final = "loadgen drill --seconds 3000 --rounds 1000 --webservers 3 --pages 40 --large 1MiB --fault "
+DRILL: Final = (
+    "loadgen drill --seed 1 --seconds 3000 --rounds 1000 --webservers 3 --pages 40 --large 1MiB --fault "
+)
 CLUSTER: Final = "run_cluster.py --data data --port 0 --http-port 0 --webservers 2 --site examples/site"
 
 #: Command, the moment, and the exit code.
