@@ -6,9 +6,6 @@ import re
 from itertools import pairwise
 from pathlib import Path
 
-import click
-
-from dws.cli.nodes.whole_cluster import run
 from dws.protocol.config import Config
 from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, DECLARATIONS, ROLES, Setting, as_text
 
@@ -56,15 +53,6 @@ def _config_rows() -> list[list[str]]:
     return [[_code(name), _code(_config_default(name)), meanings[name]] for name in Config.__struct_fields__]
 
 
-def _cluster_rows() -> list[list[str]]:
-    rows = []
-    for option in run.params:
-        assert isinstance(option, click.Option)
-        default = _code(str(option.default)) if option.show_default else ""
-        rows.append([_code(option.opts[-1]), default, (option.help or "").partition("  [env")[0]])
-    return rows
-
-
 def filled(text: str) -> str:
     """Return the page with each marked table generated from the declarations."""
     general = [each for each in DECLARATIONS if "." not in each.key and each.key != "sites"]
@@ -76,7 +64,6 @@ def filled(text: str) -> str:
         ),
         "flags": _table("Flag Key", [[_code(usage), _code(key)] for key, (usage, _) in CONFIG_FLAGS.items()]),
         "config": _table("Key Default Description", _config_rows()),
-        "cluster": _table("Flag Default Description", _cluster_rows()),
     }
     return _TABLE.sub(lambda match: match[1] + tables[match[2]], text)
 

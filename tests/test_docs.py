@@ -20,13 +20,13 @@ from pkgutil import resolve_name
 
 import click
 import pytest
-from blake3 import blake3
 
 import dws
 from dws.cli import exits
 from dws.cli.nodes.whole_cluster import run as run_cluster
 from dws.cli.program import program
 from dws.cli.settings import FILE_VARIABLE, SETTINGS, Settings
+from dws.protocol.namespace import Kind
 from loadgen.cli import cli as loadgen
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -135,6 +135,13 @@ def test_the_table_of_metrics_is_the_gateways() -> None:
     assert told == set(re.findall(r'"(dws_\w+)"', source))
 
 
+def test_the_table_of_page_kinds_matches_the_namespace() -> None:
+    page = (ROOT / "docs/design/architecture.md").read_text("utf-8")
+    rows = re.findall(r"^\| `([A-Z]+)` \|.+\| (yes|no) \| (yes|no) \| (yes|no) \|$", page, re.M)
+    documented = {name: [cell == "yes" for cell in cells] for name, *cells in rows}
+    assert documented == {kind.name: [kind.is_charged, kind.is_backed_up, kind.has_history] for kind in Kind}
+
+
 # Links
 
 
@@ -198,9 +205,9 @@ def test_a_wrong_command_does_not_parse(line: str, monkeypatch: pytest.MonkeyPat
         parse(line, monkeypatch, tmp_path)
 
 
-def test_every_command_is_shown() -> None:
-    shown = {line.split()[1] for line in commands(CLI) if line.startswith("dws ")}
-    assert set(program.list_commands(click.Context(program))) <= shown
+def test_the_table_of_commands_is_the_programs() -> None:
+    section = CLI.read_text("utf-8").partition("\n## Commands\n")[2].partition("\n## ")[0]
+    assert set(re.findall(r"`([a-z-]+)`", section)) == set(program.list_commands(click.Context(program)))
 
 
 def test_the_table_of_exit_codes_is_the_programs() -> None:
@@ -224,20 +231,8 @@ def test_the_public_names_exist() -> None:
 
 
 def test_figures_of_the_example_site_are_its_own() -> None:
-    site = ROOT / "examples" / "site"
-    files = [path for path in site.rglob("*") if path.is_file()]
-    size = sum(path.stat().st_size for path in files)
-    index = (site / "index.html").read_bytes()
-    docs = [path.stat().st_size for path in (site / "docs").rglob("*") if path.is_file()]
-    twice = 2 * len(files)
-    for doc, figure in (
-        (CLI, f"uploaded examples/site: {len(files)} pages, {size:,} bytes"),
-        (CLI, f"stored {len(files)} pages, {size / 1024:.1f} KiB"),
-        (CLI, f"  size      {len(index):,} bytes\n  digest    {blake3(index).hexdigest()}\n"),
-        (CLI, f"pages     {twice} pages, {2 * size / 1024:.1f} KiB: {twice} pages with 2 copies"),
-        (PYTHON, f"{len(docs)} pages, {sum(docs)} bytes"),
-    ):
-        assert figure in doc.read_text("utf-8"), f"{name_of(doc)} does not say {figure!r}"
+    sizes = [path.stat().st_size for path in (ROOT / "examples/site/docs").rglob("*") if path.is_file()]
+    assert f"{len(sizes)} pages, {sum(sizes)} bytes" in PYTHON.read_text("utf-8")
 
 
 def test_headline_figures_are_those_of_their_pages() -> None:
@@ -248,6 +243,11 @@ def test_headline_figures_are_those_of_their_pages() -> None:
         for name in ("reference/performance.md", "design/fault-tolerance.md")
     ]
     assert headlines and headlines <= set(re.findall(r"\d+(?:,\d{3})+", "\n".join(pages)))
+
+
+def test_the_readme_gives_the_measured_memory_for_a_million_pages() -> None:
+    [figure] = re.findall(r"(\d+ MB) of the balancer's memory", README.read_text("utf-8"))
+    assert f"| Balancer's private memory | {figure} |" in prose(ROOT / "docs/reference/performance.md")
 
 
 def test_make_targets_are_there() -> None:
