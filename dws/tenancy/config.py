@@ -15,18 +15,6 @@ def top_folder(name: str) -> str:
     return name[1:].partition("/")[0]
 
 
-def is_public(buckets: Mapping[str, Bucket], folder: str) -> bool:
-    """Return True if the settings of a top-level folder, or else those of `/`, let anyone read it."""
-    own = buckets.get(folder, DEFAULTS).public
-    return own if own is not None else buckets.get(ROOT, DEFAULTS).public is not False
-
-
-def is_public_page(buckets: Mapping[str, Bucket], name: str) -> bool:
-    """Return True if anyone may read a page or folder: its bucket is public, or a policy covers it."""
-    folder, _, key = name[1:].partition("/")
-    return is_public(buckets, folder) or key.startswith(buckets.get(folder, DEFAULTS).public_prefixes)
-
-
 def is_in_site(buckets: Mapping[str, Bucket], name: str) -> bool:
     """Return True if a stored `_headers` or `_redirects` file takes effect under this page name."""
     return bool(buckets.get(top_folder(name), DEFAULTS).is_site)

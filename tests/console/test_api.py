@@ -123,13 +123,39 @@ def test_the_documentation_lists_exactly_the_routes():
 def test_a_grant_for_a_folder_does_not_cover_names_that_only_start_alike(client, bucket, api_with):
     client.put({f"{bucket}a": b"1", f"{bucket}a/x": b"2", f"{bucket}a-private": SECRET})
     api = api_with(write=[f"{bucket}a/"])
-    assert [it["name"] for it in api.ok("GET", "versions", name=f"{bucket}a")["versions"]] == [f"{bucket}a"]
+    assert api.send("GET", "versions", name=f"{bucket}a").status == 403
+    versions = api_with(read=[bucket]).ok("GET", "versions", name=f"{bucket}a")["versions"]
+    assert [it["name"] for it in versions] == [f"{bucket}a"]
     assert api.send("GET", "folder", path=f"{bucket}a").status == 400
     assert api.send("GET", "folder", path=f"{bucket}a/../").status == 400
     assert api.send("GET", "folder", path=bucket, search="a").status == 403
     [listed] = api.ok("GET", "buckets")["buckets"]
     assert listed["path"] == f"{bucket}a/" and "size_bytes" not in listed
     assert api_with(read=[bucket + "deep/" * 10]).ok("GET", "sites")["sites"] == []
+
+
+def test_folder_names_the_domains_that_publish_it(cluster):
+    for path, hosts in {"/bbb/": ["bbb.test"], "/bbb/site/css/": ["bbb.test"], "/bbb/dumps/": []}.items():
+        folder = cluster.admin.ok("GET", "folder", path=path)
+        assert (folder["public"], folder["published_at"]) == (False, hosts)
+
+
+def test_objects_grant_cannot_remove_the_passwords_of_a_site(client, bucket, api_with):
+    client.set_bucket(bucket, is_site=True)
+    client.put({f"{bucket}f": SECRET})
+    moment = {"path": bucket, "to": time.time()}
+    client.put({f"{bucket}_headers": b"/*\n  Basic-Auth: user:password\n"})
+    api = api_with(objects=[bucket])
+    assert api.send("POST", "undo", **moment, plan=api.ok("GET", "undo", **moment)["plan"]).status == 403
+    assert api.send("DELETE", "folder", path=bucket).status == 403
+    assert api.send("DELETE", f"files{bucket}_headers").status == 403
+    assert client.get(f"{bucket}_headers")
+
+
+def test_grant_for_a_folder_covers_its_url_without_the_slash(cluster, client, bucket, api_with):
+    client.put({f"{bucket}index.html": SECRET})
+    reply = fetch(cluster.gateway + bucket[:-1], headers=api_with(read=[bucket]).headers)
+    assert (reply.status, reply.headers["location"]) == (302, bucket)
 
 
 def test_internal_pages_are_hidden_even_from_an_admin(cluster):

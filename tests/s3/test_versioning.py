@@ -348,3 +348,33 @@ def test_lifecycle_rules_end_uploads(cluster: KeyedCluster, plain: Api) -> None:
     until(lambda: len(plain.list_multipart_uploads()["Uploads"]) == 1, "the older upload is aborted")
     assert code(plain.list_parts, **upload) == "NoSuchUpload"
     assert not list(cluster.admin.list(f"{PARTS}{plain.bucket}/"))
+
+
+def test_admin_decides_on_compliance_mode_and_the_longest_retention(cluster, clients):
+    s3 = Api(clients["writer"], cluster.bucket(object_lock=LockSettings()))
+    lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": LATER}
+    assert "--allow-compliance" in failure(s3.put, "a", **lock)["Message"]
+    cluster.admin.set_bucket(s3.bucket, allows_compliance=True, retention_max_s=86_400)
+    assert cluster.admin.audit_log()[-1].detail == "compliance mode allowed, longest retention 86,400 s"
+    s3.put("a", **lock)
+    s3.set_default(Mode="COMPLIANCE", Days=1)
+    longer = lock | {"ObjectLockRetainUntilDate": LATER + DAY}
+    for refused in (
+        failure(s3.put, "b", **longer),
+        failure(s3.create_multipart_upload, Key="b", **longer),
+        failure(s3.copy_object, Key="b", CopySource=f"{s3.bucket}/a", **longer),
+        failure(
+            s3.put_object_retention, Key="a", Retention={"Mode": "COMPLIANCE", "RetainUntilDate": LATER + DAY}
+        ),
+        failure(s3.set_default, Mode="COMPLIANCE", Years=100),
+    ):
+        assert "--max-retention" in refused["Message"]
+
+
+def test_key_cannot_take_over_an_admins_bucket_by_recreating_it(cluster, clients):
+    s3 = Api(clients["writer"], cluster.bucket())
+    s3.delete_bucket()
+    assert code(s3.create_bucket, ObjectLockEnabledForBucket=True) == "AccessDenied"
+    s3.create_bucket()
+    s3.put_bucket_versioning(VersioningConfiguration=ENABLED)
+    assert code(s3.set_default) == "AccessDenied"
