@@ -10,14 +10,18 @@
 - **Circles**: no module imports itself by way of others, in a function or for types either. What an
   `__init__` exports lazily does not count.
 - **Names**: no module is called util or helpers; every directory of modules has an `__init__`.
+- **Front ends** neither test for internal names nor inspect grants. They ask `dws.protocol.namespace` and
+  `dws.access`.
 - **Pickle**: nowhere, in no guise.
 
 `problems` judges one module from its path and source, so that the rules are tested on bad sources below.
 """
 
 import ast
+import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
@@ -46,7 +50,7 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("access",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https"),
-    ("gateway", "apps", "backup"), ("http", "s3"), ("console", "filesystem"), ("cli",),
+    ("gateway", "apps"), ("http", "s3", "backup"), ("console", "filesystem"), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 
@@ -78,8 +82,22 @@ PICKLING_METHODS = frozenset({"send_pyobj", "recv_pyobj"})
 LIBRARIES_OF_PATTERNS = frozenset({"zmq", "gevent"})
 VAGUE_NAMES = frozenset({"util", "utils", "helper", "helpers"})
 
+FRONT_ENDS = ("dws.gateway", "dws.http", "dws.s3", "dws.console", "dws.filesystem", "dws.cli")
+INTERNAL_NAME = re.compile(
+    r"\b((RESERVED|HIDDEN|RESERVATIONS|CONFIG|AUDIT|KEY_USE|ACME)_PREFIX|(UNLISTED|TENANCY|INTERNAL)_PREFIXES"
+    r"|RELEASES_FOLDER|LOCKS|(S3_)?BUCKETS|(MULTIPART_)?(UPLOADS|PARTS))\b"
+    r"|_dws-releases|_dws/?'|_dws/(s3|apps|config|audit|key-use|acme)/"
+)
+STRING_TESTS = frozenset({"startswith", "endswith", "partition", "rpartition", "split", "find", "is_below"})
+GRANT_FIELD = re.compile(
+    r".*(\.grants?|\.admin|\.is_admin|(key|grant)\.(read|write|objects|deploy)|(principal|sender)\.prefixes)"
+)
+#: It encodes a grant in a stateless access key, and decides nothing.
+GRANT_CODEC = "dws.s3.auth.access_keys"
+FOLDER_MAX_MODULES = 25
+
 #: The kinds of nodes that the rules are shown.
-JUDGED = (ast.Import, ast.ImportFrom, ast.Attribute, ast.Call)
+JUDGED = (ast.Import, ast.ImportFrom, ast.Attribute, ast.Call, ast.Compare)
 
 
 def within(name: str, packages: frozenset[str] | tuple[str, ...]) -> bool:
@@ -265,7 +283,24 @@ def pickle_problems(module: Module) -> Iterator[tuple[int, str]]:
             yield node.lineno, f"{node.attr} pickles"
 
 
+def front_end_problems(module: Module) -> Iterator[tuple[int, str]]:
+    for node in module.nodes if within(module.name, FRONT_ENDS) else ():
+        tested: list[ast.expr] = []
+        if isinstance(node, ast.ImportFrom) and any(it.name == "is_in_releases" for it in node.names):
+            yield node.lineno, "tests for an internal name; use kind_of"
+        elif isinstance(node, ast.Attribute) and module.name != GRANT_CODEC:
+            if GRANT_FIELD.fullmatch(ast.unparse(node)):
+                yield node.lineno, "inspects a grant; use decide"
+        elif isinstance(node, ast.Compare):
+            tested = [it for it in (node.left, *node.comparators) if not isinstance(it, ast.Await)]
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).rpartition(".")[2] in STRING_TESTS:
+            tested = node.args
+        if any(INTERNAL_NAME.search(ast.unparse(it)) for it in tested):
+            yield node.lineno, "tests for an internal name; use kind_of"
+
+
 RULES = {
+    "front ends": front_end_problems,
     "purity": purity_problems,
     "layers": layer_problems,
     "rooms": room_problems,
@@ -332,6 +367,11 @@ def test_every_directory_of_modules_is_a_package() -> None:
     directories = {path.parent for path in modules(*PACKAGES)}
     missing = sorted(str(d.relative_to(ROOT)) for d in directories if not (d / "__init__.py").exists())
     assert not missing, f"no __init__.py in {', '.join(missing)}: the distribution would lack it"
+
+
+def test_no_folder_of_dws_has_too_many_modules() -> None:
+    counts = Counter(path.parent for path in modules("dws") if path.name != "__init__.py")
+    assert {folder: count for folder, count in counts.items() if count > FOLDER_MAX_MODULES} == {}
 
 
 def test_the_tests_are_no_packages() -> None:
@@ -422,6 +462,14 @@ BAD = [
     ("rooms", "dws/stores/a.py", "from dws.runtime.processes import Backoff"),
     ("rooms", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.webserver"),
     ("rooms", "dws/nodes/a.py", "def f():\n    from dws.http import server"),
+    ("rooms", "dws/s3/a.py", "from dws.http.uploads import UploadHandler"),
+    ("front ends", "dws/cli/a.py", "name.startswith(RESERVED_PREFIX)"),
+    ("front ends", "dws/filesystem/a.py", "name.startswith('/_dws/')"),
+    ("front ends", "dws/http/a.py", "'/_dws-releases/' in name"),
+    ("front ends", "dws/s3/a.py", "from dws.protocol.names import is_in_releases"),
+    ("front ends", "dws/s3/a.py", "name.startswith(key.write)"),
+    ("front ends", "dws/console/a.py", "caller.principal.grant"),
+    ("front ends", "dws/console/a.py", "caller.key.admin"),
     ("names", "dws/util.py", ""),
     ("names", "patterns/zeromq/helpers.py", ""),
     ("names", "loadgen/utils/__init__.py", ""),
@@ -456,6 +504,8 @@ GOOD = [
     ("rooms", "dws/cli/a.py", "import dws.httpd.server"),
     ("rooms", "loadgen/a.py", "from dws.client import ReadPages"),
     ("purity", "dws/balancer/a.py", "from dws.stores.interface import CatalogStore"),
+    ("front ends", "dws/cli/a.py", "client.list(CONFIG_PREFIX), kind_of(name).is_listed, file.write(b'')"),
+    ("front ends", "dws/access/a.py", "name.startswith(key.write)"),
     ("names", "dws/utility_of_pages.py", ""),
     ("pickle", "dws/a.py", "from patterns import pickled"),
 ]  # fmt: skip
