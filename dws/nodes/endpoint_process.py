@@ -5,21 +5,18 @@ endpoint publishes its URL in node.json in a directory of its own. It also saves
 tabs and bookmarks keep working after a restart.
 """
 
-import json
 import logging
-import os
-import signal
-import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct
 
 from dws.protocol.limits import CACHE_BYTES
 from dws.runtime.child_command import child_command
-from dws.runtime.processes import AccessLogSettings, Backoff, node_environment, restart_text
+from dws.runtime.endpoints import announced_endpoint
+from dws.runtime.processes import AccessLogSettings, Backoff, ChildProcess, restart_text
 
 _log = logging.getLogger("dws.http.endpoint")
 
@@ -72,9 +69,7 @@ class EndpointProcess:
         self._on_end = on_end
         self._url = ""
         self._backoff = Backoff(_BACKOFF_FIRST_S, _BACKOFF_MOST_S)
-        self._process: subprocess.Popen[bytes] | None = None
-        self._lifeline = -1
-        self._started_at = 0.0
+        self._process: ChildProcess | None = None
         self._start_at: float | None = None
         self._read_expiry_at = 0.0
         self.certificate: dict[str, int] = {}
@@ -85,25 +80,13 @@ class EndpointProcess:
         return self._process.pid if self._process is not None else None
 
     def start(self) -> None:
-        read, self._lifeline = os.pipe()
         try:
-            self._process = subprocess.Popen(
-                [*child_command("http", self._settings), "--lifeline", str(read)],
-                stdin=subprocess.DEVNULL,
-                pass_fds=[read],
-                # Ctrl-C on a terminal reaches the web server, which stops it in turn.
-                start_new_session=True,
-                env=node_environment(),
-            )
+            self._process = ChildProcess(child_command("http", self._settings))
         except OSError as error:
             _log.error("the HTTP endpoint cannot be started: %s", error)
-            self._close_lifeline()
             self._start_at = time.monotonic() + self._backoff.after(0.0)
         else:
             self._start_at = None
-        finally:
-            os.close(read)
-        self._started_at = time.monotonic()
 
     def watch(self, now: float) -> None:
         """Check the process, and restart it if it has exited. Call this a few times per second."""
@@ -114,7 +97,8 @@ class EndpointProcess:
             return
         code = process.poll()
         if code is None:
-            if not self._url and (url := self._announced(process.pid)):
+            directory = self._settings.data / HTTP_DIRECTORY
+            if not self._url and (url := announced_endpoint(directory, process.pid)):
                 self._url = url
                 self._on_change(url)
             if self._url and self._settings.http.tls_cert and now >= self._read_expiry_at:
@@ -122,9 +106,9 @@ class EndpointProcess:
                 self._read_expiry()
             return
         self._process = None
-        self._close_lifeline()
+        process.finish()
         self._url = ""
-        pause_s = self._backoff.after(now - self._started_at)
+        pause_s = self._backoff.after(now - process.started_at)
         self._start_at = now + pause_s
         _log.error("the HTTP endpoint exited with status %d; %s", code, restart_text(pause_s))
         self._on_end()
@@ -134,23 +118,8 @@ class EndpointProcess:
         """Terminate the process, and kill it if it does not exit in time."""
         process, self._process, self._start_at = self._process, None, None
         if process is not None:
-            process.send_signal(signal.SIGTERM)
-            process.send_signal(signal.SIGCONT)
-            try:
-                process.wait(_STOP_S)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-        self._close_lifeline()
-
-    def _announced(self, pid: int) -> str:
-        try:
-            path = self._settings.data / HTTP_DIRECTORY / "node.json"
-            announced: dict[str, Any] = json.loads(path.read_text("utf-8"))
-        except (OSError, ValueError):
-            return ""
-        # A file that a killed process left behind has a different pid.
-        return str(announced["endpoint"]) if announced.get("pid") == pid else ""
+            process.terminate()
+            process.finish(time.monotonic() + _STOP_S)
 
     def _read_expiry(self) -> None:
         try:
@@ -158,8 +127,3 @@ class EndpointProcess:
             self.certificate["end s"] = int(path.read_text("ascii"))
         except (OSError, ValueError):
             self.certificate.clear()
-
-    def _close_lifeline(self) -> None:
-        if self._lifeline >= 0:
-            os.close(self._lifeline)
-            self._lifeline = -1
