@@ -44,7 +44,8 @@ from dws.tenancy.config import ClusterConfig
 _log = logging.getLogger("dws.http.monitoring")
 
 _DASHBOARD: Final = "/_dws/"
-PATHS: Final = ("/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events")
+_DASHBOARD_WITHOUT_SLASH: Final = "/_dws"
+PATHS: Final = (_DASHBOARD_WITHOUT_SLASH, _DASHBOARD, "/_dws/status", "/_dws/metrics", "/_dws/events")
 
 #: Dashboards that may be open at one gateway process. More get 503.
 SUBSCRIBERS_MAX: Final = 64
@@ -134,7 +135,7 @@ class MonitoringRoutes:
             return False
         if request.method not in READS:
             request.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only\n")
-        elif path == "/_dws":
+        elif path == _DASHBOARD_WITHOUT_SLASH:
             request.response_empty(302, [*_FRESH, ("location", _DASHBOARD)])
         elif path == _DASHBOARD:
             request.response_bytes(200, [*_FRESH, *self._page_headers], self._page)
