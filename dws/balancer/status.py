@@ -141,6 +141,7 @@ class StatusReporter:
             self._repair(now), parts.rebalancer.status(now), parts.rejected.recent(now), *parts.standing(),
             parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
             __version__, parts.catalog.kept_versions, parts.catalog.kept_bytes,
+            parts.catalog.tenants.files, parts.catalog.tenants.file_bytes,
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

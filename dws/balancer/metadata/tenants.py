@@ -6,23 +6,25 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.protocol.messages import FolderUsage, Record
-from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX
-from dws.protocol.releases import LOCKS, state_name
-from dws.protocol.temporary_pages import MULTIPART_PARTS
-from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
+from dws.protocol.names import LOCKS, MULTIPART_PARTS, RELEASES_FOLDER, RESERVED_PREFIX
+from dws.protocol.namespace import Kind, folder_marker, kind_of
+from dws.protocol.releases import state_name
+from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
 
-#: A site's small control pages count towards no quota, so that a full bucket can still be rolled back.
-_CONTROL_PAGES: Final = (*LOCKS, state_name(""))
+#: A site's state counts towards no quota, so that a full bucket can still be rolled back.
+_SITE_STATE: Final = state_name("")
+#: The endings of the pages that are counted differently from the others in their folder.
+_SPECIAL_ENDINGS: Final = (*LOCKS, _SITE_STATE, folder_marker(""), RELEASES_FOLDER.removesuffix("/"))
 _EMPTY: Final = FolderUsage()
 
 
 def charged_folder(name: str) -> str | None:
     """Return the top-level folder whose quota a page counts towards: ROOT for a top-level file, or None."""
-    if name.startswith(RESERVED_PREFIX):
+    if (kind := kind_of(name)) is Kind.UPLOAD:
         is_part = name.startswith(MULTIPART_PARTS)
         return name.removeprefix(MULTIPART_PARTS).partition("/")[0] if is_part else None
-    return None if name.endswith(_CONTROL_PAGES) else folder_of(name)
+    return folder_of(name) if kind.is_charged and not name.endswith(_SITE_STATE) else None
 
 
 class Tenants:
@@ -32,8 +34,10 @@ class Tenants:
         self.buckets: dict[str, Bucket] = {}
         self.usage: dict[str, FolderUsage] = {}
         self.checksum = 0
-        """The checksum of all pages below CONFIG_PREFIX, by which gateways notice a change."""
+        """The checksum of all configuration records, by which gateways notice a change."""
         self.config_pages = 0
+        self.files = 0
+        self.file_bytes = 0
         self.tracked: dict[str, HistoryPolicy] = {}
         """The policies of the buckets, including `/`, whose own settings use history or lifecycle rules."""
         self._policies: dict[str, HistoryPolicy] = {}
@@ -41,7 +45,7 @@ class Tenants:
 
     def add(self, record: Record) -> None:
         self._count(record.name, record.size, 1)
-        if record.name.startswith(CONFIG_PREFIX):
+        if kind_of(record.name) is Kind.CONFIG:
             self.checksum ^= checksum_of(record.name, record.version)
             self.config_pages += 1
             if isinstance(bucket := setting_of(record), Bucket):
@@ -51,22 +55,23 @@ class Tenants:
                     self.tracked[bucket.name] = policy
 
     def add_all(self, records: list[Record]) -> None:
-        """Add many pages. Those that count towards the same folder are counted together."""
-        by_top_folder: defaultdict[str, list[Record]] = defaultdict(list)
+        """Add many pages. Similar ones are counted together, with one call of `kind_of` for all."""
+        files: defaultdict[str, list[Record]] = defaultdict(list)
+        releases: defaultdict[str, list[Record]] = defaultdict(list)
         for record in records:
             name = record.name
-            if name.endswith(_CONTROL_PAGES):
+            if name.endswith(_SPECIAL_ENDINGS):
                 self.add(record)
             else:
-                by_top_folder[name[: name.find("/", 1) + 1]].append(record)
-        for record in by_top_folder.pop(RESERVED_PREFIX, ()):
+                (releases if RELEASES_FOLDER in name else files)[name[: name.find("/", 1) + 1]].append(record)
+        for record in files.pop(RESERVED_PREFIX, []) + releases.pop(RESERVED_PREFIX, []):
             self.add(record)
-        for same in by_top_folder.values():
+        for same in (*files.values(), *releases.values()):
             self._count(same[0].name, sum([record.size for record in same]), len(same))
 
     def remove(self, name: str, version: int, size_bytes: int) -> None:
         self._count(name, -size_bytes, -1)
-        if name.startswith(CONFIG_PREFIX):
+        if kind_of(name) is Kind.CONFIG:
             self.checksum ^= checksum_of(name, version)
             self.config_pages -= 1
             if (bucket := bucket_named_by(name)) is not None:
@@ -84,7 +89,7 @@ class Tenants:
 
     def policy_of_page(self, name: str) -> HistoryPolicy:
         """Return the history policy that applies to a page. Internal pages never have a history."""
-        return self.policy_of(folder_of(name)) if can_have_history(name) else NO_HISTORY
+        return self.policy_of(folder_of(name)) if kind_of(name).has_history else NO_HISTORY
 
     def usage_of(self, folder: str) -> FolderUsage:
         """Return a copy of a top-level folder's counters."""
@@ -99,10 +104,13 @@ class Tenants:
             del self.usage[folder]
 
     def _count(self, name: str, size_bytes: int, pages: int) -> None:
+        if (kind := kind_of(name)).is_counted:
+            self.files += pages
+            self.file_bytes += size_bytes
         if (folder := charged_folder(name)) is None:
             return
         usage = self._usage(folder)
-        if name.startswith(RESERVED_PREFIX):
+        if kind is Kind.UPLOAD:
             usage.parts_bytes += size_bytes
         else:
             usage.size_bytes += size_bytes

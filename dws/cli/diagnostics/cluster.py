@@ -125,9 +125,18 @@ def _contents_text(status: ClusterStatus) -> list[str]:
         if count
     )
     if not status.kept_versions:
-        return [f"{pages}: {copies}" if copies else pages]
+        return [f"{pages}: {copies}" if copies else pages, *_files_text(status)]
     kept = f"{output.counted(status.kept_versions, 'kept version')}, {output.bytes_text(status.kept_bytes)}"
-    return [pages, f"history   {kept}", f"copies    of pages and kept versions: {copies}"]
+    copies = f"copies    of pages and kept versions: {copies}"
+    return [pages, *_files_text(status), f"history   {kept}", copies]
+
+
+def _files_text(status: ClusterStatus) -> Iterator[str]:
+    """Yield a line that divides the pages into files and internal records, unless the balancer is too old."""
+    if status.files is not None and status.file_bytes is not None:
+        files = f"{output.counted(status.files, 'file')}, {output.bytes_text(status.file_bytes)}"
+        records = output.counted(status.pages - status.files, "internal record")
+        yield f"of these  {files}; {records}, {output.bytes_text(status.bytes_visible - status.file_bytes)}"
 
 
 def _versions_text(status: ClusterStatus) -> Iterator[str]:
