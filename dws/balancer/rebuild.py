@@ -26,7 +26,7 @@ from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log, Purpose
 from dws.protocol.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP, TIME_MAX
 from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage, Record
-from dws.protocol.names import TENANCY_PREFIXES
+from dws.protocol.namespace import SYSTEM, kind_of
 from dws.protocol.places import full_place
 from dws.stores.interface import KnownServer, StoredRevision
 
@@ -314,7 +314,7 @@ class Rebuild:
         if absent:
             text = f"servers not read: {', '.join(absent)}; their data is kept, but may not be in the catalog"
             effects.append(Log("warning", text))
-        if any(name.startswith(TENANCY_PREFIXES) for name in self._records):
+        if any(kind_of(name) in SYSTEM for name in self._records):
             effects.append(Log("warning", _CHECK_CONFIG))
         return effects
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from dws.protocol.limits import ASSEMBLE_MAX_PARTS, INLINE_MAX_BYTES
 from dws.protocol.messages import Assembled, AssemblePart, Span
-from dws.protocol.temporary_pages import MULTIPART_PARTS
+from dws.protocol.names import MULTIPART_PARTS
 
 #: The most parts of a multipart upload that the balancer is told about, to find the servers that hold them.
 _SAMPLE_PARTS: Final = 100

@@ -265,7 +265,8 @@ class PutBatch(BatchOperation):
         if not isinstance(message, Reserved):
             return self.refused(message, now)
         if unsupported := self._unsupported_feature(message):
-            return self.give_up(Refused(f"{unsupported}; upgrade it first"), now) or self.abort()
+            error = Refused(f"{unsupported}; upgrade it first", reason=ErrorReason.OLD_NODE)
+            return self.give_up(error, now) or self.abort()
         if self._reserved is None and message.absent is not None:
             # Use only the first reply: by a later one, this batch itself may have created the pages.
             self._new = [self._items[index].name for index in message.absent]

@@ -54,7 +54,8 @@ from dws.protocol.messages import (
     Visits,
     Why,
 )
-from dws.protocol.names import AUDIT_PREFIX, TENANCY_PREFIXES
+from dws.protocol.names import AUDIT_PREFIX
+from dws.protocol.namespace import SYSTEM, Kind, kind_of
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -122,10 +123,11 @@ def admin_only_page(message: object) -> str | None:
         # A rebuild of the catalog would adopt a page that was only written to a web server.
         names = [page.name for page in message.pages if not page.name.startswith(AUDIT_PREFIX)]
     elif type(message) is Remove:
-        names = [page.name for page in message.pages]
+        # Old programs find the configuration in a listing of `/`. The balancer skips it in their removals.
+        names = [it.name for it in message.pages if message.with_config or kind_of(it.name) is Kind.LOG]
     else:
         return None
-    return next((name for name in names if name.startswith(TENANCY_PREFIXES)), None)
+    return next((name for name in names if kind_of(name) in SYSTEM), None)
 
 
 def requests() -> set[type[Any]]:

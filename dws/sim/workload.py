@@ -19,7 +19,7 @@ from dws.client.upload import PutBatch, RemovePages
 from dws.errors import Conflict, NotFound, OutcomeUnknown
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Span, Stat, Status
-from dws.protocol.temporary_pages import MULTIPART_PARTS
+from dws.protocol.names import MULTIPART_PARTS
 from dws.sim.cluster import Cluster
 from dws.sim.environment.observer import (
     ASK,

@@ -18,8 +18,8 @@ from dws.errors import IntegrityError, Unreachable
 from dws.protocol.effects import Effects, Purpose
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.protocol.messages import AssemblePart, DigestList, Digests, Doubt, Read, ReadData, ServerRef, Span
+from dws.protocol.names import MULTIPART_PARTS
 from dws.protocol.page_reading import PageReading, WrongBytes
-from dws.protocol.temporary_pages import MULTIPART_PARTS
 from dws.stores.interface import PageStore
 from dws.webserver.effects import AskPeer
 from patterns.line import Line, Share

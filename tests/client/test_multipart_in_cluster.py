@@ -10,7 +10,7 @@ from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
 from dws.protocol.limits import ASSEMBLE_MAX_PARTS, KIB, MIB
 from dws.protocol.messages import Span
-from dws.protocol.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
+from dws.protocol.names import MULTIPART_PARTS, MULTIPART_UPLOADS
 from dws.sim.environment.disks import PageDisk
 from dws.stores.interface import OpResult, WriteStaged
 from tests.client.test_upload_in_cluster import Cluster

@@ -31,8 +31,8 @@ def test_every_error_has_a_known_s3_code() -> None:
 
 
 def test_deploys_differ_only_for_a_wrong_checksum() -> None:
-    differing = [it for it in errors.BY_CODE.values() if deploy_status_of(it()) != report_of(it()).http_status]
-    assert differing == [errors.IntegrityError]
+    kinds = [it for it in errors.BY_CODE.values() if deploy_status_of(it()) != report_of(it()).http_status]
+    assert kinds == [errors.IntegrityError]
 
 
 def test_reason_survives_the_wire_and_a_copy() -> None:

@@ -17,7 +17,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.version_listing import names_from, order_names, revisions_of
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Action, Revision, Step
-from dws.protocol.names import is_in_releases
+from dws.protocol.namespace import RELEASES, kind_of
 from dws.tenancy.records import LifecycleRule
 
 _NAMES_PER_STEP: Final = 1_000
@@ -105,7 +105,7 @@ class Lifecycle:
 
     def _has_expired(self, name: str, current: Revision, rule: LifecycleRule, at: float) -> bool:
         # A site that lost some files of its releases would be broken. Deploys remove old releases.
-        if is_in_releases(name):
+        if kind_of(name) in RELEASES:
             return False
         stored_at = current.since or self._catalog.pages[name].modified
         return 0 < rule.expire_at <= at or 0 < rule.expire_s <= at - stored_at

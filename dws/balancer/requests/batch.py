@@ -2,12 +2,12 @@
 
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec import Struct, field
 
-from dws.errors import BadName, BadRequest, OverBound, Refused
+from dws.errors import BadName, BadRequest, OverBound
 from dws.protocol.extras import is_extra
 from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
 from dws.protocol.messages import (
@@ -18,14 +18,13 @@ from dws.protocol.messages import (
     ObjectLock,
     PutPage,
     Record,
-    Remove,
     RemovePage,
     Reserve,
     Revise,
     Step,
 )
-from dws.protocol.names import CONFIG_PREFIX, format_version, is_content_type, name_error
-from dws.tenancy.history import can_have_history
+from dws.protocol.names import format_version, is_content_type, name_error
+from dws.protocol.namespace import kind_of
 from patterns.errors import LocalError
 
 OPEN: Final = "open"
@@ -148,12 +147,13 @@ def validate_names(names: list[str]) -> Error | None:
     return None
 
 
-def _validate_conditions(pages: Iterable[RemovePage | Step]) -> Error | None:
+def validate_targets(pages: Sequence[RemovePage | Step]) -> Error | None:
+    """Return an error if a page has an invalid name, or two different conditions."""
     conditions: dict[str, int] = {}
     for page in pages:
         if page.condition != ANY and conditions.setdefault(page.name, page.condition) != page.condition:
             return Error(BadRequest.code, f"page {page.name[:80]!r} is listed with two different conditions")
-    return None
+    return validate_names([page.name for page in pages])
 
 
 def _validate_lock(name: str, lock: ObjectLock | None) -> Error | None:
@@ -164,12 +164,10 @@ def _validate_lock(name: str, lock: ObjectLock | None) -> Error | None:
 
 
 def validate_steps(request: Revise) -> Error | None:
-    """Return an error if a step has an invalid name or lock, or contradicts another step."""
+    """Return an error if a step names an internal page, has an invalid lock, or contradicts another."""
     steps_per_page = Counter(step.name for step in request.steps)
-    if error := validate_names(list(steps_per_page)) or _validate_conditions(request.steps):
-        return error
     for step in request.steps:
-        if step.action is not Action.CHECK and not can_have_history(step.name):
+        if step.action is not Action.CHECK and not kind_of(step.name).has_history:
             return Error(BadRequest.code, f"{step.name} is an internal page, which has no history")
         if step.action in _EXCLUSIVE and steps_per_page[step.name] > 1:
             text = f"{step.name} cannot be {_EXCLUSIVE[step.action]} and changed in one request"
@@ -177,20 +175,6 @@ def validate_steps(request: Revise) -> Error | None:
         if error := _validate_lock(step.name, step.lock):
             return error
     return None
-
-
-def validate_removal(request: Remove) -> Error | None:
-    """Return an error if a delete request has an invalid name, or lacks or mixes a page's conditions."""
-    if error := _validate_conditions(request.pages):
-        return error
-    for page in request.pages:
-        # Otherwise a program that removes every page would also make all buckets public.
-        if page.name.startswith(CONFIG_PREFIX) and page.condition == ANY:
-            text = (
-                f"{page.name[:80]} is part of the cluster's configuration, and can be removed only by version"
-            )
-            return Error(Refused.code, text)
-    return validate_names([page.name for page in request.pages])
 
 
 def validate_pages(request: Reserve) -> Error | None:

@@ -35,8 +35,8 @@ from dws.balancer.requests.batch import (
     Batch,
     conflict_text,
     validate_pages,
-    validate_removal,
     validate_steps,
+    validate_targets,
 )
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.placement import Placement
@@ -59,6 +59,7 @@ from dws.protocol.messages import (
     Reserved,
     Revise,
 )
+from dws.protocol.namespace import SYSTEM, kind_of
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
 
 #: The maximum number of ids of failed batches kept in memory. The oldest are dropped first.
@@ -199,15 +200,21 @@ class Batches:
         refusal: Outcome | Error | None = self._ended(request.batch)
         if refusal is None and request.epoch != self._head.epoch:
             refusal = self._stale()
-        if refusal is None:
-            refusal = validate_removal(request) if isinstance(request, Remove) else validate_steps(request)
+        pages = request.pages if isinstance(request, Remove) else request.steps
+        refusal = refusal or validate_targets(pages)
+        if refusal is None and isinstance(request, Revise):
+            refusal = validate_steps(request)
         if refusal := refusal or self._members.doubt():
             return self._collect(Answer(token, refusal))
-        pages = request.pages if isinstance(request, Remove) else request.steps
         conditions = {page.name: page.condition for page in pages if page.condition != ANY}
         batch = Batch(request.batch, self._versions.next(), {}, conditions, [], 0, now + request.deadline_s)
         if isinstance(request, Remove):
-            batch.removes = list(dict.fromkeys(page.name for page in pages))
+            for name in dict.fromkeys(page.name for page in pages):
+                # A program that removes every listed page must succeed, and must not make buckets public.
+                if kind_of(name) in SYSTEM and not request.with_config:
+                    batch.names.append(name)
+                else:
+                    batch.removes.append(name)
         else:
             batch.steps, batch.bypass_governance = request.steps, request.bypass_governance
         # The request may have been delayed, so it only proves that the client outlived the decision it cites.

@@ -1,19 +1,24 @@
-"""Refuses to store buckets, access keys and domains while the cluster cannot honour them."""
+"""Refuses writes to the configuration that are accidental, or that the cluster cannot honour yet.
 
-from collections.abc import Callable, Iterable
+A deliberate change adds an audit entry in the same batch. A program that copies pages does not, so it may
+only add the records that are missing.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.errors import OverBound, Refused
+from dws.errors import ErrorReason, OverBound, Refused
 from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.limits import CONFIG_LEVEL, CONFIG_MAX_PAGES, HISTORY_LEVEL
-from dws.protocol.messages import DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
-from dws.protocol.names import CONFIG_PREFIX, TENANCY_PREFIXES
+from dws.protocol.messages import ABSENT, DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
+from dws.protocol.names import AUDIT_PREFIX
+from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.history import history_of
-from dws.tenancy.records import bucket_in, bucket_named_by
+from dws.tenancy.records import Bucket, bucket_in, bucket_named_by
 
 _NAMES_SHOWN: Final = 20
 
@@ -24,17 +29,20 @@ def admit_config(
     servers: Iterable[Server],
     balancers: Callable[[], Iterable[BalancerStatus]],
 ) -> Reserve | Error:
-    """Return the request to carry out, or an error if it needs a feature that a running node lacks.
+    """Return the request to carry out, or an error if it would damage a record or a node is too old for it.
 
     Existing records can always be changed, so that an old node never prevents a revocation.
     """
-    names = [page.name for page in request.pages if page.name.startswith(TENANCY_PREFIXES)]
-    if not names:
+    pages = [page for page in request.pages if kind_of(page.name) in SYSTEM]
+    if not pages:
         return request
-    records = [name for name in names if name.startswith(CONFIG_PREFIX)]
-    new = sum(name not in catalog.packed for name in records)
+    records = [page for page in pages if kind_of(page.name) is Kind.CONFIG]
+    if error := _damage_error(request, records, catalog):
+        return error
+    new = sum(page.name not in catalog.packed for page in records)
     running = [it for it in servers if it.incarnation and it.liveness != DEAD]
-    if any(_starts_history(page, catalog) for page in request.pages):
+    untracked = {it.name: it for it in _buckets_in(records) if it.name not in catalog.tenants.tracked}
+    if any(history_of(untracked, name).is_tracked for name in untracked):
         old = [it.name for it in running if it.level < HISTORY_LEVEL]
         # An older standby would ignore history, and delete all kept versions if it ever became the leader.
         old += [it.name for it in balancers() if not it.dws_version]
@@ -53,14 +61,38 @@ def admit_config(
     return request
 
 
-def _starts_history(page: PutPage, catalog: Catalog) -> bool:
-    """Return True if a page holds bucket settings that use history, unlike the bucket's current ones."""
-    name = bucket_named_by(page.name)
-    if name is None or name in catalog.tenants.tracked or not is_extra(page.packed_extra):
-        return False
-    return history_of({name: bucket_in(name, unpack_extra(page.packed_extra))}, name).is_tracked
+def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) -> Error | None:
+    """Return an error if the request would change an audit entry or one of `records` by accident."""
+    entries = [page for page in request.pages if page.name.startswith(AUDIT_PREFIX)]
+    if any(page.condition != ABSENT and page.name in catalog.packed for page in entries):
+        return Error(Refused.code, "an entry of the audit log cannot be replaced")
+    for page in records:
+        if page.expires or request.keep_s or not (entries or _is_harmless_copy(page, catalog)):
+            text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"
+            return Error(Refused.code, f"{text}; leave out /_dws/, or use `dws backup` and `dws restore`")
+    for bucket in _buckets_in(records):
+        stored = catalog.tenants.buckets.get(bucket.name)
+        if stored and not stored.removed_at and stored.lock_limits and not bucket.lock_limits:
+            text = f"this change would drop the Object Lock limits of the bucket {bucket.name!r}"
+            advice = "upgrade this client or gateway to dws 0.3.0 or later"
+            return Error(Refused.code, f"{text}; {advice}", reason=ErrorReason.OLD_CLIENT)
+    return None
+
+
+def _is_harmless_copy(page: PutPage, catalog: Catalog) -> bool:
+    """Return True if a page repeats a stored record, or adds one with its settings, which are metadata."""
+    if (stored := catalog.pages.get(page.name)) is None:
+        return bool(page.packed_extra)
+    return (page.digest, page.packed_extra) == (stored.digest, stored.packed_extra)
+
+
+def _buckets_in(records: list[PutPage]) -> Iterator[Bucket]:
+    for page in records:
+        if (name := bucket_named_by(page.name)) is not None:
+            yield bucket_in(name, unpack_extra(page.packed_extra) if is_extra(page.packed_extra) else {})
 
 
 def _upgrade_first(features: str, nodes: list[str]) -> Error:
-    text = f"{features} need dws 0.2.0 or later on every node"
-    return Error(Refused.code, f"{text}; first upgrade {', '.join(nodes[:_NAMES_SHOWN])}")
+    names = ", ".join(nodes[:_NAMES_SHOWN])
+    text = f"{features} need dws 0.2.0 or later on every node; first upgrade {names}"
+    return Error(Refused.code, text, reason=ErrorReason.OLD_NODE)

@@ -20,7 +20,7 @@ from dws.errors import BadRequest, Refused
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.limits import HELD_MAX_NAMES, HOLDERS_MAX
 from dws.protocol.messages import Error, Held, Hold, Mark, ReadLoads
-from dws.protocol.names import CONFIG_PREFIX
+from dws.protocol.namespace import Kind, kind_of
 from dws.stores.interface import CatalogHead
 
 #: A lease renewal with no changes to report gets its reply on the first tick after this delay. That is before
@@ -104,7 +104,7 @@ class Leases:
     def persisted(self, number: int, names: list[str], now: float) -> Effects:
         """Notify caching clients that the next catalog change is on disk and may affect these pages."""
         concerned = list(self._holders.values())
-        if any(name.startswith(CONFIG_PREFIX) for name in names):
+        if any(kind_of(name) is Kind.CONFIG for name in names):
             self._config_changed = number
         else:
             concerned = [holder for holder in concerned if not holder.only_config]

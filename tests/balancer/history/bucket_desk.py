@@ -6,7 +6,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from dws.protocol.limits import LEVEL
-from dws.protocol.messages import Error, ObjectLock, PageVersion, Reserved, Revise, Step, Versions, View
+from dws.protocol.messages import (
+    ABSENT,
+    Error,
+    ObjectLock,
+    PageVersion,
+    Reserved,
+    Revise,
+    Step,
+    Versions,
+    View,
+)
 from dws.tenancy.records import Bucket
 from tests.balancer.desk import Desk, batch_id, page, record
 from tests.tenancy.test_config import stored
@@ -33,9 +43,15 @@ class BucketDesk:
     def configure(self, **settings: Any) -> Any:
         made = stored(Bucket("b", created_at=self.wall, **settings))
         put = replace(page(made.name, b""), packed_extra=made.packed_extra)
-        reserved = self.desk.reserve(next(self.numbers), put)
-        if isinstance(reserved, Reserved) and not reserved.skip:
-            self._store(replace(made, version=reserved.version))
+        number = next(self.numbers)
+        entry = replace(page(f"/_dws/audit/{number}", b""), condition=ABSENT)
+        entries = [entry] if self.desk.version(made.name) else []  # only a change needs one
+        reserved = self.desk.reserve(number, put, *entries)
+        if isinstance(reserved, Reserved):
+            if not reserved.skip:
+                self._store(replace(made, version=reserved.version))
+            if entries:
+                self._store(record(entry.name, reserved.version, b""))
             self.desk.fsync()
         return reserved
 

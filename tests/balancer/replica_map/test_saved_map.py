@@ -11,8 +11,8 @@ from dws.balancer.replica_map.entries import Kind, MapSize, decode_entry, decode
 from dws.balancer.replica_map.loading import load_catalog
 from dws.balancer.replica_map.saving import MapSaver, SaveSettings
 from dws.protocol.messages import Revision, encode
+from dws.protocol.names import MULTIPART_PARTS
 from dws.protocol.releases import state_name
-from dws.protocol.temporary_pages import MULTIPART_PARTS
 from dws.sim.environment.disks import CatalogDisk
 from dws.stores.interface import Decision, KnownServer, PageChange
 from tests.balancer.desk import record

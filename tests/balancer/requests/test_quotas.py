@@ -7,12 +7,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tenants import charged_folder
 from dws.client.lease import Lease
 from dws.client.lookup import Lookup
 from dws.errors import Full, Refused
 from dws.protocol.limits import LEVEL, PRIVATE_MAX
 from dws.protocol.messages import (
+    ABSENT,
     Abort,
     BalancerStatus,
     Error,
@@ -22,6 +24,7 @@ from dws.protocol.messages import (
     Locate,
     Reserve,
     Reserved,
+    Status,
     Usage,
 )
 from dws.protocol.names import CONFIG_PREFIX
@@ -45,9 +48,11 @@ class Shop:
     def configure(self, bucket: Bucket) -> Any:
         made = stored(bucket)
         put = replace(page(made.name, b""), packed_extra=made.packed_extra)
-        reserved = self.desk.reserve(next(self.numbers), put, copies=1)
+        entry = replace(page(f"/_dws/audit/-{next(self.numbers)}", b""), condition=ABSENT)
+        reserved = self.desk.reserve(next(self.numbers), put, entry, copies=1)
         if isinstance(reserved, Reserved):
             self.desk.store_on(self.server, replace(made, version=reserved.version))
+            self.desk.store_on(self.server, record(entry.name, reserved.version, b""))
             self.desk.fsync()
         return reserved
 
@@ -62,7 +67,7 @@ class Shop:
     def put(self, name: str, size: int, **fields: Any) -> bool:
         number, reserved = self.reserve(name, size, **fields)
         if isinstance(reserved, Error):
-            assert reserved.code == Full.code and "quota" in reserved.text and "'shop'" in reserved.text
+            assert reserved.code == Full.code and reserved.reason == "quota" and "'shop'" in reserved.text
             return False
         self.upload(name, size, reserved, number)
         self.desk.fsync()
@@ -167,9 +172,14 @@ def test_an_old_server_does_not_prevent_a_change_of_an_existing_record(shop: Sho
     assert shop.configure(Bucket("shop", public=False)).primary.name == "web-1"
 
 
-def test_the_configuration_is_not_removed_along_with_other_pages(shop: Shop) -> None:
-    token = shop.desk.remove(next(shop.numbers), "/a", f"{CONFIG_PREFIX}buckets/shop")
-    assert shop.desk.answers[token].code == Refused.code
+def test_files_are_counted_apart_from_internal_records_also_after_a_restart(shop: Shop) -> None:
+    internal = [PART, "/shop/dir/ ", "/_dws/apps/a", "/shop/_dws-releases/state", "/shop/_dws-releases/x"]
+    assert all(shop.put(name, 2) for name in (*internal, "/a", "/a", "/b ", "/shop/_dws.txt", "/shop/gone"))
+    shop.desk.remove(next(shop.numbers), "/shop/gone")
+    shop.desk.fsync()
+    status, catalog = shop.desk.get(Status()), shop.desk.balancer.catalog
+    assert (status.pages, status.files, status.file_bytes) == (10, 3, 6)
+    catalog.tenants.check(Catalog(entry.record(name) for name, entry in catalog.pages.items()).tenants)
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 1_000])
@@ -188,7 +198,7 @@ def test_logs_are_listed_only_under_their_own_prefix(shop: Shop, limit: int) -> 
         return names
 
     assert listed("/") == ["/A", "/_dws/apps/a", "/_dws/config/buckets/shop", "/z"]
-    assert listed("/_dws/audit/") + listed("/_dws/key-use/") == logs
+    assert listed("/_dws/audit/")[1:] + listed("/_dws/key-use/") == logs
 
 
 def test_old_gateways_are_given_the_private_buckets_or_else_everything(shop: Shop) -> None:
