@@ -10,13 +10,17 @@ from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
 from dws.cli import output
-from dws.errors import BadName, DwsError, NotFound
+from dws.errors import DwsError, NotFound
 from dws.gateway.content.release_affinity import Visitor, releases_for
-from dws.protocol.names import RELEASES_FOLDER, is_in_releases, name_error, site_of
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import List
+from dws.protocol.names import RELEASES_FOLDER, name_error, site_of
+from dws.protocol.namespace import RELEASES, kind_of
 from dws.protocol.releases import (
     Release,
     SiteState,
     blob_name,
+    is_state,
     read_manifest,
     read_part,
     read_state,
@@ -24,28 +28,10 @@ from dws.protocol.releases import (
 )
 
 if TYPE_CHECKING:
-    from dws.protocol.messages import Record
     from dws.sdk.client import Client
 
 #: Maximum number of parent folders that a command checks for releases. The shortest paths are preferred.
 _FOLDERS_MAX: Final = 1000
-
-
-def reject_release_names(names: Iterable[str]) -> None:
-    """Raise BadName if any of the names is inside a folder that stores a site's releases."""
-    if name := next(filter(is_in_releases, names), None):
-        raise BadName(
-            f"page name {name[:80]!r}: {RELEASES_FOLDER} is reserved for a site's releases; use `dws deploy`"
-            " to add one, or `dws rm -r --releases SITE` to remove all"
-        )
-
-
-def is_folder(name: str) -> bool:
-    return f"{name.rstrip('/')}/".endswith(RELEASES_FOLDER)
-
-
-def is_state(name: str) -> bool:
-    return name.endswith(state_name(""))
 
 
 def site_text(name: str) -> str:
@@ -53,14 +39,11 @@ def site_text(name: str) -> str:
     return f"{output.printable(site_of(name))}/"
 
 
-def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
-    """Filter out the pages that store deployed releases, and print a note for each site that is skipped."""
-    for record in records:
-        if not is_in_releases(record.name):
-            yield record
-        elif is_state(record.name):
-            site = site_text(record.name)
-            output.say(f"dws: skipping the releases of {site}; see `dws releases` and `dws rm --releases`")
+def note_skipped(folder: str) -> None:
+    """Print a note if an internal folder that a listing leaves out stores a site's releases."""
+    if kind_of(folder) in RELEASES:
+        site = site_text(folder)
+        output.say(f"dws: skipping the releases of {site}; see `dws releases` and `dws rm --releases`")
 
 
 def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
@@ -153,7 +136,7 @@ def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
     """Look in the parent folders of `names` for deployed sites. Return the names of the internal pages that
     hold those sites' release lists, deepest folder first."""
     folders: set[str] = set()
-    for name in filterfalse(is_in_releases, names):
+    for name in (it for it in names if kind_of(it) not in RELEASES):
         while name and (name := name.rpartition("/")[0]) not in folders:
             folders.add(name)
         if len(folders) > 10 * _FOLDERS_MAX:
@@ -177,13 +160,10 @@ def search_sites(client: "Client") -> Iterator[tuple[list[str], str]]:
     search continues, which is "" at the end.
     """
     from dws.sdk.client import calls_of
-    from dws.sdk.transport.thread_runner import complete
 
-    after, more = "", True
-    while more:
-        listing = complete(calls_of(client)._search(state_name(""), after))
-        after, more = listing.last, listing.more
-        yield [site_of(it.name) for it in listing.records if is_state(it.name)], after if more else ""
+    for reply in calls_of(client)._pager(List("/", "", LIST_MAX_ENTRIES, suffix=state_name(""))):
+        sites = [site_of(it.name) for it in reply.records if is_state(it.name)]
+        yield sites, reply.last if reply.more else ""
 
 
 def all_sites(client: "Client") -> tuple[str, ...]:

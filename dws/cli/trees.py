@@ -11,7 +11,8 @@ from typing import Final
 from dws.cli.output import printable, warn
 from dws.errors import BadName, DwsError
 from dws.primitives.digest_set import DigestSet
-from dws.protocol.names import TENANCY_PREFIXES, check_name, page_key
+from dws.protocol.names import check_name, name_error, page_key
+from dws.protocol.namespace import SYSTEM, kind_of
 
 #: A page name, and its path relative to the target directory.
 Target = tuple[str, str]
@@ -23,27 +24,13 @@ def check_name_or_prefix(name: str, is_prefix: bool) -> None:
     """Raise BadName unless `name` is a valid page name. A prefix may also be `/` or end in a slash."""
     if not is_prefix:
         check_name(name)
-    elif name.removesuffix("/") + "/" not in ("/", *TENANCY_PREFIXES) or not name:
+    elif not name or name_error(name.removesuffix("/") + "/page"):
         check_name(name.removesuffix("/"))
-
-
-def is_tenancy_name(name: str) -> bool:
-    """Return True for a page or prefix of the cluster's configuration, its audit log or its key use."""
-    return f"{name}/".startswith(TENANCY_PREFIXES)
-
-
-def reject_tenancy_names(names: Iterable[str]) -> None:
-    """Raise BadName if a command would store or remove a page that only dws itself should change."""
-    if name := next(filter(is_tenancy_name, names), None):
-        raise BadName(
-            f"page name {name[:80]!r}: reserved for the cluster's configuration and audit log; use"
-            " `dws bucket`, `dws access-key` or `dws domain` to change the configuration"
-        )
 
 
 def reject_tenancy_history(names: Iterable[str]) -> None:
     """Raise BadName if a command asks for the history of the cluster's configuration, which has none."""
-    if name := next(filter(is_tenancy_name, names), None):
+    if name := next((it for it in names if kind_of(f"{it}/") in SYSTEM), None):
         raise BadName(f"page name {name[:80]!r}: the cluster's configuration has no history; see `dws audit`")
 
 

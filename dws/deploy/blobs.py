@@ -13,10 +13,11 @@ from blake3 import blake3
 from dws.errors import NotFound, OverBound, SourceChanged
 from dws.protocol import releases
 from dws.protocol.limits import LOCATE_MAX_NAMES
-from dws.protocol.messages import ABSENT, PageStat, Record, Span
-from dws.protocol.names import RELEASES_FOLDER, check_path, site_name_error
+from dws.protocol.messages import ABSENT, PageStat, Span
+from dws.protocol.names import check_path
 from dws.protocol.releases import File, Release, blob_name
 from dws.sdk.calls import ClientCalls
+from dws.sdk.paging import pages_of
 from dws.sdk.sources import SizedStream
 
 #: Manifest parts that are decoded in one go. In a gateway, visitors wait during that time.
@@ -86,7 +87,7 @@ class ReleaseBlobs:
         parts = await self._parts(*manifests)
         files = {file.digest async for _, file in self._files(parts)}
         unseen = {self._name(digest): digest for digest in manifests | parts | files}
-        stored = records(self._client, self._name(b""))
+        stored = pages_of(self._client, self._name(b"")).records()
         unused = [record.name async for record in stored if not unseen.pop(record.name, None)]
         return unused, list(unseen.values())
 
@@ -157,24 +158,6 @@ class ReleaseBlobs:
 
     def _name(self, digest: bytes) -> str:
         return blob_name(self._site, digest)
-
-
-async def records(client: ClientCalls, prefix: str, delimiter: str = "") -> AsyncIterator[Record]:
-    after = ""
-    while True:
-        listing = await client.listing(prefix, after=after, delimiter=delimiter)
-        for record in listing.records:
-            yield record
-        if not listing.more:
-            return
-        after = listing.last
-
-
-async def ordinary_pages(client: ClientCalls, site: str) -> AsyncIterator[Record]:
-    """Yield the pages of a site that were stored without a deploy."""
-    async for record in records(client, f"{site}/", delimiter=RELEASES_FOLDER[1:]):
-        if not site_name_error(record.name):
-            yield record
 
 
 def _is_readable_with_digest(page: PageStat, digest: bytes) -> bool:

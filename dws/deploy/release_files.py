@@ -5,12 +5,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.deploy.blobs import ReleaseBlobs, ordinary_pages
+from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import ConfigError
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.names import check_path
+from dws.protocol.namespace import FILES
 from dws.protocol.releases import Release, blob_name
 from dws.sdk.calls import ClientCalls
+from dws.sdk.paging import pages_of
 
 #: The number of small files that are fetched with one request.
 _FILES_AT_ONCE: Final = 64
@@ -34,7 +36,7 @@ class ReleaseFile(Struct, frozen=True):
 async def list_files(client: ClientCalls, site: str, release: Release) -> list[ReleaseFile]:
     """Return the files of a release, sorted by path."""
     if not release.manifest:
-        pages = ordinary_pages(client, site)
+        pages = pages_of(client, f"{site}/", FILES).records()
         return [ReleaseFile(it.name.removeprefix(site), it.size, it.digest, it.name) async for it in pages]
     files = sorted((await ReleaseBlobs(client, site).files(release.manifest)).items())
     return [ReleaseFile(path, it.size, it.digest, blob_name(site, it.digest)) for path, it in files]

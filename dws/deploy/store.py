@@ -19,7 +19,7 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from dws.deploy.blobs import ReleaseBlobs, ordinary_pages
+from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import (
     BadName,
     BadRequest,
@@ -34,11 +34,13 @@ from dws.errors import (
 from dws.protocol import releases
 from dws.protocol.limits import BATCH_MAX_PAGES, MIB
 from dws.protocol.messages import ABSENT, Record
-from dws.protocol.names import RELEASES_FOLDER
+from dws.protocol.names import LOCKS
+from dws.protocol.namespace import FILES
 from dws.protocol.releases import Digest, Release, SiteState, state_name
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
 from dws.sdk.certificate_calls import CertificateCalls
+from dws.sdk.paging import pages_of
 from dws.sdk.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT, Domain
@@ -186,7 +188,7 @@ class ReleaseStore:
         self._client = client
         self._site = site
         self._blobs = ReleaseBlobs(client, site, known)
-        self._lock_page, self._waiter_page, self._fence = (site + each for each in releases.LOCKS)
+        self._lock_page, self._waiter_page, self._fence = (site + each for each in LOCKS)
 
     async def take(self, step: Step) -> StepResult:
         """Run one deploy request, such as lock or publish. Raises TryAgain if another deploy interfered."""
@@ -322,13 +324,13 @@ class ReleaseStore:
 
     async def _has_pages(self) -> bool:
         """Return True if the site has pages that were stored directly, not as part of a release."""
-        return (await self._client.listing(f"{self._site}/", delimiter=RELEASES_FOLDER[1:], limit=1)).more
+        return bool((await self._client.listing(f"{self._site}/", kinds=FILES)).records)
 
     async def _ordinary_pages(self, now: float) -> Release | None:
         """Describe the site's pages that were stored without a deploy as a release with no manifest, so that
         a rollback can return to them. Return None if there are no such pages."""
         files = size_bytes = 0
-        async for record in ordinary_pages(self._client, self._site):
+        async for record in pages_of(self._client, f"{self._site}/", FILES).records():
             files, size_bytes = files + 1, size_bytes + record.size
         return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
 

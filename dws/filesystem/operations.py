@@ -13,15 +13,27 @@ from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
 
 from dws.apps.cluster import shared_client
+from dws.errors import BadName
 from dws.filesystem import urls
 from dws.filesystem.os_errors import os_error, os_errors
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
 from dws.protocol.addresses import split_list
 from dws.protocol.messages import ABSENT, Record, Span
-from dws.protocol.names import RESERVED_PREFIX
+from dws.protocol.names import name_error
+from dws.protocol.namespace import (
+    FILES,
+    OBJECTS,
+    Kind,
+    Kinds,
+    check_changeable,
+    folder_marker,
+    kind_of,
+    kinds_below,
+)
 from dws.sdk.arguments import LocalPath
-from dws.sdk.client import Client
+from dws.sdk.client import Client, calls_of
+from dws.sdk.paging import pages_of
 from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
 
@@ -136,15 +148,12 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def ls(self, path: LocalPath, detail: bool = True, **_hints: object) -> list[Info] | list[str]:
         name = self._strip_protocol(path)
         entries: list[Info] = []
-        after, has_more = "", True
-        while has_more:
-            with os_errors(name):
-                listing = self._client.listing(_prefix(name), after=after, delimiter="/")
-            entries += map(_page_info, listing.records)
-            entries += [_directory_info(each[:-1]) for each in listing.folders if each != RESERVED_PREFIX]
-            after, has_more = listing.last, listing.more
-        if not entries and name != self.root_marker:
-            entries = [_page_info(self._existing_record(name))]
+        with os_errors(name):
+            for listing in pages_of(calls_of(self._client), _prefix(name), kinds_below(name), delimiter="/"):
+                entries += map(_page_info, listing.records)
+                entries += (_directory_info(each[:-1]) for each in listing.folders)
+        if not entries and (own := self.info(name))["type"] == "file":
+            entries = [own]
         entries.sort(key=lambda entry: entry["name"])
         return entries if detail else [entry["name"] for entry in entries]
 
@@ -154,15 +163,14 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> dict[str, Info] | list[str]:  # fmt: skip
         """List everything below a directory. Without `maxdepth`, one listing replaces a walk of the tree."""
         name = self._strip_protocol(path)
-        found: dict[str, Info] = {}
+        found: dict[str, Info]
         if maxdepth is not None:
             found = super().find(name, maxdepth, withdirs, detail=True, **hints)
             return found if detail else list(found)
         with os_errors(name):
-            for record in self._client.list(_prefix(name)):
-                if not record.name.startswith(RESERVED_PREFIX):
-                    found[record.name] = _page_info(record)
-        for page in list(found) if withdirs else ():
+            records = list(self._client.list(_prefix(name), kinds=kinds_below(name, OBJECTS)))
+        found = {it.name: _page_info(it) for it in records if kind_of(it.name, it.size) is not Kind.FOLDER}
+        for page in (record.name for record in records) if withdirs else ():
             while page != name and (page := page.rpartition("/")[0] or self.root_marker) not in found:
                 found[page] = _directory_info(page)
         if (own := self._record(name)) is not None:
@@ -205,6 +213,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return file
         if size is not None:
             raise TypeError(f"size is not an option for writing; open {name} without it")
+        self._changeable(name)
         if mode == "ab":
             return self._open_to_append(name, autocommit, **options)
         if mode == "xb":
@@ -239,7 +248,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self, lpath: LocalPath, rpath: LocalPath, callback: Callback = DEFAULT_CALLBACK,
         mode: str = "overwrite", **options: Any,
     ) -> None:  # fmt: skip
-        source, name = Path(lpath), self._strip_protocol(rpath)
+        source, name = Path(lpath), self._changeable(rpath)
         if _is_exclusive(mode):
             options["if_version"] = ABSENT
         if self._intrans or options or source.is_dir():
@@ -252,14 +261,16 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def cp_file(
         self, path1: LocalPath, path2: LocalPath, on_copied: Callable[[Record, str], None] | None = None
     ) -> None:
-        """Copy a page with its metadata inside the cluster. A directory needs no copy.
+        """Copy a page with its metadata inside the cluster. A directory has only its S3 marker to copy.
 
         `on_copied` is called with the source's record and the name of the copy.
         """
-        source, name = self._strip_protocol(path1), self._strip_protocol(path2)
+        source, name = self._strip_protocol(path1), self._changeable(path2)
         record = self._record(source)
+        if record is None and name != self.root_marker and (markers := self._markers([source])):
+            record, name = markers[0], folder_marker(name)
         if record is not None:
-            span = Span(source, record.version, 0, record.size)
+            span = Span(record.name, record.version, 0, record.size)
             self._put({name: span}, content_types={name: record.content_type}, extras={name: record.extra})
             if on_copied is not None:
                 on_copied(record, name)
@@ -274,6 +285,8 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
         The base class would remove whatever matches `path1` afterwards, which can include the copies.
         """
+        for path in path1 if isinstance(path1, list) else [path1]:
+            self._changeable(path)
         sources: dict[str, int] = {}
         copies: set[str] = set()
 
@@ -291,7 +304,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def rm(
         self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None
     ) -> None:
-        names = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
+        names = [self._changeable(it, OBJECTS) for it in self.expand_path(path, recursive, maxdepth)]
+        if recursive:
+            names += [marker.name for marker in self._markers(names)]
         with os_errors(names[0]):
             removed = self._client.remove([name for name in names if name != self.root_marker]).removed
         if not removed and not recursive:
@@ -299,14 +314,32 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def rm_file(self, path: LocalPath) -> None:
         # Unlike `rm`, this must not treat characters such as "*" as wildcards.
-        name = self._strip_protocol(path)
+        name = self._changeable(path, OBJECTS)
         with os_errors(name):
             if not self._client.remove([name]).removed:
                 raise os_error(errno.ENOENT, name)
 
     def rmdir(self, path: LocalPath) -> None:
-        if self.isdir(path):
-            raise os_error(errno.ENOTEMPTY, self._strip_protocol(path))
+        name = self._strip_protocol(path)
+        if self._markers([name]) and not self.ls(name):
+            self.rm_file(folder_marker(name))
+        if self.isdir(name):
+            raise os_error(errno.ENOTEMPTY, name)
+
+    def _changeable(self, path: LocalPath, kinds: Kinds = FILES) -> str:
+        """Return the page name of a path. Raise PermissionError if it belongs to an internal record."""
+        name = self._strip_protocol(path)
+        try:
+            check_changeable(name, kinds)
+        except BadName as error:
+            raise (error if name_error(name) else os_error(errno.EACCES, name, str(error))) from None
+        return name
+
+    def _markers(self, folders: list[str]) -> list[Record]:
+        """Return the markers that S3 clients have stored for any of these folders."""
+        with os_errors(folders[0]):
+            stats = self._client.stat([it for it in map(folder_marker, folders) if not name_error(it)])
+        return [stat.record for stat in stats if stat and not stat.record.size]
 
     def _put(self, pages: dict[str, Source], **options: Any) -> PutResult:
         [name] = pages

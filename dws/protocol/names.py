@@ -29,6 +29,9 @@ HIDDEN_PREFIX: Final = f"{RESERVED_PREFIX}s3/"
 RESERVATIONS_PREFIX: Final = f"{RESERVED_PREFIX}apps/"
 #: The marker pages that let a bucket without settings exist while it is empty.
 S3_BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
+#: Unfinished S3 multipart uploads, and their parts.
+MULTIPART_UPLOADS: Final = f"{HIDDEN_PREFIX}uploads/"
+MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
 #: Buckets, access keys, domains and certificates; the audit log; and when each access key was last used.
 CONFIG_PREFIX: Final = f"{RESERVED_PREFIX}config/"
 AUDIT_PREFIX: Final = f"{RESERVED_PREFIX}audit/"
@@ -41,6 +44,9 @@ TENANCY_PREFIXES: Final = (CONFIG_PREFIX, *UNLISTED_PREFIXES)
 INTERNAL_PREFIXES: Final = (HIDDEN_PREFIX, RESERVATIONS_PREFIX, *TENANCY_PREFIXES)
 #: The subfolder, allowed in any folder, that stores the pages of that site's releases.
 RELEASES_FOLDER: Final = "/_dws-releases/"
+#: Lock pages that coordinate concurrent deploys. They are not part of any release.
+FENCE: Final = f"{RELEASES_FOLDER}fence"
+LOCKS: Final = (f"{RELEASES_FOLDER}turn", f"{RELEASES_FOLDER}next", FENCE)
 #: The maximum folder depth of a site with releases. Each level adds one name to every lookup.
 SITE_DEPTH_MAX: Final = 8
 

@@ -22,14 +22,12 @@ from msgspec.structs import replace
 
 from dws.errors import IntegrityError, OverBound, Refused
 from dws.protocol.limits import MIB
+from dws.protocol.names import LOCKS as LOCKS
 from dws.protocol.names import RELEASES_FOLDER
 
 #: The format version of the state page and of all blobs that it references.
 FORMAT: Final = 1
 PREVIEW: Final = f"{RELEASES_FOLDER}preview/"
-#: Lock pages that coordinate concurrent deploys. They are not part of any release.
-FENCE: Final = f"{RELEASES_FOLDER}fence"
-LOCKS: Final = (f"{RELEASES_FOLDER}turn", f"{RELEASES_FOLDER}next", FENCE)
 #: The URL prefix at which gateways accept deploys. The site's path follows it.
 DEPLOY: Final = "/_dws/deploy"
 #: The file names that serve a site's own URL, in order of preference.
@@ -52,6 +50,11 @@ _Stored = TypeVar("_Stored")
 
 def state_name(site: str) -> str:
     return f"{site}{RELEASES_FOLDER}state"
+
+
+def is_state(name: str) -> bool:
+    """Return True if `name` is the page that lists a site's releases."""
+    return name.endswith(state_name(""))
 
 
 def blob_name(site: str, digest: bytes) -> str:

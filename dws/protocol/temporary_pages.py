@@ -10,11 +10,8 @@ from typing import Final
 
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record
-from dws.protocol.names import AUDIT_PREFIX, HIDDEN_PREFIX
-from dws.protocol.releases import LOCKS
+from dws.protocol.names import AUDIT_PREFIX, LOCKS, MULTIPART_PARTS, MULTIPART_UPLOADS
 
-MULTIPART_UPLOADS: Final = f"{HIDDEN_PREFIX}uploads/"
-MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
 MULTIPART_KEEP_S: Final = 7 * 86_400
 AUDIT_KEEP_S: Final = 400 * 86_400
 

@@ -22,6 +22,7 @@ from dws.protocol.limits import (
 )
 from dws.protocol.messages import ObjectLock, Span
 from dws.protocol.names import check_name
+from dws.protocol.namespace import DATA, Kind, Kinds, kinds_below
 from dws.protocol.places import parse_place
 from dws.sdk.sources import SizedStream
 
@@ -169,6 +170,15 @@ def check_listing(limit: object, **texts: object) -> None:
         if len(text) > NAME_MAX_BYTES or text.encode(errors="replace").decode() != text:
             rule = f"valid UTF-8 with at most {NAME_MAX_BYTES:,} characters"
             raise BadRequest(f"{argument} must be {rule}, got {text[:80]!r}")
+
+
+def checked_kinds(prefix: str, kinds: Kinds | None) -> Kinds:
+    """Return the kinds of page that a listing of `prefix` should have."""
+    if kinds is None:
+        return kinds_below(prefix, DATA)
+    if not all(isinstance(kind, Kind) for kind in kinds):
+        raise TypeError(f"kinds: expected a set such as {{dws.Kind.FILE}}, got {kinds!r}")
+    return frozenset(kinds)
 
 
 def range_selector(start: object, end: object) -> SelectRange:

@@ -13,8 +13,10 @@ import zmq
 from dws.auth.keys import ClientKey
 from dws.client.download import Page
 from dws.protocol.messages import Record
+from dws.protocol.namespace import Kinds
 from dws.sdk.arguments import checked_key, checked_place
 from dws.sdk.history_calls import HistoryCalls
+from dws.sdk.paging import OnSkip
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.dispatcher import OnSilence
@@ -74,20 +76,14 @@ class AsyncClient(HistoryCalls):
         """Open a page of any size as an async iterator of verified chunks. Raises NotFound."""
         return AsyncOpenPage(self, await self._open(name, version))
 
-    async def list(self, prefix: str = "/", *, at: float | datetime | None = None) -> AsyncIterator[Record]:
-        """Yield the metadata of every page whose name starts with `prefix`, sorted by name.
-
-        With `at`, yield the pages of that time. Folders whose history does not reach it are left out.
-        """
-        if at is not None:
-            past = await self._start_listing_at(prefix, at)
-            while (records := await past.next()) is not None:
-                for record in records:
-                    yield record
-            return
-        listing = None
-        while listing := await self._next_listing(prefix, listing):
-            for record in listing.records:
+    async def list(
+        self, prefix: str = "/", *, at: float | datetime | None = None, kinds: Kinds | None = None,
+        on_skip: OnSkip = None,
+    ) -> AsyncIterator[Record]:  # fmt: skip
+        """Yield the metadata of the pages whose names start with `prefix`. See `dws.Client.list`."""
+        pager = await self._start_list(self._call, prefix, at, kinds, on_skip)
+        while pager.more:
+            for record in await pager.next_records():
                 yield record
 
 

@@ -21,7 +21,7 @@ from dws.client.operation import SimpleRequest
 from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange
 from dws.client.upload import BatchResult, RemovePages
-from dws.errors import BadRequest, NotFound, OverBound, Refused
+from dws.errors import BadRequest, ErrorReason, NotFound, OverBound, Refused
 from dws.protocol import messages
 from dws.protocol.limits import (
     BATCH_MAX_PAGES,
@@ -47,6 +47,7 @@ from dws.protocol.messages import (
     Why,
 )
 from dws.protocol.names import check_name, check_sendable
+from dws.protocol.namespace import ALL_KINDS, Kinds
 from dws.sdk.arguments import (
     LocalPath,
     check_batch,
@@ -59,6 +60,7 @@ from dws.sdk.arguments import (
     check_per_page,
     check_version,
     checked_directory,
+    checked_kinds,
     checked_lock,
     checked_names,
     checked_target,
@@ -66,6 +68,7 @@ from dws.sdk.arguments import (
 )
 from dws.sdk.content_types import content_type
 from dws.sdk.file_scan import scan_tree
+from dws.sdk.paging import Pager
 from dws.sdk.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.transfers import (
     BatchWriter,
@@ -86,6 +89,7 @@ _UPLOAD_WINDOW: Final = 4
 _UPLOAD_BATCH_BYTES: Final = 8 * MIB
 #: Expiry times are whole seconds, and pages with the same time are removed in the order of their names.
 _HEADERS_EXTRA_KEEP_S: Final = 1.0
+_EMPTY_REPLIES_MAX: Final = 1_000
 
 IsWanted = Callable[[], bool] | None
 #: The content of small pages by name, and the locations of the pages that are too large to read at once.
@@ -460,12 +464,15 @@ class ClientCalls(ClientState):
         conditions: Mapping[str, int] | None = None,
         timeout_s: float = 30.0,
         is_wanted: IsWanted = None,
+        with_config: bool = False,
     ) -> RemoveResult:
         """Remove pages, and return the number that existed. A missing page is not an error.
 
         Each group of 1,000 names is removed atomically, within `timeout_s`. `_headers` files, which can set
         passwords, go last. `conditions` and `is_wanted` work as in `put`. Raises Conflict if a condition
         fails, and ConfigError if `conditions` has a name that is not in `names`.
+
+        Configuration records and logs below /_dws/ are skipped, unless an admin sets `with_config`.
         """
         removed = 0
         unique = removal_order(dict.fromkeys(checked_names(names)))
@@ -475,35 +482,41 @@ class ClientCalls(ClientState):
                 name: (conditions or {}).get(name, ANY) for name in unique[start : start + BATCH_MAX_PAGES]
             }
             deadline = time.monotonic() + timeout_s
-            operation = RemovePages(self._directory, deadline, self._runner.new_id, some)
+            operation = RemovePages(self._directory, deadline, self._runner.new_id, some, with_config)
             with IsWantedGuard(is_wanted) as guard:
                 operation.is_wanted = guard or operation.is_wanted
                 removed += await self._runner.result(operation)
         return RemoveResult(removed)
 
     async def listing(
-        self, prefix: str = "/", *, after: str = "", delimiter: str = "", limit: int = LIST_MAX_ENTRIES
-    ) -> messages.Listing:
+        self, prefix: str = "/", *, after: str = "", delimiter: str = "", limit: int = LIST_MAX_ENTRIES,
+        kinds: Kinds | None = None,
+    ) -> messages.Listing:  # fmt: skip
         """Return up to `limit` pages and folders whose names start with `prefix`, in UTF-8 byte order.
 
         If the result's `more` is True, call again with its `last` as `after`. Names that contain `delimiter`
-        after the prefix are grouped into `folders`, each of which ends with the delimiter.
+        after the prefix are grouped into `folders`, each of which ends with the delimiter. `kinds` works as
+        in `list`. Only the last result can be empty.
         """
-        check_listing(limit, prefix=prefix, after=after, delimiter=delimiter)
-        listing: messages.Listing = await self._call(List(prefix, after, limit, delimiter))
-        if listing.delimiter != delimiter:
-            raise Refused("the balancer runs an older dws version without folder listings; upgrade it first")
-        return listing
+        pager = self._pager(List(prefix, after, limit, delimiter), checked_kinds(prefix, kinds))
+        for _ in range(_EMPTY_REPLIES_MAX):
+            listing = await pager.next()
+            if listing.last or not listing.more:
+                return listing
+        raise OverBound(
+            f"the listing would skip too many internal folders (limit: {_EMPTY_REPLIES_MAX:,});"
+            " use a longer prefix or a higher limit"
+        )
 
-    async def _next_listing(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
-        """Fetch the listing of `prefix` that continues the partial listing `before`; None at the end."""
-        if before is None:
-            return await self.listing(prefix)
-        return await self.listing(prefix, after=before.last) if before.more else None
+    def _pager(self, request: List, kinds: Kinds = ALL_KINDS) -> Pager:
+        check_listing(request.limit, prefix=request.prefix, after=request.after, delimiter=request.delimiter)
+        return Pager(self._ask_listing, request, kinds)
 
-    async def _search(self, suffix: str, after: str) -> messages.Listing:
-        """Fetch the next pages whose names end with `suffix`. The result may have other pages too."""
-        listing: messages.Listing = await self._call(List("/", after, LIST_MAX_ENTRIES, suffix=suffix))
+    async def _ask_listing(self, request: List) -> messages.Listing:
+        listing: messages.Listing = await self._call(request)
+        if listing.delimiter != request.delimiter:
+            text = "the balancer runs an older dws version without folder listings; upgrade it first"
+            raise Refused(text, reason=ErrorReason.OLD_NODE)
         return listing
 
     async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:

@@ -10,6 +10,7 @@ import zmq
 
 from dws.auth.keys import ClientKey
 from dws.protocol import messages
+from dws.protocol.namespace import Kinds
 from dws.sdk.arguments import (
     checked_key,
     checked_place,
@@ -20,6 +21,7 @@ from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.history_calls import HistoryCalls
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
+from dws.sdk.paging import OnSkip
 from dws.sdk.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.site_calls import SiteCalls
 from dws.sdk.transport.dispatcher import Key, OnSilence, Result
@@ -227,19 +229,23 @@ class Client(ClientState, ReconnectsAfterFork):
             return PageWriter(self.put, name, **options)
         raise ValueError(f"mode must be 'rb' or 'wb', got {mode!r}; for text, use io.TextIOWrapper")
 
-    def list(self, prefix: str = "/", *, at: float | datetime | None = None) -> Iterator[messages.Record]:
-        """Yield the metadata of every page whose name starts with `prefix`, sorted by name.
+    def list(
+        self, prefix: str = "/", *, at: float | datetime | None = None, kinds: Kinds | None = None,
+        on_skip: OnSkip = None,
+    ) -> Iterator[messages.Record]:  # fmt: skip
+        """Yield the metadata of the pages whose names start with `prefix`, sorted by name.
 
-        With `at`, yield the pages of that time. Folders whose history does not reach it are left out.
+        Args:
+            at: Yield the pages of that time. Folders whose history does not reach it are left out.
+            kinds: The kinds of page to yield, such as `{dws.Kind.FILE}`. By default, only the cluster's
+                configuration and logs are left out, unless `prefix` names them.
+            on_skip: Called with each internal folder that is left out.
         """
-        if at is not None:
-            past = complete(calls_of(self)._start_listing_at(prefix, at))
-            while (records := complete(past.next())) is not None:
-                yield from records
-            return
-        listing = None
-        while listing := complete(calls_of(self)._next_listing(prefix, listing)):
-            yield from listing.records
+        # `calls_of` runs for each request, because the process may fork between two of them.
+        start = calls_of(self)._start_list(lambda it: calls_of(self)._call(it), prefix, at, kinds, on_skip)
+        pager = complete(start)
+        while pager.more:
+            yield from complete(pager.next_records())
 
 
 def calls_of(client: Client) -> HistoryCalls:

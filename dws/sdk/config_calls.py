@@ -20,6 +20,7 @@ from dws.protocol.messages import ABSENT, FolderUsage, Record, Usage, Versions, 
 from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, put_audited
+from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
@@ -230,19 +231,10 @@ class ConfigCalls(VersionCalls):
         return await self._bucket_infos(sorted(names), settings)
 
     async def _top_folders(self, settings: dict[str, Bucket]) -> list[str]:
-        folders: list[str] = []
         if any(history_of(settings, name).keeps_versions for name in settings):
             request = Versions("/", View.ALL, LIST_MAX_ENTRIES, delimiter="/")
-            reply = None
-            while reply := await self._next_versions(request, reply):
-                folders += reply.folders
-            return folders
-        after, more = "", True
-        while more:
-            listing = await self.listing("/", after=after, delimiter="/")
-            folders += listing.folders
-            after, more = listing.last, listing.more
-        return folders
+            return [folder async for reply in versions_of(self, request) for folder in reply.folders]
+        return [folder async for reply in pages_of(self, "/", delimiter="/") for folder in reply.folders]
 
     async def _all_bucket_settings(self) -> dict[str, Bucket]:
         settings = {it.name: it for it in await self._settings(records.BUCKETS, Bucket)}
@@ -494,13 +486,7 @@ class ConfigCalls(VersionCalls):
         return [it for it in map(records.setting_of, await self._records(prefix)) if isinstance(it, kind)]
 
     async def _records(self, prefix: str, after: str = "") -> list[Record]:
-        found: list[Record] = []
-        more = True
-        while more:
-            listing = await self.listing(prefix, after=after)
-            found += listing.records
-            after, more = listing.last, listing.more
-        return found
+        return [record async for record in pages_of(self, prefix, after=after).records()]
 
 
 def _checked_flag(name: str, value: bool | None) -> bool | None:

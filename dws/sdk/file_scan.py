@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 from dws.errors import BadName, DwsError
 from dws.protocol.limits import GIB, PAGE_MAX_BYTES
-from dws.protocol.names import TENANCY_PREFIXES, check_name, name_error
+from dws.protocol.names import check_name, name_error
+from dws.protocol.namespace import SYSTEM, kind_of
 from dws.sdk.ignore_patterns import IgnorePatterns
 
 
@@ -132,7 +133,7 @@ def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
         return f"is too large: {info.st_size:,} bytes (page size limit: {PAGE_MAX_BYTES // GIB} GiB)"
     if not os.access(file, os.R_OK):
         return "is not readable: permission denied"
-    if name.startswith(TENANCY_PREFIXES):
+    if kind_of(name) in SYSTEM:
         return "invalid page name: it is reserved for the cluster's configuration"
     error_text = name_error(name)
     return f"invalid page name: {error_text}" if error_text else None

@@ -18,10 +18,22 @@ from msgspec import Struct
 
 from dws.errors import BadRequest, Conflict, Full, NotFound, OverBound, Refused, TooFewServers
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import Action, LivePeriod, PageVersion, Record, Step, VersionList, Versions, View
+from dws.protocol.messages import (
+    Action,
+    List,
+    LivePeriod,
+    PageVersion,
+    Record,
+    Step,
+    VersionList,
+    Versions,
+    View,
+)
 from dws.protocol.names import check_name, format_version
-from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_time
+from dws.protocol.namespace import Kinds
+from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
 from dws.sdk.audited import put_audited
+from dws.sdk.paging import Ask, OnSkip, Pager, VersionPager, versions_of
 from dws.sdk.results import OnProgress, Progress
 from dws.sdk.site_calls import SiteCalls
 from dws.sdk.undo_checks import check_lifecycle, check_releases
@@ -137,7 +149,7 @@ class HistoryCalls(SiteCalls):
         check_name(name)
         at = checked_time("at", at)
         (await self._coverage(at)).require(name)
-        reply = await self._ask_versions(Versions(name, View.AT, 1, at=at, exact=True))
+        reply = await versions_of(self, Versions(name, View.AT, 1, at=at, exact=True)).next()
         if not reply.versions or (record := reply.versions[0].record) is None:
             raise NotFound(f"no such page at {_time_text(at)}: {name}")
         return record
@@ -150,12 +162,24 @@ class HistoryCalls(SiteCalls):
             folders.add(ROOT)
         return sorted(folder for folder in folders if not coverage.covers(folder))
 
-    async def _start_listing_at(self, prefix: str, at: float | datetime) -> "PastListing":
+    async def _start_list(
+        self, ask: Ask, prefix: str, at: float | datetime | None, kinds: Kinds | None, on_skip: OnSkip
+    ) -> Pager | VersionPager:
+        """Check the arguments of `list`, and return a pager that sends its requests with `ask`."""
         check_listing(LIST_MAX_ENTRIES, prefix=prefix)
+        kinds = checked_kinds(prefix, kinds)
+        if at is None:
+            return Pager(ask, List(prefix, "", LIST_MAX_ENTRIES), kinds, on_skip)
         at = checked_time("at", at)
         coverage = await self._coverage(at)
         coverage.require(prefix if "/" in prefix[1:] else ROOT)
-        return PastListing(self, Versions(prefix, View.AT, LIST_MAX_ENTRIES, at=at), coverage)
+
+        async def ask_covered(request: Versions) -> VersionList:
+            reply: VersionList = await ask(request)
+            reply.versions = [it for it in reply.versions if coverage.covers(folder_of(it.name))]
+            return reply
+
+        return VersionPager(ask_covered, Versions(prefix, View.AT, LIST_MAX_ENTRIES, at=at), kinds, on_skip)
 
     async def undo(
         self, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
@@ -305,33 +329,18 @@ class HistoryCalls(SiteCalls):
         elif version:
             raise BadRequest(f"a version belongs to one page, but {target} is a folder")
         for request in requests:
-            reply = None
-            while reply := await self._next_versions(request, reply):
+            pager = versions_of(self, request)
+            async for reply in pager:
                 now = reply.now
                 for page in reply.versions:
                     take(page)
                 if per_page:
                     seen.update(page.name for page in reply.versions)
                     if seen[reply.after] >= per_page:
-                        reply.after_version, reply.more = 0, reply.more and not request.exact
+                        if request.exact:
+                            break
+                        pager.skip_to(reply.after)
         return now
-
-
-class PastListing:
-    """Fetches the pages of an earlier time in parts, without the folders that have no history of it."""
-
-    def __init__(self, calls: HistoryCalls, request: Versions, coverage: _Coverage) -> None:
-        self._calls = calls
-        self._request = request
-        self._coverage = coverage
-        self._reply: VersionList | None = None
-
-    async def next(self) -> list[Record] | None:
-        """Return the next records, which may be none, or None at the end."""
-        self._reply = reply = await self._calls._next_versions(self._request, self._reply)
-        if reply is None:
-            return None
-        return [it.record for it in reply.versions if it.record and self._coverage.covers(folder_of(it.name))]
 
 
 def _folder_in(target: str) -> str:

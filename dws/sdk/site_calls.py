@@ -15,20 +15,19 @@ from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import DEAD, SUSPECT, Listing
 from dws.protocol.names import (
     RELEASES_FOLDER,
-    RESERVED_PREFIX,
     checked_site,
     is_in_releases,
     name_error,
     site_of,
 )
+from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.releases import Release, SiteState, read_state, state_name
 from dws.sdk.certificate_calls import CertificateCalls
+from dws.sdk.paging import pages_of
 from dws.tenancy.config import top_folder
 
 #: The most listing requests in one search.
 _LISTINGS_MAX: Final = 20
-#: A name that sorts after all internal pages, of which the audit log alone may have very many.
-_AFTER_RESERVED: Final = f"{RESERVED_PREFIX}\U0010ffff"
 
 
 class SiteInfo(Struct, frozen=True):
@@ -117,15 +116,14 @@ class SiteCalls(CertificateCalls):
 
     async def _bounded_listing(self, prefix: str, delimiter: str) -> Listing:
         """Return the start of a listing, up to the search's limit, without internal pages."""
-        found, after = Listing([], True), ""
+        found, pager = Listing([], True), pages_of(self, prefix, OBJECTS | RELEASES, delimiter=delimiter)
         for _ in range(_LISTINGS_MAX):
-            part = await self.listing(prefix, after=after, delimiter=delimiter)
-            found.records += (each for each in part.records if not each.name.startswith(RESERVED_PREFIX))
-            found.folders += (each for each in part.folders if not each.startswith(RESERVED_PREFIX))
+            part = await pager.next()
+            found.records += part.records
+            found.folders += part.folders
             found.more = part.more
             if not part.more:
                 break
-            after = _AFTER_RESERVED if part.last.startswith(RESERVED_PREFIX) else part.last
         return found
 
     async def _states(self, candidates: Iterable[str], warnings: list[str]) -> dict[str, SiteState | None]:

@@ -5,11 +5,13 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from dws.errors import Refused
-from dws.protocol.messages import View
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import Versions, View
 from dws.protocol.names import is_in_releases, site_of
 from dws.protocol.releases import blob_name, missing_blobs, read_manifest, read_state, state_name
+from dws.sdk.calls import ClientCalls
+from dws.sdk.paging import versions_of
 from dws.sdk.undo_plan import UndoChange
-from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import Bucket
 
@@ -36,23 +38,19 @@ def check_lifecycle(changes: Sequence[UndoChange], buckets: Mapping[str, Bucket]
     return list(warnings.values())
 
 
-async def check_releases(client: VersionCalls, changes: Sequence[UndoChange], at: float) -> None:
+async def check_releases(client: ClientCalls, changes: Sequence[UndoChange], at: float) -> None:
     """Raise Refused if a site would go back to an active release whose files have been purged."""
     for change in changes:
         if change.version and change.name == state_name(site := site_of(change.name)):
             await _check_site(client, site, change.version, at)
 
 
-async def _check_site(client: VersionCalls, site: str, state_version: int, at: float) -> None:
+async def _check_site(client: ClientCalls, site: str, state_version: int, at: float) -> None:
     state = read_state(await client.get(state_name(site), version=state_version))
     if (release := state.current) is None or not release.manifest:
         return
-    versions: dict[bytes, int] = {}
-    after, more = "", True
-    while more:
-        reply = await client.version_listing(blob_name(site, b""), view=View.AT, at=at, after=after)
-        versions |= {page.record.digest: page.version for page in reply.versions if page.record}
-        after, more = reply.after, reply.more
+    blobs = versions_of(client, Versions(blob_name(site, b""), View.AT, LIST_MAX_ENTRIES, at=at))
+    versions = {record.digest: record.version async for record in blobs.records()}
 
     async def read(digests: Sequence[bytes]) -> dict[bytes, bytes]:
         return {

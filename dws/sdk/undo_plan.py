@@ -14,8 +14,8 @@ from msgspec import Struct
 
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Action, PageVersion, Step
-from dws.protocol.names import is_in_releases, site_of
-from dws.protocol.releases import FENCE, state_name
+from dws.protocol.names import FENCE, is_in_releases, site_of
+from dws.protocol.releases import state_name
 from dws.sdk.write_order import is_headers_file
 
 #: The most characters of page names in one batch. It then fits in a catalog update, whatever its histories.

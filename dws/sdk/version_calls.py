@@ -6,10 +6,8 @@ from datetime import datetime
 from itertools import islice
 from typing import Final
 
-from msgspec.structs import replace
-
 from dws.client.upload import RevisePages
-from dws.errors import BadRequest, OverBound, Refused
+from dws.errors import OverBound
 from dws.protocol.limits import BATCH_MAX_PAGES, LIST_MAX_ENTRIES
 from dws.protocol.messages import (
     NULL_VERSION,
@@ -22,13 +20,13 @@ from dws.protocol.messages import (
     View,
 )
 from dws.protocol.names import check_name
-from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_lock, checked_time
+from dws.sdk.arguments import check_is_name, check_version, checked_lock, checked_time
 from dws.sdk.calls import ClientCalls, IsWanted, IsWantedGuard
+from dws.sdk.paging import versions_of
 
 _TIMEOUT_S: Final = 30.0
 #: The most batches in flight. The balancer plans the next ones while it writes the first.
 _WINDOW: Final = 4
-_OLD_BALANCER: Final = "history needs dws 0.2.0 or later on every node; first upgrade the balancer"
 
 
 class VersionCalls(ClientCalls):
@@ -41,16 +39,13 @@ class VersionCalls(ClientCalls):
         If the result's `more` is True, call again with its `after` and `after_version`. That may be the case
         even if it is empty. `at` is the time for the views AT and CHANGED. `delimiter` works as in `listing`.
         """
-        check_listing(limit, prefix=prefix, after=after, delimiter=delimiter)
         _check_version_or_null(after_version)
         request = Versions(prefix, View(view), limit, after, after_version, delimiter, checked_time("at", at))
-        return await self._ask_versions(request)
+        return await versions_of(self, request).next()
 
     async def has_versions(self, prefix: str, view: View = View.ALL) -> bool:
         """Return True if any page that starts with `prefix` has a version or delete marker in this view."""
-        check_listing(1, prefix=prefix)
-        reply = None
-        while reply := await self._next_versions(Versions(prefix, View(view), 1), reply):
+        async for reply in versions_of(self, Versions(prefix, View(view), 1)):
             if reply.versions:
                 return True
         return False
@@ -60,7 +55,7 @@ class VersionCalls(ClientCalls):
         check_is_name(name)
         check_name(name)
         _check_version_or_null(version)
-        reply = await self._ask_versions(Versions(name, View(view), 1, exact=True, version=version))
+        reply = await versions_of(self, Versions(name, View(view), 1, exact=True, version=version)).next()
         return next(iter(reply.versions), None)
 
     async def revise(
@@ -135,24 +130,6 @@ class VersionCalls(ClientCalls):
     async def set_legal_hold(self, name: str, on: bool, *, version: int = 0) -> None:
         """Protect a version until further notice, or release it. Releasing needs the admin role."""
         await self.revise([Step(Action.HOLD, name, version, lock=ObjectLock(legal_hold=bool(on)))])
-
-    async def _next_versions(self, request: Versions, before: VersionList | None) -> VersionList | None:
-        """Fetch the reply that continues the partial reply `before`, or return None at the end."""
-        if before is None:
-            return await self._ask_versions(request)
-        if not before.more:
-            return None
-        return await self._ask_versions(
-            replace(request, after=before.after, after_version=before.after_version)
-        )
-
-    async def _ask_versions(self, request: Versions) -> VersionList:
-        try:
-            reply: VersionList = await self._call(request)
-        except BadRequest as error:
-            # The arguments were checked, so the balancer does not know the request.
-            raise Refused(f"{_OLD_BALANCER} ({error})") from None
-        return reply
 
 
 def _check_version_or_null(version: int) -> None:

@@ -17,6 +17,8 @@ from dws.protocol.messages import (
     Choice,
     ClusterStatus,
     Holder,
+    List,
+    Listing,
     Maintained,
     PageStat,
     RebalanceStatus,
@@ -24,7 +26,10 @@ from dws.protocol.messages import (
     ServerStatus,
 )
 from dws.protocol.names import make_version
+from dws.protocol.namespace import Kinds
+from dws.sdk.arguments import checked_kinds
 from dws.sdk.client import Progress
+from dws.sdk.paging import OnSkip, Pager
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
 
 
@@ -122,8 +127,14 @@ class FakeClient:
         target.write(data)
         return record
 
-    def list(self, prefix: str = "/", at: None = None) -> Iterator[Record]:
-        return (record for name, (record, _) in sorted(self.pages.items()) if name.startswith(prefix))
+    def list(
+        self, prefix: str = "/", at: None = None, kinds: Kinds | None = None, on_skip: OnSkip = None
+    ) -> Iterator[Record]:
+        async def ask(request: List) -> Listing:
+            return Listing([self.pages[it][0] for it in sorted(self.pages) if it.startswith(prefix)], False)
+
+        [listing] = Pager(ask, List(prefix, "", 1), checked_kinds(prefix, kinds), on_skip)
+        return iter(listing.records)
 
     def stat(self, names: Sequence[str]) -> Any:
         holders = [Holder("web-1", "alive"), Holder("web-2", "alive"), Holder("web-3", "dead")]

@@ -66,11 +66,11 @@ class FakeClient:
     def get_many(self, names: list[str]) -> dict[str, bytes]:
         return dict.fromkeys(names, b"/a /b\n/c\n")
 
-    def list(self, prefix: str = "/") -> Iterator[SimpleNamespace]:
+    def list(self, prefix: str = "/", **_: object) -> Iterator[SimpleNamespace]:
         return (SimpleNamespace(name=name) for name in self.pages if name.startswith(prefix))
 
-    async def _search(self, suffix: str, after: str) -> Listing:
-        return Listing([], False)
+    def _pager(self, request: object) -> Iterator[Listing]:
+        yield Listing([], False)
 
     def node_stats(self, name: str, top: int, number: int) -> NodeStatsAre:
         if name in self.silent:

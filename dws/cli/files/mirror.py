@@ -17,7 +17,7 @@ from dws.cli.files.undo_notes import UndoNote, prepare_note
 from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.protocol.messages import Record
-from dws.protocol.names import RESERVATIONS_PREFIX, TENANCY_PREFIXES
+from dws.protocol.namespace import OBJECTS
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.ignore_patterns import IgnorePatterns
 
@@ -113,10 +113,10 @@ def compare(
     planned, excluded = {page.name for page in plan}, IgnorePatterns(exclude)
     kept, surplus = {}, []
     with session.client() as client:
-        for record in released.without_releases(client.list(prefix)):
+        for record in client.list(prefix, kinds=OBJECTS, on_skip=released.note_skipped):
             if record.name in planned or excluded.covers(record.name.removeprefix(prefix)):
                 kept[record.name] = record
-            elif not record.name.startswith((RESERVATIONS_PREFIX, *TENANCY_PREFIXES)):
+            else:
                 surplus.append(record)
     if surplus and not plan:
         raise DwsError(

@@ -11,8 +11,19 @@ from dws.cli import exits, output, times, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import NotFound, Refused
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
-from dws.protocol.names import format_version, is_in_releases
+from dws.protocol.names import format_version
+from dws.protocol.namespace import (
+    DATA,
+    FILES,
+    OBJECTS,
+    Kinds,
+    check_changeable,
+    is_releases_folder,
+    kind_of,
+    kinds_below,
+)
 from dws.protocol.places import is_configured
 
 if TYPE_CHECKING:
@@ -35,12 +46,11 @@ def record_json(record: "Record") -> dict[str, Any]:
 
 
 def pages_within(
-    client: "Client", prefix: str, with_releases: bool = False, at: float | None = None
+    client: "Client", prefix: str, kinds: Kinds = FILES, at: float | None = None
 ) -> "Iterator[Record]":
-    """Yield the page named `prefix`, if any, and all pages under it, by default except deployed releases.
+    """Yield the page named `prefix`, if any, and the pages of these kinds under it.
 
-    The cluster's configuration and audit log are included only if `prefix` names them. With `at`, yield the
-    pages of that Unix time.
+    A prefix that names an internal folder yields all of its pages. With `at`, yield those of that Unix time.
     """
     # Imported late, so that `--help` does not load msgspec.
     from dws.cli import released
@@ -50,10 +60,7 @@ def pages_within(
         yield from _page_named(client, stem, at)
     if not stem and at is not None:
         output.warn_of_no_history(client.folders_without_history(at))
-    records = client.list(stem + "/", at=at)
-    if not stem:
-        records = (record for record in records if not trees.is_tenancy_name(record.name))
-    yield from records if with_releases or is_in_releases(stem) else released.without_releases(records)
+    yield from client.list(f"{stem}/", at=at, kinds=kinds_below(stem, kinds), on_skip=released.note_skipped)
 
 
 def _page_named(client: "Client", name: str, at: float | None) -> "Iterator[Record]":
@@ -85,7 +92,7 @@ Examples:
 def ls(session: Session, /, prefix: str, long: bool, at: float | None) -> None:
     """List pages, sorted by name.
 
-    The pages that store buckets, access keys and domains are listed only with the prefix /_dws/config.
+    Internal records are listed only if PREFIX names their folder, such as /_dws/config or /_dws/s3.
     """
     from dws.cli import released
 
@@ -154,31 +161,28 @@ def has_terminal() -> bool:
     return sys.stdin.isatty()
 
 
-def _all_within(client: "Client", prefixes: Sequence[str], with_releases: bool = True) -> Iterator[str]:
+def _all_within(client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA) -> Iterator[str]:
     """Yield the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
-    earlier: set[str] = set()
+    earlier: dict[str, Kinds] = {}
     is_empty = True
     for prefix in prefixes:
-        for record in pages_within(client, prefix, with_releases):
+        for record in pages_within(client, prefix, kinds):
             if not (earlier and _is_within_any(record.name, earlier)):
                 is_empty = False
                 yield record.name
-        earlier.add(prefix)
-        earlier.add(prefix.rstrip("/") + "/")
+        earlier[prefix] = earlier[prefix.rstrip("/") + "/"] = kinds_below(prefix, kinds)
     if is_empty:
         raise NotFound(f"no pages found under {', '.join(prefixes)}")
 
 
-def _is_within_any(name: str, prefixes: set[str]) -> bool:
+def _is_within_any(name: str, prefixes: dict[str, Kinds]) -> bool:
     """Return True if `name` is in `prefixes`, or if listing a folder in `prefixes` includes it."""
     folders = {name[: index + 1] for index, letter in enumerate(name) if letter == "/"}
-    if trees.is_tenancy_name(name):
-        folders.remove("/")
-    return name in prefixes or not folders.isdisjoint(prefixes)
+    return name in prefixes or any(kind_of(name) in prefixes.get(folder, ()) for folder in folders)
 
 
 def _stats(client: "Client", names: Iterable[str]) -> "Iterator[tuple[str, PageStat | None]]":
-    for group in output.grouped(names, LOCATE_MAX_NAMES):
+    for group in grouped(names, LOCATE_MAX_NAMES):
         yield from zip(group, client.stat(group), strict=True)
 
 
@@ -242,14 +246,15 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
         trees.check_name_or_prefix(name, recursive)
     if with_releases and not recursive:
         raise click.UsageError("--releases requires -r")
-    trees.reject_tenancy_names(names)
-    released.reject_release_names(name for name in names if not (with_releases and released.is_folder(name)))
+    for name in names:
+        if not (with_releases and is_releases_folder(name)):
+            check_changeable(name)
     if recursive and not yes and not has_terminal():
         raise click.UsageError("rm -r needs confirmation, but stdin is not a terminal; pass --yes")
     with session.client() as client:
         if recursive:
             with ProgressBar("find the pages") as bar:
-                found = Removal(bar.counting(_all_within(client, names, with_releases)))
+                found = Removal(bar.counting(_all_within(client, names, DATA if with_releases else OBJECTS)))
             count = output.pages_text(len(found))
             if not yes and not click.confirm(f"remove {count} within {', '.join(names)}?", err=True):
                 output.say("nothing was removed")

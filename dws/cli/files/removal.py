@@ -5,12 +5,14 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from dws.cli import output, released
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
+from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import BATCH_MAX_PAGES
-from dws.protocol.names import is_in_releases, page_key
+from dws.protocol.names import page_key
+from dws.protocol.namespace import RELEASES, kind_of
+from dws.protocol.releases import is_state
 from dws.sdk.write_order import protects_pages
 
 if TYPE_CHECKING:
@@ -44,7 +46,7 @@ class Removal:
         removed = 0
         ordered = (name for part in sorted(self._parts) for name in sorted(self._parts[part], key=page_key))
         with ProgressBar("remove", len(self)) as bar:
-            for names in output.grouped(ordered, BATCH_MAX_PAGES):
+            for names in grouped(ordered, BATCH_MAX_PAGES):
                 removed += client.remove(names, **session.timeout_options()).removed
                 bar.advance(len(names))
         return removed
@@ -53,6 +55,6 @@ class Removal:
 def _stage(name: str) -> int:
     if protects_pages(name):
         return 3
-    if not is_in_releases(name):
+    if kind_of(name) not in RELEASES:
         return 0
-    return 1 if released.is_state(name) else 2
+    return 1 if is_state(name) else 2

@@ -11,6 +11,7 @@ from dws.cli import output
 from dws.cli.history_text import undo_command
 from dws.cli.session import Session
 from dws.errors import DwsError, NotAllowed
+from dws.primitives.grouping import grouped
 from dws.protocol.names import is_below
 from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
 from dws.tenancy.records import ENABLED
@@ -111,5 +112,5 @@ def _undo_targets(targets: Sequence[str], names: Callable[[], Iterator[str]]) ->
         ]  # fmt: skip
     if len(first := list(islice(names(), _COMMANDS_MAX + 1))) <= _COMMANDS_MAX:
         return first
-    folder = commonpath([commonpath(group) for group in output.grouped(names(), _NAMES_AT_ONCE)])
+    folder = commonpath([commonpath(group) for group in grouped(names(), _NAMES_AT_ONCE)])
     return [folder.removesuffix("/") + "/"]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.cli import exits, exposure, output, released, times, trees
+from dws.cli import exits, exposure, output, released, times
 from dws.cli.files import mirror, password_changes
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
@@ -17,6 +17,7 @@ from dws.errors import DwsError
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
+from dws.protocol.namespace import check_changeable
 from dws.sdk.file_scan import PlannedFile, scan
 
 if TYPE_CHECKING:
@@ -121,7 +122,8 @@ def put(
     if no_hidden:
         exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
-    released.reject_release_names(page.name for page in plan)
+    for page in plan:
+        check_changeable(page.name)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
     may_ask = not (yes or dry_run or session.json)
@@ -232,8 +234,7 @@ def _put_stdin(
     if name.endswith("/"):
         raise click.UsageError("- (standard input) requires a full page name: --to /name")
     check_name(name)
-    released.reject_release_names([name])
-    trees.reject_tenancy_names([name])
+    check_changeable(name)
     if dry_run:
         return output.data(f"- → {name}")
     _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))

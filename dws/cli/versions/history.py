@@ -6,14 +6,16 @@ from typing import Final
 
 import click
 
-from dws.cli import exits, output, released, times, trees
+from dws.cli import exits, output, times, trees
 from dws.cli.history_text import lock_json, lock_text
 from dws.cli.moments import moment_text
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.versions import prompts
 from dws.cli.versions.purge import purge_versions
 from dws.errors import NotFound
-from dws.protocol.names import format_version, is_in_releases
+from dws.protocol.names import format_version
+from dws.protocol.namespace import RELEASES, kind_of
+from dws.protocol.releases import is_state
 from dws.sdk.history_calls import HistoryEvent
 
 _DEFAULT_LIMIT: Final = 100
@@ -72,7 +74,7 @@ def history(
         series = _series(events)
         _show_summary(session, series[: limit or None])
     else:
-        if not is_in_releases(name):
+        if kind_of(name) not in RELEASES:
             events = list(filterfalse(_is_deploy_detail, events))
         _show_events(session, events[: limit or None])
     if 0 < limit < len(series if summary else events):
@@ -98,7 +100,7 @@ def _newest_first(session: Session, name: str, per_page: int) -> list[HistoryEve
 def _is_deploy_detail(event: HistoryEvent) -> bool:
     """Return True for a stored file of a release. Its removal is no detail, because that can break a site."""
     name = event.page.name
-    return event.action != "remove" and is_in_releases(name) and not released.is_state(name)
+    return event.action != "remove" and kind_of(name) in RELEASES and not is_state(name)
 
 
 def _time_text(at: float) -> str:

@@ -11,7 +11,8 @@ from dws.cli.session import Session
 from dws.cli.versions import prompts
 from dws.errors import Conflict, NotFound
 from dws.protocol.messages import GOVERNANCE, PageVersion
-from dws.protocol.names import format_version, is_in_releases
+from dws.protocol.names import format_version
+from dws.protocol.namespace import RELEASES, kind_of
 from dws.sdk.history_calls import PurgeResult
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ def purge_versions(
         with exits.looking_in_history(), ProgressBar("find the versions"):
             result = purge(dry_run=True)
         remaining = _remaining_text(client, name)
-        if not is_in_releases(name):
+        if kind_of(name) not in RELEASES:
             released.note_deployed_file(client, name + "index.html" * name.endswith("/"))
         if not (result.purged or result.locked or remaining):
             raise NotFound(f"{name} has no pages and no kept versions")

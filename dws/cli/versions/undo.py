@@ -11,7 +11,9 @@ from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.versions import prompts
-from dws.protocol.names import format_version, is_in_releases, site_of
+from dws.protocol.names import format_version, site_of
+from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
+from dws.protocol.releases import is_state
 from dws.sdk.history_calls import UndoResult
 from dws.sdk.undo_plan import UndoChange, UndoKind
 
@@ -61,8 +63,8 @@ def undo(session: Session, /, prefix: str, to: float | None, version: int, yes: 
         raise click.UsageError(f"--version requires one page, but {prefix} is a folder")
     trees.check_name_or_prefix(prefix, is_prefix=True)
     trees.reject_tenancy_history([prefix])
-    if version or not released.is_folder(prefix):
-        released.reject_release_names([prefix])
+    if version or not is_releases_folder(prefix):
+        check_changeable(prefix)
     if not (yes or dry_run):
         prompts.require_terminal("undo")
     with session.client() as client:
@@ -95,7 +97,7 @@ def _to_time(session: Session, client: "Client", target: str, to: float, *, yes:
         output.warn("another client made changes after the preview, and those were undone too")
     for warning in (each for each in result.warnings if each not in plan.warnings):
         output.warn(output.printable(warning))
-    if not any(is_in_releases(each.name) for each in result.changes):
+    if not any(kind_of(each.name) in RELEASES for each in result.changes):
         released.warn_if_hidden(client, (each.name for each in result.changes))
     text = f"brought {target} back to {moment_text(to)}"
     reverse = undo_command(session, target, result.started_at)
@@ -148,9 +150,8 @@ def _preview(changes: Sequence[UndoChange]) -> Iterator[str]:
     sites: dict[str, list[UndoChange]] = {}
     kinds: dict[UndoKind, list[UndoChange]] = {kind: [] for kind in UndoKind}
     for each in changes:
-        (sites.setdefault(site_of(each.name), []) if is_in_releases(each.name) else kinds[each.kind]).append(
-            each
-        )
+        is_release = kind_of(each.name) in RELEASES
+        (sites.setdefault(site_of(each.name), []) if is_release else kinds[each.kind]).append(each)
     for kind, some in kinds.items():
         if some:
             yield f"{kind} {output.pages_text(len(some))} ({_size_text(some)}) {_MEANINGS[kind]}"
@@ -161,11 +162,11 @@ def _preview(changes: Sequence[UndoChange]) -> Iterator[str]:
 
 
 def _site_text(site: str, changes: Sequence[UndoChange]) -> str:
-    state = next((each.kind for each in changes if released.is_state(each.name)), None)
+    state = next((each.kind for each in changes if is_state(each.name)), None)
     effect = {None: "repair its releases", UndoKind.REMOVE: "remove all its releases"}.get(
         state, "go back to its releases of that time"
     )
-    files = [each for each in changes if not released.is_state(each.name)]
+    files = [each for each in changes if not is_state(each.name)]
     back, gone = [it for it in files if it.version], [it for it in files if not it.version]
     amounts = [f"{verb} {_size_text(some)}" for verb, some in (("restores", back), ("removes", gone)) if some]
     return f"{site}/: {effect}" + (f" ({', '.join(amounts)})" if amounts else "")

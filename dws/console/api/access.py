@@ -12,6 +12,7 @@ from dws.console.requests.parameters import Parameters
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
+from dws.sdk.paging import pages_of
 from dws.tenancy import audit
 
 _AUDIT_ENTRIES: Final = 200
@@ -73,11 +74,10 @@ async def audit_log(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     query = call.query(_AuditQuery)
     newest: deque[Record] = deque(maxlen=_AUDIT_ENTRIES + 1)
-    after, more = audit.first_page_at(query.since), True
-    while more and not (query.cursor and after >= query.cursor):
-        listing = await call.client.listing(AUDIT_PREFIX, after=after)
+    async for listing in pages_of(call.client, AUDIT_PREFIX, after=audit.first_page_at(query.since)):
         newest.extend(it for it in listing.records if not query.cursor or it.name < query.cursor)
-        after, more = listing.last, listing.more
+        if query.cursor and listing.last >= query.cursor:
+            break
     shown = list(reversed(newest))[:_AUDIT_ENTRIES]
     cursor = shown[-1].name if len(newest) > len(shown) else None
     return {"entries": list(map(audit.entry_of, shown)), "cursor": cursor}

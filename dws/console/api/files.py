@@ -11,12 +11,12 @@ from dws.access.principal import Action
 from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters, version_in
-from dws.deploy.blobs import ordinary_pages
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.gateway.auth.basic_auth import states_above
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Record
-from dws.protocol.names import format_version, site_name_error, site_of
+from dws.protocol.names import format_version, site_of
+from dws.protocol.namespace import OBJECTS, Kind
 from dws.protocol.releases import read_state
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.write_order import protects_pages
@@ -49,12 +49,12 @@ async def list_folder(call: Call) -> Document:
     query = call.query(_Listing)
     call.caller.check_folder(query.path)
     listing = await call.client.listing(
-        query.path + query.search, after=query.cursor, delimiter="/", limit=_PAGE_ENTRIES
+        query.path + query.search, after=query.cursor, delimiter="/", limit=_PAGE_ENTRIES, kinds={Kind.FILE}
     )
     return folder_document(call, query.path) | {
         "deployed_site": await _deployed_site(call.client, query.path),
-        "folders": [folder for folder in listing.folders if not site_name_error(folder[:-1])],
-        "files": [file_document(record) for record in listing.records if not site_name_error(record.name)],
+        "folders": listing.folders,
+        "files": [file_document(record) for record in listing.records],
         "cursor": listing.last if listing.more else None,
     }
 
@@ -64,7 +64,7 @@ async def folder_size(call: Call) -> Document:
     path = call.query(Folder).path
     call.caller.check_folder(path)
     files, size_bytes, has_more = 0, 0, False
-    async for record in ordinary_pages(call.client, path[:-1]):
+    async for record in call.client.list(path, kinds=OBJECTS):
         if has_more := files == _COUNTED_FILES_MAX:
             break
         files, size_bytes = files + 1, size_bytes + record.size
@@ -133,7 +133,7 @@ async def _deployed_site(client: AsyncClient, path: str) -> str | None:
 async def _remove_all(call: Call, path: str, *, with_headers: bool) -> int:
     removed = 0
     batch: list[str] = []
-    async for record in ordinary_pages(call.client, path[:-1]):
+    async for record in call.client.list(path, kinds=OBJECTS):
         if with_headers or not protects_pages(record.name):
             call.caller.check(Action.WRITE, record.name)
             batch.append(record.name)

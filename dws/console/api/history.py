@@ -14,11 +14,12 @@ from dws.console.api.call import Call, Document
 from dws.console.api.files import Folder, file_document
 from dws.console.requests.parameters import Parameters, version_in
 from dws.errors import BadRequest, Conflict
-from dws.protocol.limits import TIME_MAX
-from dws.protocol.messages import PageVersion
-from dws.protocol.names import format_version, site_name_error, site_of
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
+from dws.protocol.messages import PageVersion, Versions, View
+from dws.protocol.names import format_version, site_of
+from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.sdk.history_calls import UndoResult
+from dws.sdk.paging import versions_of
 from dws.sdk.undo_plan import UndoChange
 
 UNDO_MAX_CHANGES: Final = 100_000
@@ -81,12 +82,13 @@ async def list_deleted(call: Call) -> Document:
     query = call.query(_Deleted)
     call.caller.check_folder(query.path)
     found: list[PageVersion] = []
-    after = query.cursor
+    pager = versions_of(call.client, Versions(query.path, View.ALL, LIST_MAX_ENTRIES, query.cursor), FILES)
     for _ in range(_LISTINGS_MAX):
-        listing = await call.client.version_listing(query.path, after=after)
+        listing = await pager.next()
         newest = (next(versions) for _, versions in groupby(listing.versions, lambda it: it.name))
-        found += (it for it in newest if not it.current and not site_name_error(it.name))
-        after = listing.after if listing.more else ""
+        found += (it for it in newest if not it.current)
+        after = pager.request.after if pager.more else ""
+        pager.skip_to(after)  # Only the newest version of each file is needed.
         if len(found) > _PAGE_ENTRIES:
             del found[_PAGE_ENTRIES:]
             after = found[-1].name

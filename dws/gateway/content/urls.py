@@ -3,7 +3,8 @@
 from typing import Final, NamedTuple
 
 from dws.protocol.limits import NAME_MAX_BYTES
-from dws.protocol.names import RESERVED_PREFIX, parse_version, site_name_error
+from dws.protocol.names import parse_version, site_name_error
+from dws.protocol.namespace import is_reserved_name
 from dws.protocol.releases import FRONT_PAGES, state_name
 
 #: Every folder is served by the same file names as a site's front page.
@@ -99,7 +100,7 @@ def is_rules_file(name: str) -> bool:
 
 def is_reserved(path: str) -> bool:
     """Return True if the path belongs to dws itself rather than to a site."""
-    return path == HEALTH or path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]
+    return path == HEALTH or is_reserved_name(path)
 
 
 def is_content(path: str) -> bool:

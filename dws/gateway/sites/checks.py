@@ -15,6 +15,7 @@ from dws.errors import DwsError, NotFound
 from dws.gateway.auth.basic_auth import DEPTH_MAX
 from dws.gateway.sites.rules import FILE_MAX_BYTES, Rules
 from dws.protocol.names import CONFIG_PREFIX
+from dws.protocol.namespace import FILES
 from dws.sdk.file_scan import PlannedFile
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.records import Bucket, Domain
@@ -79,7 +80,7 @@ def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Dom
 def check_cluster(client: "Client", sites: Sites) -> list[Finding]:
     """Check the `_headers` and `_redirects` pages that are stored in the cluster."""
     known = [f"{root}/{file}" for root in sorted(sites.roots) for file in _FILES]
-    listed = [record.name for record in islice(client.list(), NAMES_MAX)]
+    listed = [record.name for record in islice(client.list(kinds=FILES), NAMES_MAX)]
     return check_pages(client, known + listed, sites)
 
 

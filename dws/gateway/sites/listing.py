@@ -1,7 +1,7 @@
 """Directory listings: collecting the entries of a folder and rendering them as HTML."""
 
 import html
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
 
@@ -12,17 +12,16 @@ from dws.gateway.content import builtin_pages
 from dws.gateway.content.urls import INDEX, is_rules_file
 from dws.httpd.headers import url_path
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import List, Listing, Record
-from dws.protocol.names import RESERVED_PREFIX, is_in_releases
+from dws.protocol.messages import List, Record
+from dws.protocol.namespace import FILES
 from dws.protocol.releases import File
+from dws.sdk.paging import Ask, Pager
 
 #: The maximum number of entries in a listing. A longer listing is truncated and says so.
 _ENTRIES_MAX: Final = 10_000
 #: The maximum number of List requests per listing. An older balancer returns a subfolder's pages instead of
 #: the subfolder, so each large subfolder costs one more request.
 _REQUESTS_MAX: Final = 200
-#: A character that sorts after every name in a folder.
-_LAST: Final = "\U0010ffff"
 
 
 class Folder(Struct):
@@ -33,34 +32,22 @@ class Folder(Struct):
     is_truncated: bool = False
 
 
-async def list_folder(ask: Callable[[List], Awaitable[object]], prefix: str) -> Folder:
+async def list_folder(ask: Ask, prefix: str) -> Folder:
     """List the folder `prefix`, which ends with a slash. `ask` sends a request to the balancer."""
     found = Folder([], [])
-    after = ""
+    pager = Pager(ask, List(prefix, "", LIST_MAX_ENTRIES, "/"), FILES)
     for _ in range(_REQUESTS_MAX):
-        listing = await ask(List(prefix, after, LIST_MAX_ENTRIES, "/"))
-        if not isinstance(listing, Listing):
-            break
-        after = listing.last
-        for name in listing.folders:
-            if not name.startswith(RESERVED_PREFIX) and not is_in_releases(name):
-                found.folders.append(name[len(prefix) : -1])
+        listing = await pager.next()
+        found.folders += (name[len(prefix) : -1] for name in listing.folders)
         for record in listing.records:
-            if record.name.startswith(RESERVED_PREFIX):
-                continue
             first, slash, _ = record.name[len(prefix) :].partition("/")
-            if is_in_releases(prefix + first):
-                continue
             if not slash:
                 found.files.append(record)
             elif not found.folders or found.folders[-1] != first:
                 found.folders.append(first)
+                pager.skip_folder(f"{prefix}{first}/")
         if not listing.more:
             return found
-        first, slash, _ = after[len(prefix) :].partition("/")
-        if slash:
-            # Skip the remaining pages of this subfolder.
-            after = f"{prefix}{first}/{_LAST}"
         if len(found.files) + len(found.folders) > _ENTRIES_MAX:
             break
     found.is_truncated = True

@@ -28,6 +28,7 @@ from dws.gateway.auth.basic_auth import NO_PASSWORDS, AuthRule, Passwords, diges
 from dws.gateway.auth.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.names import RESERVED_PREFIX
+from dws.protocol.namespace import is_reserved_name
 
 FILE_MAX_BYTES: Final = MIB
 #: The maximum number of redirect rules, and of paths in `_headers`. Cloudflare has the same limit.
@@ -495,7 +496,7 @@ def _decode(data: bytes) -> str:
 
 def _forbidden(path: str) -> str:
     """Return the reason why rules may not match or target `path`, or "" if they may."""
-    if path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]:
+    if is_reserved_name(path):
         return f"{RESERVED_PREFIX} is reserved for dws"
     if "/." in path and any(segment in (".", "..") for segment in path.split("/")):
         return "a path must not contain '.' or '..' segments"

@@ -21,6 +21,7 @@ from dws.s3.wire.metadata import ETAG, Metadata
 from dws.s3.wire.names import BUCKETS, check_bucket, name_of
 from dws.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
 from dws.sdk.async_client import AsyncClient
+from dws.sdk.paging import pages_of
 from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
 from dws.sdk.transport.config_watch import ConfigWatch
@@ -158,12 +159,9 @@ class Storage:
 
     async def folders(self, prefix: str) -> AsyncIterator[str]:
         """Yield the names of the folders directly under `prefix`, relative to it."""
-        after, more = "", True
-        while more:
-            listing = await self.client.listing(prefix, after=after, delimiter="/")
+        async for listing in pages_of(self.client, prefix, delimiter="/"):
             for folder in listing.folders:
                 yield folder[len(prefix) : -1]
-            after, more = listing.last, listing.more
 
     async def condition(self, request: S3Request, name: str) -> int:
         """Check an S3 write's If-* headers. Return the version to require at commit (ANY: no check)."""
@@ -232,11 +230,8 @@ class Storage:
         await self.client.remove(names, conditions=conditions, timeout_s=_WRITE_S, is_wanted=is_wanted)
 
     async def remove_below(self, prefix: str) -> None:
-        after, more = "", True
-        while more:
-            listing = await self.client.listing(prefix, after=after)
+        async for listing in pages_of(self.client, prefix):
             await self.client.remove([record.name for record in listing.records], timeout_s=_WRITE_S)
-            after, more = listing.last, listing.more
 
 
 def new_version_headers(request: S3Request, version: int) -> list[tuple[str, str]]:

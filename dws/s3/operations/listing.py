@@ -1,10 +1,11 @@
 """ListObjects and ListObjectsV2. A response normally takes one balancer request."""
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from dws.errors import OverBound
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Listing, Record
-from dws.protocol.names import RELEASES_FOLDER, is_in_releases
+from dws.protocol.namespace import OBJECTS
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import OWNER, respond_xml
 from dws.s3.context.storage import Storage
@@ -14,9 +15,6 @@ from dws.s3.wire.metadata import etag_of
 from dws.s3.wire.names import key_of, span_of
 from dws.s3.wire.storage_classes import listed_class
 from dws.s3.wire.xml import element, escaped, fields, timestamp
-
-#: How many consecutive release folders one listing request may skip before it fails.
-_SKIPPED_MAX: Final = 1_000
 
 
 class ListingRange(NamedTuple):
@@ -69,30 +67,16 @@ async def list_page(storage: Storage, request: S3Request, after: str) -> tuple[L
     prefix, after, delimiter, limit = requested_range(request, after)
     listing = Listing([], False)
     if limit and len(prefix) <= NAME_MAX_BYTES:
-        listing = await _without_releases(storage, prefix, after, delimiter, limit)
+        try:
+            # Releases are hidden, so that `aws s3 sync --delete` does not remove them.
+            listing = await storage.client.listing(
+                prefix, after=after, delimiter=delimiter, limit=limit, kinds=OBJECTS
+            )
+        except OverBound as error:
+            raise S3Error("InvalidArgument", str(error)) from None
     if not (listing.records or listing.folders):
         await storage.require_bucket(bucket)
     return listing, key_of(bucket, listing.last) if listing.more else None
-
-
-async def _without_releases(storage: Storage, prefix: str, after: str, delimiter: str, limit: int) -> Listing:
-    """Return a batch of a listing without the folders in which dws keeps deployed versions of websites. They
-    are hidden so that `aws s3 sync --delete` does not remove them. Only the last batch can be empty."""
-    for _ in range(_SKIPPED_MAX):
-        listing = await storage.client.listing(prefix, after=after, delimiter=delimiter, limit=limit)
-        records = [each for each in listing.records if not is_in_releases(each.name)]
-        folders = [each for each in listing.folders if not is_in_releases(each)]
-        if records or folders or not listing.more:
-            return Listing(records, listing.more, folders)
-        after = after_releases(listing.last)
-    text = f"the listing would skip over {_SKIPPED_MAX:,} hidden website release folders: use a longer prefix"
-    raise S3Error("InvalidArgument", text)
-
-
-def after_releases(name: str) -> str:
-    """Return where a listing continues after `name`: past its release folder, if it is in one."""
-    site, is_inside, _rest = name.partition(RELEASES_FOLDER)
-    return max(name, f"{site}{RELEASES_FOLDER}\U0010ffff" if is_inside else "")
 
 
 def head_xml(request: S3Request, is_truncated: bool) -> str:

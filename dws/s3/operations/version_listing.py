@@ -3,14 +3,13 @@
 from typing import Final
 
 from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
-from dws.protocol.messages import PageVersion, Revision, View
-from dws.protocol.names import is_in_releases
+from dws.protocol.messages import PageVersion, Revision, Versions, View
+from dws.protocol.namespace import OBJECTS
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import OWNER, respond_xml
 from dws.s3.context.storage import Storage
 from dws.s3.operations.listing import (
     ListingRange,
-    after_releases,
     folder_xml,
     head_xml,
     list_page,
@@ -22,6 +21,7 @@ from dws.s3.wire.errors import S3Error
 from dws.s3.wire.names import key_of
 from dws.s3.wire.version_ids import LATEST, id_of, parse_id
 from dws.s3.wire.xml import element, fields, timestamp
+from dws.sdk.paging import versions_of
 
 #: The most balancer requests for one response. Each examines a few thousand pages.
 _REQUESTS_MAX: Final = 1_000
@@ -69,17 +69,15 @@ async def _versions(storage: Storage, wanted: ListingRange, after_version: int) 
         # A marker inside a folder continues after that folder.
         after, after_version = after[: cut + len(delimiter)], LATEST
     entries: list[_Entry] = []
+    # One entry beyond the limit shows whether the response is the last one.
+    request = Versions(prefix, View.LISTED, min(limit + 1, LIST_MAX_ENTRIES), after, after_version, delimiter)
+    pager = versions_of(storage.client, request, OBJECTS)
     for _ in range(_REQUESTS_MAX):
-        # One entry beyond the limit shows whether the response is the last one.
-        reply = await storage.client.version_listing(
-            prefix, view=View.LISTED, after=after, after_version=after_version, delimiter=delimiter,
-            limit=min(limit + 1 - len(entries), LIST_MAX_ENTRIES),
-        )  # fmt: skip
-        entries += [it for it in _merged(reply.versions, reply.folders) if not is_in_releases(_name(it))]
+        reply = await pager.next()
+        entries += _merged(reply.versions, reply.folders)
         if len(entries) > limit or not reply.more:
             return entries[:limit], len(entries) > limit
-        after = after_releases(reply.after)
-        after_version = reply.after_version if after == reply.after else LATEST
+        pager.request.limit = min(limit + 1 - len(entries), LIST_MAX_ENTRIES)
     if entries:
         return entries, True
     text = "the listing would skip over too many deleted objects or website releases: use a longer prefix"

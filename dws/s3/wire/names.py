@@ -8,8 +8,7 @@ which sorts first in its folder. Internal pages are stored under HIDDEN_PREFIX, 
 from typing import Final
 
 from dws.protocol.limits import NAME_MAX_BYTES
-from dws.protocol.names import S3_BUCKETS, site_name_error
-from dws.protocol.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
+from dws.protocol.names import MULTIPART_PARTS, MULTIPART_UPLOADS, S3_BUCKETS, site_name_error
 from dws.s3.wire.errors import S3Error
 from dws.tenancy.validation import NEW_BUCKET_RULE, is_bucket, is_dns_bucket
 

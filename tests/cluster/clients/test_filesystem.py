@@ -424,3 +424,17 @@ def test_reading_one_parquet_column_transfers_little_more_than_that_column() -> 
     assert file_bytes > 200e6
     # Each of the two row groups may start and end inside a chunk, and the footer takes one more.
     assert column_bytes <= chunks * CHUNK_BYTES <= column_bytes + 5 * CHUNK_BYTES < file_bytes / 10
+
+
+def test_s3_folder_markers_are_directories(fs, folder: str) -> None:
+    client = fs._client
+    client.put({f"{folder}/{it}/ ": b"" for it in ("table", "table/empty", "spare")})
+    client.put({f"{folder}/table/0.parquet": b"PAR1", f"{folder}-b/ ": b"data"})
+    assert fs.find(folder) == [f"{folder}/table/0.parquet"] and fs.find(f"{folder}-b") == [f"{folder}-b/ "]
+    assert fs.isdir(f"{folder}/spare") and fs.ls(f"{folder}/spare") == []
+    fs.rmdir(f"{folder}/spare")
+    fs.mv(f"{folder}/table", f"{folder}/moved", recursive=True)
+    found = [name.removeprefix(folder) for name in fs.find(folder, withdirs=True)]
+    assert found == ["", "/moved", "/moved/0.parquet", "/moved/empty"]
+    fs.rm(folder, recursive=True)
+    assert not list(client.list(f"{folder}/"))

@@ -24,6 +24,7 @@ from dws.deploy.store import EndTurn, PublishRelease, Show, Store, Sweep, TakeTu
 from dws.errors import Conflict, TryAgain
 from dws.protocol import releases
 from dws.protocol.config import Config
+from dws.protocol.names import LOCKS
 from dws.sdk.client import calls_of
 from dws.sdk.file_scan import scan_tree
 from loadgen.drill.cluster import DrillCluster
@@ -242,7 +243,7 @@ def test_a_deploy_waits_for_its_turn_and_each_is_told(
 
 
 def test_a_lock_without_an_expiry_does_not_block_deploys(client: Client) -> None:
-    locks = [f"/stuck{name}" for name in releases.LOCKS]
+    locks = [f"/stuck{name}" for name in LOCKS]
     client.put(dict.fromkeys(locks, b"secret"), extras={name: {"by": "bob"} for name in locks})
     link = ClientLink(client, "/stuck")
     assert link.take(TakeTurn("0" * 32, "ann")).other == ""

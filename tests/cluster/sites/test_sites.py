@@ -20,6 +20,7 @@ from dws.auth.keys import ClusterKeys
 from dws.cli.program import program
 from dws.deploy import store
 from dws.deploy.deploy import ClientLink
+from dws.protocol.namespace import ALL_KINDS
 from dws.protocol.releases import DEPLOY, blob_name
 from dws.protocol.roles import WRITE
 from tests.http.real_cluster import WITHIN_S, RealCluster
@@ -123,7 +124,7 @@ def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
     client.put({"/there/a": b""})
     client.add_domain("taken.test", to="/there")
     key = ClusterKeys.load(cluster.data / "keys").client(WRITE, datetime.now(UTC)).line()
-    before = list(client.list()), client.audit_log()
+    before = list(client.list(kinds=ALL_KINDS)), client.audit_log()
     for line, code, why, settings in (
         ("/fresh --domain ok.test --domain bad_host", 2, "invalid host name", {}),
         ("/fresh --domain taken.test", 1, "already leads to /there/", {}),
@@ -137,7 +138,7 @@ def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
         assert why in run(f"deploy site --to {line}", code=code, **settings).stderr
     with pytest.raises(dws.BadRequest, match="keep"):
         dws.Site(client, "/fresh").deploy("site", keep=0)
-    assert (list(client.list()), client.audit_log()) == before
+    assert (list(client.list(kinds=ALL_KINDS)), client.audit_log()) == before
 
 
 def test_changes_record_their_message_key_and_audit_entry(
