@@ -20,8 +20,9 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import Batch
 from dws.errors import Full, TooFewServers, TryAgain
 from dws.protocol.messages import DEAD, Dropped, Error, PutPage, Record, ServerRef
+from dws.protocol.names import MULTIPART_UPLOADS
 from dws.protocol.places import nearness
-from dws.protocol.temporary_pages import MULTIPART_UPLOADS, upload_of
+from dws.protocol.temporary_pages import upload_of
 
 _RETRY_S: Final = 0.1
 #: The retry delay for a backup server that failed to copy a batch. The failure may be temporary.
