@@ -37,9 +37,9 @@ from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import LOCKS
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import Digest, Release, SiteState, state_name
+from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
-from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
@@ -180,7 +180,7 @@ class ReleaseStore:
     """
 
     def __init__(
-        self, client: CertificateCalls, site: str, known: Mapping[bytes, bytes] | None = None,
+        self, client: AllCalls, site: str, known: Mapping[bytes, bytes] | None = None,
         is_wanted: IsWanted = None, key_name: str | None = None,
     ) -> None:  # fmt: skip
         self._key_name = key_name

@@ -14,8 +14,8 @@ from dws.auth.keys import ClientKey
 from dws.client.download import Page
 from dws.protocol.messages import Record
 from dws.protocol.namespace import Kinds
+from dws.sdk.all_calls import AllCalls
 from dws.sdk.arguments import checked_key, checked_place
-from dws.sdk.history_calls import HistoryCalls
 from dws.sdk.paging import OnSkip
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.asyncio_runner import LoopRunner
@@ -55,7 +55,7 @@ def connect_async(
     return client
 
 
-class AsyncClient(HistoryCalls):
+class AsyncClient(AllCalls):
     """An asyncio client of a dws cluster. Create it with `dws.connect_async`.
 
     All tasks of one event loop can share it, and cancelling a call does not affect other calls. Cluster

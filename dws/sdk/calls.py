@@ -13,7 +13,7 @@ from functools import partial
 from math import ceil
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final, TypeVar
 
 from dws.client.batching.coalescer import can_share
 from dws.client.download import Page, ReadPages
@@ -33,17 +33,21 @@ from dws.protocol.limits import (
     MIB,
 )
 from dws.protocol.messages import (
+    ABSENT,
     ANY,
     Drain,
+    FolderUsage,
     Forget,
     List,
     NodeStats,
     Pause,
     Ping,
     Rebalance,
+    Record,
     Resume,
     Stat,
     Status,
+    Usage,
     Why,
 )
 from dws.protocol.names import check_name, check_sendable
@@ -68,7 +72,7 @@ from dws.sdk.arguments import (
 )
 from dws.sdk.content_types import content_type
 from dws.sdk.file_scan import scan_tree
-from dws.sdk.paging import Pager
+from dws.sdk.paging import Pager, pages_of
 from dws.sdk.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.transfers import (
     BatchWriter,
@@ -82,6 +86,7 @@ from dws.sdk.transfers import (
 )
 from dws.sdk.transport.dispatcher import Dispatcher
 from dws.sdk.write_order import removal_order, storing_stages
+from dws.tenancy import records
 
 #: 0 selects the cluster's configured number of copies.
 _DEFAULT_COPIES: Final = 0
@@ -91,6 +96,8 @@ _UPLOAD_BATCH_BYTES: Final = 8 * MIB
 _HEADERS_EXTRA_KEEP_S: Final = 1.0
 _EMPTY_REPLIES_MAX: Final = 1_000
 
+_Setting = TypeVar("_Setting", bound=records.Setting)
+_Calls = TypeVar("_Calls", bound="ClientCalls")
 IsWanted = Callable[[], bool] | None
 #: The content of small pages by name, and the locations of the pages that are too large to read at once.
 _SmallAndLarge = tuple[dict[str, bytes], list[Page]]
@@ -598,6 +605,29 @@ class ClientCalls(ClientState):
         """Check that the balancer replies. Return a number that grows with each restart or failover."""
         epoch: int = (await self._call(Ping())).epoch
         return epoch
+
+    async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
+        """Return the balancer's size counters for each of these top-level folders."""
+        usage: list[FolderUsage] = []
+        for start in range(0, len(folders), LOCATE_MAX_NAMES):
+            usage += (await self._call(Usage(folders[start : start + LOCATE_MAX_NAMES]))).folders
+        return usage
+
+    async def _setting(self, page: str, kind: type[_Setting]) -> tuple[_Setting | None, int]:
+        """Return the record in a page, if any, and the page's version."""
+        [stat] = await self.stat([page])
+        setting = records.setting_of(stat.record) if stat else None
+        return setting if isinstance(setting, kind) else None, stat.record.version if stat else ABSENT
+
+    async def _settings(self, prefix: str, kind: type[_Setting]) -> list[_Setting]:
+        return [it for it in map(records.setting_of, await self._records(prefix)) if isinstance(it, kind)]
+
+    async def _records(self, prefix: str, after: str = "") -> list[Record]:
+        return [record async for record in pages_of(self, prefix, after=after).records()]
+
+    def _sibling(self, group: type[_Calls]) -> _Calls:
+        """Return another group of client methods, which uses the same connections."""
+        return group(self._runner, timeout_s=self.timeout_s)
 
     async def _call(self, message: Any, server: int = 0) -> Any:
         return await self._runner.result(SimpleRequest(self._directory, self._deadline(), message, server))

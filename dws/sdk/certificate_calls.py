@@ -15,7 +15,6 @@ from dws.protocol.names import CONFIG_PREFIX
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls
-from dws.sdk.config_calls import ConfigCalls
 from dws.tenancy import records, validation
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
@@ -33,7 +32,7 @@ _WRITE_TRIES: Final = 5
 _NAMES_SHOWN: Final = 5
 
 
-class CertificateCalls(ConfigCalls):
+class CertificateCalls(ClientCalls):
     """Changes need a cluster with keys and the admin role. Gateways apply them within about a second."""
 
     async def certificates(self) -> list[CertificateInfo]:

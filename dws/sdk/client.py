@@ -11,6 +11,7 @@ import zmq
 from dws.auth.keys import ClientKey
 from dws.protocol import messages
 from dws.protocol.namespace import Kinds
+from dws.sdk.all_calls import AllCalls
 from dws.sdk.arguments import (
     checked_key,
     checked_place,
@@ -89,7 +90,7 @@ def connect(
 
 
 def _blocking(
-    call: Callable[Concatenate[HistoryCalls, _Arguments], Coroutine[Any, Any, Result]],
+    call: Callable[Concatenate[AllCalls, _Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate["Client", _Arguments], Result]:
     @wraps(call)
     def method(client: "Client", /, *arguments: _Arguments.args, **options: _Arguments.kwargs) -> Result:
@@ -130,7 +131,7 @@ class Client(ClientState, ReconnectsAfterFork):
         runner = self._make_runner(self._context, random.Random(self._seed))
         # A forked process cannot use this context, and with this seed it would repeat its parent's batch ids.
         self._context, self._seed = None, None
-        self._calls = HistoryCalls(runner)
+        self._calls = AllCalls(runner)
         ClientState.__init__(self, runner, timeout_s=self._timeout_s)
 
     def __enter__(self) -> "Client":
@@ -248,7 +249,7 @@ class Client(ClientState, ReconnectsAfterFork):
             yield from complete(pager.next_records())
 
 
-def calls_of(client: Client) -> HistoryCalls:
+def calls_of(client: Client) -> AllCalls:
     """Return the coroutine API behind a blocking client, so that code can be shared with the asyncio one."""
     client._reconnect_if_forked()
     return client._calls

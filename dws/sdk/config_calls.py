@@ -6,7 +6,7 @@ admin role. When a method returns, its change is in force at every gateway.
 
 import time
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import urlsplit
 
 from msgspec import Struct
@@ -15,11 +15,12 @@ from msgspec.structs import replace
 from dws.access.visibility import published_at, visibility
 from dws.client.download import ReadPages
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
-from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
-from dws.protocol.messages import ABSENT, FolderUsage, Record, Usage, Versions, View
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import ABSENT, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, put_audited
+from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy import audit, bucket_history, records, validation
@@ -28,8 +29,6 @@ from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, can_have_history, folder_of, history_of
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
-
-_Setting = TypeVar("_Setting", bound=Setting)
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
 _HSTS_MAX_S: Final = 10 * 365 * 86_400
@@ -86,7 +85,7 @@ class AccessKeyInfo(Struct, frozen=True):
         return not self.key.why_invalid(time.time())
 
 
-class ConfigCalls(VersionCalls):
+class ConfigCalls(ClientCalls):
     """Where a method takes `by`, that is the author in the audit log. The default is `user@host`.
 
     Changes raise Conflict if another client changed the same record at the same time, and Refused if a node
@@ -211,7 +210,8 @@ class ConfigCalls(VersionCalls):
             held = f"{info.pages:,} pages and {size_bytes:,} bytes, counting any unfinished uploads"
             advice = "`dws rm -r --releases` removes pages and releases"
             raise Refused(f"the bucket {name!r} is not empty: it holds {held}; {advice}")
-        if info.history.versioning and await self.has_versions(f"/{name}/", View.LISTED):
+        versions = self._sibling(VersionCalls)
+        if info.history.versioning and await versions.has_versions(f"/{name}/", View.LISTED):
             advice = f"delete them with an S3 client, or with `dws history /{name}/ --purge`"
             raise Refused(f"the bucket {name!r} is not empty: it has S3 versions or delete markers; {advice}")
         if info.domains:
@@ -287,13 +287,6 @@ class ConfigCalls(VersionCalls):
             )
             for name, folder, used in zip(names, folders, usage, strict=True)
         ]  # fmt: skip
-
-    async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
-        """Return the balancer's size counters for each of these top-level folders."""
-        usage: list[FolderUsage] = []
-        for start in range(0, len(folders), LOCATE_MAX_NAMES):
-            usage += (await self._call(Usage(folders[start : start + LOCATE_MAX_NAMES]))).folders
-        return usage
 
     async def _require_bucket(self, name: str, settings: Bucket | None) -> None:
         if (settings is None or settings.removed_at) and name != ROOT and not await self._is_folder(name):
@@ -475,18 +468,6 @@ class ConfigCalls(VersionCalls):
         conditions = {records.page_of(setting): version for setting, version in changes}
         extras = {records.page_of(setting): records.extra_of(setting) for setting, _ in changes}
         await put_audited(self, dict.fromkeys(extras, b""), entry, conditions=conditions, extras=extras)
-
-    async def _setting(self, page: str, kind: type[_Setting]) -> tuple[_Setting | None, int]:
-        """Return the record in a page, if any, and the page's version."""
-        [stat] = await self.stat([page])
-        setting = records.setting_of(stat.record) if stat else None
-        return setting if isinstance(setting, kind) else None, stat.record.version if stat else ABSENT
-
-    async def _settings(self, prefix: str, kind: type[_Setting]) -> list[_Setting]:
-        return [it for it in map(records.setting_of, await self._records(prefix)) if isinstance(it, kind)]
-
-    async def _records(self, prefix: str, after: str = "") -> list[Record]:
-        return [record async for record in pages_of(self, prefix, after=after).records()]
 
 
 def _checked_flag(name: str, value: bool | None) -> bool | None:

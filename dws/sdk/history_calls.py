@@ -33,11 +33,13 @@ from dws.protocol.names import check_name, format_version
 from dws.protocol.namespace import Kinds
 from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
 from dws.sdk.audited import put_audited
+from dws.sdk.calls import ClientCalls
+from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import Ask, OnSkip, Pager, VersionPager, versions_of
 from dws.sdk.results import OnProgress, Progress
-from dws.sdk.site_calls import SiteCalls
 from dws.sdk.undo_checks import check_lifecycle, check_releases
 from dws.sdk.undo_plan import UndoChange, change_for, fences_for, stages_of
+from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket
@@ -124,7 +126,7 @@ class _Coverage:
         return f"the history of {what} reaches back to {start}, and not to {_time_text(self._at)}"
 
 
-class HistoryCalls(SiteCalls):
+class HistoryCalls(ClientCalls):
     """A time is a `datetime` or seconds since 1970. Methods that take one raise Refused if the bucket's
     history does not reach back that far."""
 
@@ -157,7 +159,7 @@ class HistoryCalls(SiteCalls):
     async def folders_without_history(self, at: float | datetime) -> list[str]:
         """Return the top-level folders whose history does not reach a time. `/` is the top-level files."""
         coverage = await self._coverage(checked_time("at", at))
-        folders = {info.name for info in await self.buckets()} - {ROOT}
+        folders = {info.name for info in await self._sibling(ConfigCalls).buckets()} - {ROOT}
         if (await self.listing(ROOT, delimiter="/")).records:
             folders.add(ROOT)
         return sorted(folder for folder in folders if not coverage.covers(folder))
@@ -224,7 +226,7 @@ class HistoryCalls(SiteCalls):
 
         try:
             for batches in stages_of(changes, fences):
-                await self._revise_all(batches, count)
+                await self._sibling(VersionCalls)._revise_all(batches, count)
         except Conflict as error:
             done = f"{progress.pages_done:,} of {len(changes):,} pages were brought back"
             raise Conflict(
@@ -262,7 +264,7 @@ class HistoryCalls(SiteCalls):
     async def restore_version(self, name: str, version: int) -> None:
         """Make a kept version of a page current again. Raises NotFound."""
         check_version(version)
-        await self.revise([Step(Action.RESTORE, name, version)])
+        await self._sibling(VersionCalls).revise([Step(Action.RESTORE, name, version)])
 
     async def purge(
         self, target: str, *, version: int = 0, dry_run: bool = False, bypass_governance: bool = False,
@@ -291,7 +293,7 @@ class HistoryCalls(SiteCalls):
             steps = [
                 Step(Action.PURGE, it.name, it.version) for it in result.purged[start : start + _PURGE_STEPS]
             ]
-            await self.revise(steps, bypass_governance=bypass_governance)
+            await self._sibling(VersionCalls).revise(steps, bypass_governance=bypass_governance)
             if not start:
                 # Only now is it certain that this client may purge.
                 entry = AuditEntry(
@@ -311,7 +313,7 @@ class HistoryCalls(SiteCalls):
         return []
 
     async def _coverage(self, at: float) -> _Coverage:
-        return _Coverage(await self._all_bucket_settings(), at)
+        return _Coverage(await self._sibling(ConfigCalls)._all_bucket_settings(), at)
 
     async def _each_version(
         self, target: str, view: View, at: float, take: Callable[[PageVersion], None], version: int = 0,

@@ -22,7 +22,8 @@ from dws.protocol.names import (
 )
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.releases import Release, SiteState, read_state, state_name
-from dws.sdk.certificate_calls import CertificateCalls
+from dws.sdk.calls import ClientCalls
+from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.config import top_folder
 
@@ -57,13 +58,13 @@ class SiteListing(Struct, frozen=True):
     warnings: list[str]
 
 
-class SiteCalls(CertificateCalls):
+class SiteCalls(ClientCalls):
     async def sites(self, prefix: str = "/") -> SiteListing:
         """Return the sites at or below `prefix`, with their domains, active releases, sizes and traffic."""
         prefix = f"{checked_site(prefix)}/"
         warnings: list[str] = []
         hosts: dict[str, list[str]] = {}
-        for domain in await self.domains():
+        for domain in await self._sibling(ConfigCalls).domains():
             if domain.prefix.startswith(prefix):
                 hosts.setdefault(domain.prefix, []).append(domain.host)
         requests, sent_bytes = await self._traffic(warnings)

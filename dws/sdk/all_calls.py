@@ -1,0 +1,11 @@
+"""The groups of client methods, joined into one class. No group inherits from another."""
+
+from dws.sdk.certificate_calls import CertificateCalls
+from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.history_calls import HistoryCalls
+from dws.sdk.site_calls import SiteCalls
+from dws.sdk.version_calls import VersionCalls
+
+
+class AllCalls(CertificateCalls, ConfigCalls, HistoryCalls, SiteCalls, VersionCalls):
+    """The coroutines behind both the blocking client and the asyncio client."""
