@@ -64,5 +64,5 @@ def test_a_node_gets_the_values_that_the_cluster_was_given(role: str) -> None:
 
 def test_the_reference_is_generated_from_the_declarations() -> None:
     text = PAGE.read_text("utf-8")
-    assert text.count("<!-- generated") == 5
+    assert text.count("<!-- generated") == 4
     assert text == filled(text), "run `python -P tests/settings_tables.py`"
