@@ -16,6 +16,7 @@ from dws.errors import (
     ErrorReason,
     Full,
     NeverStored,
+    NotAllowed,
     NotHeld,
     Refused,
     Stale,
@@ -577,10 +578,12 @@ class _CatalogWrite(BatchOperation):
     def place(self, now: float) -> list[Send]:
         if not self.is_wanted():
             return self.cancelled_by_caller(now)
-        self._may_be_decided = True
+        self._is_repeated, self._may_be_decided = self._may_be_decided, True
         return [self.to_balancer(self.request(max(0.0, self.deadline - now)), ("removed", self._attempt))]
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
+        if isinstance(message, Error) and message.code == NotAllowed.code and not self._is_repeated:
+            self._may_be_decided = False  # there is nothing to abort, and a read key could not do it
         return self.take_outcome(message, now)
 
     def missed(self, tag: Any, now: float) -> list[Send]:

@@ -595,6 +595,18 @@ def test_the_epoch_is_asked_for_once() -> None:
     )
 
 
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_forbidden_removal_fails_at_once_unless_it_was_sent_before(is_repeated: bool) -> None:
+    hand = put(item("/a"))
+    removal = RemovePages(hand.directory, 200.0, hand._new_id, {"/b": ANY})
+    [ping] = removal.start(hand.now)
+    [request] = removal.answered(ping.tag, Pong("balancer", 0, 3), None, hand.now)
+    if is_repeated:
+        removal.unanswered(request.tag, hand.now)
+    removal.answered(request.tag, Error("not-allowed", "a read key"), None, hand.now)
+    assert isinstance(removal.error, errors.NotAllowed) != is_repeated
+
+
 # -- servers that this client does not reach ---------------------------------------------------
 
 
