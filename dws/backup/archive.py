@@ -2,7 +2,7 @@
 
     DIR/manifests/20261219T205047Z.jsonl    one version per line, between a header and a footer
     DIR/objects/3f/3fa9…                    page content, named by its BLAKE3 digest
-    DIR/baseline                            the name of the last accepted backup (backup_baseline.py)
+    DIR/baseline                            the name of the last accepted backup (baseline.py)
 
 - An object gets its final name only after it is synced, and a manifest only after all its objects are. Every
   manifest that exists is therefore complete, even after a crash or power loss.
@@ -31,10 +31,14 @@ from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ObjectLock
+from dws.protocol.namespace import DATA
+from dws.stores.atomic_files import write_atomic
 
 FORMAT: Final = 1
 #: The format of a backup that has locks. Older releases refuse it, because they would restore without them.
 LOCKS_FORMAT: Final = 2
+#: The kinds that are backed up as ordinary pages. The configuration and the logs have steps of their own.
+CONTENT_KINDS: Final = frozenset(kind for kind in DATA if kind.is_backed_up)
 #: A backup is named after its time, so names sort chronologically.
 _NAME: Final = "%Y%m%dT%H%M%SZ"
 #: New objects are synced in groups. Eight parallel syncs take a tenth of the time of sequential ones.
@@ -83,6 +87,9 @@ class BackupEntry(Struct, omit_defaults=True):
     extra: dict[str, str] = {}
     lock: BackupLock | None = None
     is_current: bool = True
+
+    def has_expired(self, now: float) -> bool:
+        return 0 < self.expires <= now
 
 
 class BackupFooter(Struct):
@@ -301,11 +308,7 @@ class WritableArchive(Archive):
 
     def set_baseline(self, backup: str) -> None:
         """Durably store the name of the backup that later backups are compared with."""
-        path = self.new_path()
-        path.write_text(f"{backup}\n", "ascii")
-        _sync([path])
-        path.replace(self._baseline)
-        _sync([self.directory])
+        write_atomic(self._baseline, f"{backup}\n")
 
     def keep(self, count: int) -> int:
         """Delete all but the newest `count` backups, and unused content. Return how many were deleted."""

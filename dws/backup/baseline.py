@@ -7,9 +7,10 @@ pages is not accepted, so later runs are still compared with the good backup, no
 import time
 from collections.abc import Iterable
 
-from dws.backup.archive import Archive, BackupEntry
+from dws.backup.archive import CONTENT_KINDS, Archive, BackupEntry
 from dws.primitives.digest_set import DigestSet
-from dws.protocol.names import RELEASES_FOLDER, TENANCY_PREFIXES, page_key
+from dws.protocol.names import RELEASES_FOLDER, page_key
+from dws.protocol.namespace import kind_of
 from dws.protocol.releases import state_name
 from dws.protocol.temporary_pages import is_temporary
 
@@ -44,7 +45,7 @@ def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: floa
     names = DigestSet(page_key(entry.name) for entry in new)
     lost = total = 0
     for entry in old:
-        if 0 < entry.expires <= now or is_temporary(entry.name) or entry.name.startswith(TENANCY_PREFIXES):
+        if entry.has_expired(now) or is_temporary(entry.name) or kind_of(entry.name) not in CONTENT_KINDS:
             continue
         site, folder, _ = entry.name.partition(RELEASES_FOLDER)
         total += 1

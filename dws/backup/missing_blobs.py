@@ -7,19 +7,17 @@ checked here: `dws doctor` reports pages without copies separately.
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dws.backup.archive import Archive, BackupEntry
 from dws.errors import IntegrityError, NotFound, Refused
+from dws.primitives.grouping import grouped
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.releases import SiteState, blob_name, missing_blobs, read_state, state_name
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
+from dws.sdk.client import Client
 
 #: Manifest parts that are fetched with one request. Each has up to 1 MiB.
 _PARTS_AT_ONCE: Final = 32
-
 
 
 class IncompleteSite(NamedTuple):
@@ -27,6 +25,9 @@ class IncompleteSite(NamedTuple):
 
     site: str
     reason: str
+
+    def text(self, where: str) -> str:
+        return f"site {self.site}/ is incomplete in {where}: {self.reason}"
 
 
 def _incomplete(site: str, state: SiteState, missing: dict[int, set[bytes]]) -> IncompleteSite | None:
@@ -81,14 +82,14 @@ def check_backup(archive: Archive, backup: str, is_wanted: Callable[[str], bool]
             yield IncompleteSite(blobs.site, str(error))
 
 
-def missing_in_cluster(client: "Client", site: str, state: SiteState) -> dict[int, set[bytes]]:
+def missing_in_cluster(client: Client, site: str, state: SiteState) -> dict[int, set[bytes]]:
     """Return the digests of a site's release files that the cluster lacks, by release number."""
     records = client.list(blob_name(site, b""))
     present = {record.digest for record in records if record.name == blob_name(site, record.digest)}
     return missing_blobs(state, present, partial(_read_from_cluster, client, site))
 
 
-def check_site(client: "Client", site: str) -> IncompleteSite | None:
+def check_site(client: Client, site: str) -> IncompleteSite | None:
     """Return what is wrong with a site in the cluster, or None if it is complete or has no releases."""
     try:
         before = _current_state(client, site)
@@ -100,18 +101,16 @@ def check_site(client: "Client", site: str) -> IncompleteSite | None:
     return _incomplete(site, after, {number: missing[number] for number in missing if after.release(number)})
 
 
-def _current_state(client: "Client", site: str) -> SiteState:
+def _current_state(client: Client, site: str) -> SiteState:
     try:
         return read_state(client.get(state_name(site)))
     except NotFound:
         return SiteState()
 
 
-def _read_from_cluster(
-    client: "Client", site: str, digests: Sequence[bytes]
-) -> Iterator[tuple[bytes, bytes]]:
-    for start in range(0, len(digests), _PARTS_AT_ONCE):
-        names = {blob_name(site, digest): digest for digest in digests[start : start + _PARTS_AT_ONCE]}
+def _read_from_cluster(client: Client, site: str, digests: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    for group in grouped(digests, _PARTS_AT_ONCE):
+        names = {blob_name(site, digest): digest for digest in group}
         try:
             pages = client.get_many(list(names))
         except NotFound:

@@ -1,4 +1,4 @@
-"""The part of `dws restore` that restores the configuration, the audit log, ACME state and key use.
+"""The part of a restore that restores the configuration, the audit log, ACME state and key use.
 
 Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets come
 before all pages, so that no private page is ever public. Their quotas come after the pages, because a bucket
@@ -9,27 +9,18 @@ A restored bucket deletes nothing that its folder already has, and its history b
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Final
 
 from msgspec.structs import replace
 
-from dws.backup.archive import Archive, BackupEntry
-from dws.backup.restore_plan import (
-    DAMAGED,
-    EXPIRED,
-    KEPT,
-    REFUSED,
-    SAME,
-    STORE,
-    PlannedRestore,
-    WarnOnce,
-)
-from dws.cli import output
-from dws.cli.session import Session
+from dws.access.visibility import stored_visibility
+from dws.backup.archive import BackupEntry
+from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
 from dws.gateway.auth.basic_auth import headers_files_for
+from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, Record
@@ -42,14 +33,14 @@ from dws.protocol.names import (
     UNLISTED_PREFIXES,
     is_in_releases,
 )
-from dws.protocol.roles import WRITE
+from dws.protocol.namespace import Kind, kind_of
 from dws.sdk.audited import OLD_BALANCER, put_audited
-from dws.sdk.client import Client, calls_of
+from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.sdk.write_order import is_headers_file
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
-from dws.tenancy.config import ClusterConfig, is_in_site, is_public, is_public_page, top_folder
+from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
 from dws.tenancy.records import (
     ROOT,
@@ -71,32 +62,21 @@ _NEEDS_ADMIN: Final = "that requires the admin role, but your key is for write"
 
 
 class ConfigRestore:
-    """A restore of one backup's configuration. Run `before_pages`, restore the pages, then run `after_pages`.
+    """A restore of a backup's configuration. Run `before_pages`, restore the pages, then `after_pages`."""
 
-    Args:
-        is_wanted: Returns True for the names that the user has asked to restore.
-    """
-
-    def __init__(
-        self, session: Session, client: Client, archive: Archive, backup: str,
-        is_wanted: Callable[[str], bool], dry_run: bool,
-    ) -> None:  # fmt: skip
-        self._key = session.key
-        self._client = client
-        self._archive = archive
-        self._backup = backup
-        self._is_wanted = is_wanted
-        self._dry_run = dry_run
+    def __init__(self, job: RestoreJob) -> None:
+        self._job = job
+        self._client = job.client
         self._entries: dict[str, BackupEntry] = {}
         self._logs = {prefix: PackedList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
         self._headers_files: set[str] = set()
-        for entry in archive.entries(backup):
+        for entry in job.archive.entries(job.backup):
             self._note(entry)
         self._saved = ClusterConfig(map(_record_of, self._entries.values())).buckets
         self._wanted_buckets: list[str] = []
         self._buckets: dict[str, Bucket] = {}
         """The cluster's buckets after `before_pages`."""
-        self._warn_once = WarnOnce()
+        self._warn_once = cache(job.reporter.warn)
         self.unusable_keys: list[str] = []
         """The names of the restored access keys whose secrets this cluster cannot decrypt."""
 
@@ -105,9 +85,9 @@ class ConfigRestore:
         name = entry.name
         if is_headers_file(name):
             self._headers_files.add(name)
-        if name.startswith(CONFIG_PREFIX):
+        if kind_of(name) is Kind.CONFIG:
             self._entries[name] = entry
-        elif name.startswith(UNLISTED_PREFIXES) and self._is_wanted(name):
+        elif kind_of(name) is Kind.LOG and self._job.is_wanted(name):
             self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)
 
     def before_pages(self) -> Iterator[PlannedRestore]:
@@ -115,20 +95,20 @@ class ConfigRestore:
         self._buckets = ClusterConfig(self._client.list(CONFIG_PREFIX)).buckets
         if not self._saved:
             return
-        names = filter(self._is_wanted, (entry.name for entry in self._archive.versions(self._backup)))
+        names = filter(self._job.is_wanted, (it.name for it in self._job.archive.versions(self._job.backup)))
         folders = set(filter(None, map(self._folder_of, names))) - {ROOT}
         self._wanted_buckets = [
             name
             for name in self._saved
-            if name in folders or self._is_wanted(bucket_page(name)) or self._is_wanted(f"/{name}/")
+            if name in folders or self._job.is_wanted(bucket_page(name)) or self._job.is_wanted(f"/{name}/")
         ]
         actions = {name: self._bucket_action(self._saved[name]) for name in self._wanted_buckets}
-        missing = {name: self._saved[name] for name, action in actions.items() if action == STORE}
+        missing = {name: self._saved[name] for name, action in actions.items() if action == Outcome.STORE}
         planned = self._buckets | missing
         new = {name: _lifted(self._adapted(bucket, planned)) for name, bucket in missing.items()}
         # A folder that was private through the backup's `/` needs a setting of its own if `/` is public here.
         for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
-            if is_public(planned, name) and not is_public(self._saved, name):
+            if _is_open(planned, name) and not _is_open(self._saved, name):
                 new[name] = replace(new.get(name) or Bucket(name, created_at=time.time()), public=False)
         refused = self._store_config({page_of(bucket): extra_of(bucket) for bucket in new.values()})
         self._buckets |= {name: bucket for name, bucket in new.items() if page_of(bucket) not in refused}
@@ -143,7 +123,8 @@ class ConfigRestore:
 
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per bucket, if a page that was private would be public here."""
-        if is_headers_file(name):  # it is never served, and its passwords may protect pages of other buckets
+        # A _headers file is never served, and its passwords may protect pages of other buckets.
+        if self._job.allow_public or is_headers_file(name):
             return False
         if self._loses_passwords(name):
             self._warn_once(
@@ -156,7 +137,7 @@ class ConfigRestore:
         if name.startswith(RELEASES_FOLDER):  # a site at `/` can have files in every bucket
             folders += self._saved.keys() - self._buckets.keys()
         for folder in filter(None, folders):
-            if _is_readable(self._buckets, folder, name) and not _is_readable(self._saved, folder, name):
+            if _is_open(self._buckets, folder, name) and not _is_open(self._saved, folder, name):
                 self._warn_once(
                     f"the pages of the bucket {folder!r} are not restored, because they were private in the"
                     " backup and would be public here; use --allow-public to restore them anyway"
@@ -177,7 +158,7 @@ class ConfigRestore:
             self._apply_quotas(current)
             yield from self._keys_and_domains(current)
         for prefix, entries in self._logs.items():
-            for batch in output.grouped(entries, _BATCH_PAGES):
+            for batch in grouped(entries, _BATCH_PAGES):
                 yield from self._store_log(batch, needs_admin=prefix != AUDIT_PREFIX)
 
     def _folder_of(self, name: str) -> str:
@@ -188,13 +169,16 @@ class ConfigRestore:
         is_in_folder = name.count("/") > 1 and not name.startswith(RELEASES_FOLDER)
         return folder if is_in_folder or folder in self._saved else ROOT
 
-    def _bucket_action(self, saved: Bucket) -> str:
+    def _bucket_action(self, saved: Bucket) -> Outcome:
         if saved.name in self._buckets:
             own = replace(self._buckets[saved.name], history_since=saved.history_since)
-            return SAME if own in (saved, _lifted(saved)) else KEPT
+            return Outcome.SAME if own in (saved, _lifted(saved)) else Outcome.KEPT
         # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
-        would_publish = (saved.public or saved.public_prefixes) and not is_public(self._buckets, saved.name)
-        return KEPT if would_publish and self._client.listing(f"/{saved.name}/", limit=1).records else STORE
+        would_publish = (saved.public or saved.public_prefixes) and not _is_open(self._buckets, saved.name)
+        return Outcome.KEPT if would_publish and self._has_pages(saved.name) else Outcome.STORE
+
+    def _has_pages(self, folder: str) -> bool:
+        return bool(self._client.listing(f"/{folder}/", limit=1).records)
 
     def _adapted(self, saved: Bucket, planned: Mapping[str, Bucket]) -> Bucket:
         """Return the settings to store for a missing bucket. `planned` has all buckets after the restore."""
@@ -211,7 +195,7 @@ class ConfigRestore:
             # An undo to a time before the restore would remove all restored pages, so it must be refused.
             since = history_of(self._buckets, name).complete_since(now)
             bucket = replace(saved, history_since=now if since is None else since)
-        if saved.lifecycle and self._client.listing(f"/{name}/", limit=1).records:
+        if saved.lifecycle and self._has_pages(name):
             self._warn_once(
                 f"the lifecycle rules of the bucket {name!r} are not restored, because they could remove the"
                 " pages that its folder already has; set them with `dws bucket set`"
@@ -239,9 +223,8 @@ class ConfigRestore:
 
     def _keys_and_domains(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
         buckets = set(map(bucket_page, self._saved))
-        wanted = {
-            name: it for name, it in self._entries.items() if self._is_wanted(name) and name not in buckets
-        }
+        names = filter(self._job.is_wanted, self._entries)
+        wanted = {name: self._entries[name] for name in names if name not in buckets}
         same = {
             name for name, it in self._entries.items() if name in current and current[name].extra == it.extra
         }
@@ -253,35 +236,36 @@ class ConfigRestore:
             if isinstance(setting, AccessKey):
                 keys[name] = setting
             is_taken = name in current or (name in keys and keys[name].id in taken_ids)
-            actions[name] = SAME if name in same else KEPT if is_taken else STORE
+            actions[name] = Outcome.SAME if name in same else Outcome.KEPT if is_taken else Outcome.STORE
         contents = {}
-        for name in (name for name in wanted if actions[name] == STORE):
+        for name in (name for name in wanted if actions[name] == Outcome.STORE):
             if (content := self._content_of(wanted[name])) is None:
-                actions[name] = DAMAGED
+                actions[name] = Outcome.DAMAGED
             else:
                 contents[name] = content
         refused = self._store_config({name: wanted[name].extra for name in contents}, contents=contents)
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
-        restored = [key for name, key in keys.items() if actions[name] != KEPT and name not in refused]
+        restored = [it for name, it in keys.items() if actions[name] != Outcome.KEPT and name not in refused]
         for finding in foreign_key_findings(
-            restored, self._key.server.decode() if self._key else "", time.time()
+            restored, self._job.key.server.decode() if self._job.key else "", time.time()
         ):
             self.unusable_keys.append(finding.where)
-            output.warn(output.printable(f"{finding.where}: {finding.text}; {finding.next}"))
+            self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
 
     def _content_of(self, entry: BackupEntry) -> bytes | None:
         """Return a page's content from the backup, or None, with a warning, if it is damaged."""
         try:
-            return self._archive.read(entry.digest) if entry.size else b""
+            return self._job.archive.read(entry.digest) if entry.size else b""
         except IntegrityError as error:
-            output.warn(f"{output.printable(entry.name)}: {error}")
+            self._job.reporter.warn(f"{entry.name}: {error}")
             return None
 
-    def _outcome(self, page: str, action: str, refused: Iterable[str]) -> PlannedRestore:
-        if action == KEPT:
-            output.say(f"dws: keeping the cluster's {_description(self._entries[page])}, not the backup's")
-        return PlannedRestore(self._entries[page], REFUSED if page in refused else action)
+    def _outcome(self, page: str, action: Outcome, refused: Iterable[str]) -> PlannedRestore:
+        if action == Outcome.KEPT:
+            kept = _description(self._entries[page])
+            self._job.reporter.say(f"dws: keeping the cluster's {kept}, not the backup's")
+        return PlannedRestore(self._entries[page], Outcome.REFUSED if page in refused else action)
 
     def _store_config(
         self,
@@ -300,14 +284,14 @@ class ConfigRestore:
             complete(
                 put_audited(
                     calls_of(self._client), {page: (contents or {}).get(page, b"") for page in pages},
-                    AuditEntry(time.time(), "", "restore", f"backup {self._backup}", detail),
+                    AuditEntry(time.time(), "", "restore", f"backup {self._job.backup}", detail),
                     conditions={page: (versions or {}).get(page, ABSENT) for page in pages},
                     extras={page: extras[page] for page in pages},
                 )
             )  # fmt: skip
 
         refused: set[str] = set()
-        for pages in output.grouped(list(extras), _BATCH_PAGES):
+        for pages in grouped(list(extras), _BATCH_PAGES):
             if not self._try(put, pages, needs_admin=True):
                 refused.update(pages)
         return refused
@@ -316,12 +300,14 @@ class ConfigRestore:
         """Store the missing ones among these audit entries, certificate orders or records of key use."""
         plan, sources = {}, {}
         for entry, page in zip(entries, self._client.stat([it.name for it in entries]), strict=True):
-            action = SAME if page else EXPIRED if 0 < entry.expires <= time.time() else STORE
-            if action == STORE:
-                if (content := self._content_of(entry)) is None:
-                    action = DAMAGED
-                else:
-                    sources[entry.name] = content
+            if page:
+                action = Outcome.SAME
+            elif entry.has_expired(time.time()):
+                continue  # a record past its retention is not reported, and --permanent does not restore it
+            elif (content := self._content_of(entry)) is None:
+                action = Outcome.DAMAGED
+            else:
+                action, sources[entry.name] = Outcome.STORE, content
             plan[entry.name] = PlannedRestore(entry, action)
 
         def put(names: Sequence[str]) -> None:
@@ -335,18 +321,17 @@ class ConfigRestore:
 
         if sources and not self._try(put, list(sources), needs_admin):
             for name in sources:
-                plan[name].action = REFUSED
-        # An audit entry past its retention is not worth reporting, and --permanent does not bring it back.
-        return [page for page in plan.values() if page.action != EXPIRED]
+                plan[name].action = Outcome.REFUSED
+        return list(plan.values())
 
     def _try(self, put: Callable[[Sequence[str]], None], names: Sequence[str], needs_admin: bool) -> bool:
         """Call `put` unless this is a dry run. Return False, with a warning, if the pages are refused."""
         try:
             if self._is_balancer_old:
                 raise Refused(OLD_BALANCER)
-            if needs_admin and self._key and self._key.role == WRITE:
+            if needs_admin and not self._job.is_admin:
                 raise Refused(_NEEDS_ADMIN)
-            if not self._dry_run:
+            if not self._job.dry_run:
                 put(names)
         except Refused as error:
             self._warn_once(f"cannot restore the configuration: {error}")
@@ -358,9 +343,10 @@ class ConfigRestore:
         return not self._client.status().dws_version
 
 
-def _is_readable(buckets: Mapping[str, Bucket], folder: str, name: str) -> bool:
-    """Return True if the settings of `folder` let anyone read a page that they apply to."""
-    return is_public_page(buckets, name) if top_folder(name) == folder else is_public(buckets, folder)
+def _is_open(buckets: Mapping[str, Bucket], folder: str, name: str = "") -> bool:
+    """Return True if anyone may read a top-level folder, or the page `name` if it is in that folder."""
+    path = name if top_folder(name) == folder else ROOT if folder == ROOT else f"/{folder}/"
+    return stored_visibility(buckets, path).is_open
 
 
 def _lifted(bucket: Bucket) -> Bucket:
@@ -384,4 +370,4 @@ def _description(entry: BackupEntry) -> str:
             return f"record of the domain {host!r}"
         case HostCertificate(host):
             return f"record of the certificate for {host!r}"
-    return output.printable(entry.name)
+    return entry.name

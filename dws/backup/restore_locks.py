@@ -1,4 +1,4 @@
-"""The part of `dws restore` that restores Object Locks, and the older versions that they protect.
+"""The part of a restore that restores Object Locks, and the older versions that they protect.
 
 For each batch of pages, `prepare` runs before the current versions are uploaded, and `finish` runs after
 that. Both start from what the cluster has, so an interrupted or repeated restore adds no version twice.
@@ -7,27 +7,17 @@ that. Both start from what the cluster has, so an interrupted or repeated restor
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from itertools import chain, takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.archive import Archive, BackupEntry
+from dws.backup.archive import BackupEntry
 from dws.backup.locked_versions import listed_versions
-from dws.backup.restore_plan import (
-    DAMAGED,
-    DIFFERS,
-    LOCK,
-    REMOVE,
-    SAME,
-    STORE,
-    UNLOCKABLE,
-    WEAKER,
-    WITHHELD,
-    PlannedRestore,
-    WarnOnce,
-)
+from dws.backup.restore_config import ConfigRestore
+from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import (
     NO_LOCK,
     UNRETAINED,
@@ -40,36 +30,16 @@ from dws.backup.restore_versions import (
     retention_of,
     saved_lock,
 )
-from dws.cli import output, released
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import COMPLIANCE, GOVERNANCE, Action, PageVersion, Step
 from dws.protocol.names import epoch_of
+from dws.protocol.releases import is_state
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import LockSettings
 
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
-
 #: This many steps fit in one request, whatever the names and metadata of their pages.
 _STEPS_MAX: Final = 200
-
-
-class Target(Struct, frozen=True):
-    """The cluster that a backup is restored into, and what the restore may do there.
-
-    Attributes:
-        object_lock: Returns the Object Lock settings of a page's bucket, or None.
-        withholds: Returns True for a page that must not be stored, because it would become public.
-        rebuild_epoch: Returns the epoch at which the catalog was last rebuilt, or 0.
-    """
-
-    client: "Client"
-    overwrite: bool
-    dry_run: bool
-    is_admin: bool
-    object_lock: Callable[[str], LockSettings | None]
-    withholds: Callable[[str], bool]
-    rebuild_epoch: Callable[[], int]
 
 
 class Prepared(Struct):
@@ -90,8 +60,9 @@ class Prepared(Struct):
     def merged(self, plan: Sequence[PlannedRestore]) -> list[PlannedRestore]:
         """Return all actions of the batch, given those for `currents`."""
         relocked = {it.entry.name for it in self.outcomes if it.entry.is_current}
-        plan = [replace(it, action=STORE) if it.entry.name in self.revived else it for it in plan]
-        return self.outcomes + [it for it in plan if it.action != SAME or it.entry.name not in relocked]
+        plan = [replace(it, action=Outcome.STORE) if it.entry.name in self.revived else it for it in plan]
+        rest = [it for it in plan if it.action != Outcome.SAME or it.entry.name not in relocked]
+        return self.outcomes + rest
 
 
 class LockRestore:
@@ -103,12 +74,12 @@ class LockRestore:
     """
 
     def __init__(
-        self, target: Target, archive: Archive, upload: Callable[[Sequence[PlannedRestore]], dict[str, int]]
+        self, job: RestoreJob, config: ConfigRestore, upload: Callable[[list[PlannedRestore]], dict[str, int]]
     ) -> None:
-        self._target = target
-        self._archive = archive
+        self._job = job
+        self._config = config
         self._upload = upload
-        self._warn_once = WarnOnce()
+        self._warn_once = cache(job.reporter.warn)
 
     def prepare(self, pages: Sequence[SavedPage]) -> Prepared:
         """Do all that precedes the upload of the current versions. Raises Conflict if a page changes."""
@@ -121,7 +92,7 @@ class LockRestore:
         missing = {each.saved.name: self._plan_older(each, prepared) for each in compared}
         self._strengthen_locks(compared, prepared)
         tops = {each.saved.name: each.top for each in compared}
-        for index in range(0 if self._target.dry_run else max(map(len, missing.values()))):
+        for index in range(0 if self._job.dry_run else max(map(len, missing.values()))):
             versions = [older[index] for older in missing.values() if index < len(older)]
             for version in versions:
                 version.version = tops[version.entry.name]
@@ -132,7 +103,7 @@ class LockRestore:
 
     def finish(self, pages: Sequence[SavedPage]) -> None:
         """Remove the pages whose current version is an older one, and then set the final locks."""
-        compared = [] if self._target.dry_run else self._compare(pages)
+        compared = [] if self._job.dry_run else self._compare(pages)
         self._revise(
             Step(Action.REMOVE, it.saved.name, condition=it.top) for it in compared if it.is_unfinished
         )
@@ -152,12 +123,12 @@ class LockRestore:
 
     def _admit(self, page: SavedPage, prepared: Prepared) -> None:
         """Pass on a page's current version, and refuse the versions that its bucket could not lock."""
-        is_lockable = self._target.object_lock(page.name) is not None
+        is_lockable = self._config.object_lock(page.name) is not None
         for entry in page.entries:
             if entry.is_current and (is_lockable or not saved_lock(entry).protects(time.time())):
                 prepared.currents.append(entry)
             elif not is_lockable:
-                prepared.outcomes.append(PlannedRestore(entry, UNLOCKABLE))
+                prepared.outcomes.append(PlannedRestore(entry, Outcome.UNLOCKABLE))
                 bucket = folder_of(entry.name)
                 self._warn_once(
                     f"the locked versions of the bucket {bucket!r} are not restored, because it has no Object"
@@ -166,7 +137,7 @@ class LockRestore:
 
     def _compare(self, pages: Sequence[SavedPage]) -> list[Comparison]:
         """Compare the pages whose bucket has Object Lock with their versions in the cluster."""
-        pages = [page for page in pages if self._target.object_lock(page.name) is not None]
+        pages = [page for page in pages if self._config.object_lock(page.name) is not None]
         by_bucket = defaultdict(list)
         for page in pages:
             by_bucket[folder_of(page.name)].append(page.name)
@@ -178,7 +149,7 @@ class LockRestore:
 
     def _versions_in_range(self, names: list[str]) -> Iterable[PageVersion]:
         """Return the versions of one bucket's pages, from the lowest of these names to the highest."""
-        client, first, last = self._target.client, min(names), max(names)
+        client, first, last = self._job.client, min(names), max(names)
         limit = min(LIST_MAX_ENTRIES, 50 + 2 * len(names))
         # A listing cannot start at a name, but only after one.
         own = takewhile(lambda page: page.name == first, listed_versions(client, first, limit=50))
@@ -191,15 +162,15 @@ class LockRestore:
         for entry, page in compared.pairs():
             if entry.is_current or page is not None:
                 continue
-            if compared.live and not self._target.overwrite:
-                action = DIFFERS
-            elif not self._archive.has(entry.digest):
-                action = DAMAGED
+            if compared.live and not self._job.overwrite:
+                action = Outcome.DIFFERS
+            elif not self._job.archive.has(entry.digest):
+                action = Outcome.DAMAGED
             else:
-                action = WITHHELD if self._target.withholds(entry.name) else STORE
+                action = Outcome.WITHHELD if self._config.withholds(entry.name) else Outcome.STORE
             plan.append(PlannedRestore(entry, action))
         prepared.outcomes += plan
-        return [version for version in plan if version.action == STORE]
+        return [version for version in plan if version.action == Outcome.STORE]
 
     def _strengthen_locks(self, compared: Sequence[Comparison], prepared: Prepared) -> None:
         """Give the versions that the cluster has their locks from the backup, where those are stronger."""
@@ -207,46 +178,46 @@ class LockRestore:
         bypassing: list[Step] = []
         for entry, page in chain.from_iterable(each.pairs() for each in compared):
             if page is not None:
-                action = LOCK if is_pending(page) else self._plan_lock(entry, page, steps, bypassing)
-                if action != SAME or not entry.is_current:
+                action = Outcome.LOCK if is_pending(page) else self._plan_lock(entry, page, steps, bypassing)
+                if action != Outcome.SAME or not entry.is_current:
                     prepared.outcomes.append(PlannedRestore(entry, action))
         self._revise(steps)
         self._revise(bypassing, bypass_governance=True)
 
     def _plan_lock(
         self, entry: BackupEntry, page: PageVersion, steps: list[Step], bypassing: list[Step]
-    ) -> str:
+    ) -> Outcome:
         """Add the steps that give a version its lock, and return the action to report."""
         have, saved, now = lock_of(page), saved_lock(entry), time.time()
         lacks_hold, lacks_period = saved.legal_hold and not have.legal_hold, lacks_retention(have, saved, now)
         if not (lacks_hold or lacks_period):
-            return SAME
-        if not self._target.overwrite:
+            return Outcome.SAME
+        if not self._job.overwrite:
             self._warn_once("some versions have a weaker lock than in the backup; --overwrite restores it")
-            return WEAKER
+            return Outcome.WEAKER
         if lacks_hold:
             steps.append(Step(Action.HOLD, page.name, page.version, lock=saved))
         if not lacks_period:
-            return LOCK
+            return Outcome.LOCK
         if not (can_replace(have, saved, now) or (saved.mode == COMPLIANCE and self._is_stand_in(page))):
             self._warn_once(
                 f"the bucket {folder_of(page.name)!r} has versions with another retention mode than in the"
                 " backup; they keep their retention, because the backup's would weaken it"
             )
-            return WEAKER
+            return Outcome.WEAKER
         changes_mode = have.retains(now) and have.mode != saved.mode
-        if changes_mode and not self._target.is_admin:
+        if changes_mode and not self._job.is_admin:
             self._warn_once("changing a retention from governance to compliance mode requires the admin role")
-            return WEAKER
+            return Outcome.WEAKER
         step = Step(Action.RETAIN, page.name, page.version, lock=retention_of(saved))
         (bypassing if changes_mode else steps).append(step)
-        return LOCK
+        return Outcome.LOCK
 
     def _is_stand_in(self, page: PageVersion) -> bool:
         """Return True if a version has the retention that a rebuild gave it in place of its own."""
-        lock, default = lock_of(page), self._target.object_lock(page.name) or LockSettings()
+        lock, default = lock_of(page), self._config.object_lock(page.name) or LockSettings()
         is_default = lock.mode == GOVERNANCE and lock.retain_until <= time.time() + default.retain_s
-        return is_default and epoch_of(page.version) < self._target.rebuild_epoch()
+        return is_default and epoch_of(page.version) < self._job.rebuild_epoch
 
     def _current_step(self, compared: Comparison, top: int, prepared: Prepared) -> Step | None:
         """Return the step that sets the page's current version after its older versions have been restored.
@@ -264,8 +235,8 @@ class LockRestore:
             return None
         # Only a rebuild makes a removed version current without giving it a place in the order of changes.
         has_reappeared = not compared.saved.current and live in compared.matches and not live.revision.order
-        if has_reappeared and self._target.overwrite:
-            prepared.outcomes.append(PlannedRestore(compared.saved.newest, REMOVE))
+        if has_reappeared and self._job.overwrite:
+            prepared.outcomes.append(PlannedRestore(compared.saved.newest, Outcome.REMOVE))
             return Step(Action.REMOVE, name, condition=top)
         return Step(Action.RESTORE, name, live.version, top) if is_displaced else None
 
@@ -273,12 +244,12 @@ class LockRestore:
         """Return the cluster's copy of the backup's current version, if it is to become current again."""
         entry, kept = compared.saved.current, compared.matches[-1]
         # A site's list of releases is merged with the cluster's, and checked for missing files.
-        if entry is None or kept is None or released.is_state(entry.name) or 0 < entry.expires <= time.time():
+        if entry is None or kept is None or is_state(entry.name) or entry.has_expired(time.time()):
             return None
-        if compared.live and (compared.has_same_content or not self._target.overwrite):
+        if compared.live and (compared.has_same_content or not self._job.overwrite):
             return None
-        return None if self._target.withholds(entry.name) else kept
+        return None if self._config.withholds(entry.name) else kept
 
     def _revise(self, steps: Iterable[Step], bypass_governance: bool = False) -> None:
-        for group in () if self._target.dry_run else output.grouped(list(steps), _STEPS_MAX):
-            self._target.client.revise(group, bypass_governance=bypass_governance)
+        for group in () if self._job.dry_run else grouped(list(steps), _STEPS_MAX):
+            self._job.client.revise(group, bypass_governance=bypass_governance)

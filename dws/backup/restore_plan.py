@@ -1,41 +1,77 @@
-"""What `dws restore` does with each page of a backup. The actions appear in its output."""
+"""What a restore is asked to do, and what it does with each page of a backup."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
 
 from msgspec import Struct
 
-from dws.backup.archive import BackupEntry
-from dws.cli import output
+from dws.auth.keys import ClientKey
+from dws.backup.archive import Archive, BackupEntry
+from dws.backup.reporter import Reporter
+from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ABSENT
+from dws.protocol.names import is_below
 from dws.protocol.releases import SiteState
-
-STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", "expired"
-#: The page gets back an expiry that a rebuild lost and that has passed, so the balancer removes the page.
-EXPIRE = "expire"
-#: The cluster's own bucket, access key or domain takes precedence over the one in the backup.
-KEPT = "kept"
-#: The client's key, or the cluster's release, does not allow storing this configuration or audit record.
-REFUSED = "refused"
-#: The page was private in the backup, and would be public in the cluster.
-WITHHELD = "withheld"
-#: The cluster has this version, which gets its lock from the backup.
-LOCK = "lock"
-#: The cluster has this version with a weaker lock than the backup, and keeps that lock.
-WEAKER = "weaker"
-#: The version is locked in the backup, and its bucket has no Object Lock in the cluster.
-UNLOCKABLE = "unlockable"
-#: The page had been removed at the time of the backup, and a rebuild brought its locked version back.
-REMOVE = "remove"
+from dws.protocol.roles import WRITE
+from dws.sdk.client import Client
 
 
-class WarnOnce:
-    """Prints each different warning once."""
+class Outcome(StrEnum):
+    """What a restore does with a page. The values appear in the output of `dws restore`."""
 
-    def __init__(self) -> None:
-        self._printed: set[str] = set()
+    STORE = "store"
+    SAME = "same"
+    DIFFERS = "differs"
+    DAMAGED = "damaged"
+    EXPIRED = "expired"
+    #: The page gets back an expiry that a rebuild lost and that has passed, so the balancer removes the page.
+    EXPIRE = "expire"
+    #: The cluster's own bucket, access key or domain takes precedence over the one in the backup.
+    KEPT = "kept"
+    #: The client's key, or the cluster's release, does not allow storing this configuration or audit record.
+    REFUSED = "refused"
+    #: The page was private in the backup, and would be public in the cluster.
+    WITHHELD = "withheld"
+    #: The cluster has this version, which gets its lock from the backup.
+    LOCK = "lock"
+    #: The cluster has this version with a weaker lock than the backup, and keeps that lock.
+    WEAKER = "weaker"
+    #: The version is locked in the backup, and its bucket has no Object Lock in the cluster.
+    UNLOCKABLE = "unlockable"
+    #: The page had been removed at the time of the backup, and a rebuild brought its locked version back.
+    REMOVE = "remove"
 
-    def __call__(self, text: str) -> None:
-        if text not in self._printed:
-            self._printed.add(text)
-            output.warn(output.printable(text))
+
+@dataclass(frozen=True)
+class RestoreJob:
+    """A backup, the cluster that it is restored into, and the options of `dws restore`."""
+
+    client: Client
+    archive: Archive
+    backup: str
+    reporter: Reporter
+    prefixes: tuple[str, ...] = ()
+    overwrite: bool = False
+    permanent: bool = False
+    allow_public: bool = False
+    dry_run: bool = False
+    key: ClientKey | None = None
+    timeout_s: float | None = None
+
+    def is_wanted(self, name: str) -> bool:
+        """Return True if `name` is one of the prefixes or is under one, or if there are no prefixes."""
+        return not self.prefixes or any(is_below(name, it.rstrip("/") + "/") for it in self.prefixes)
+
+    @property
+    def is_admin(self) -> bool:
+        return not (self.key and self.key.role == WRITE)
+
+    @cached_property
+    def rebuild_epoch(self) -> int:
+        """The epoch (count of balancer starts) to which the last rebuild of the catalog jumped, or 0.
+        A page whose version contains a lower epoch was written before that rebuild."""
+        return self.client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
 
 class PlannedRestore(Struct):
@@ -48,7 +84,7 @@ class PlannedRestore(Struct):
     """
 
     entry: BackupEntry
-    action: str
+    action: Outcome
     version: int = ABSENT
     state: SiteState | None = None
     has_other_settings: bool = False

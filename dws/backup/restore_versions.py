@@ -54,7 +54,7 @@ def saved_pages(entries: Iterable[BackupEntry], now: float) -> Iterator[SavedPag
     """Group a backup's entries by page. A locked page that has expired counts as removed, so it is kept."""
     for _, group in groupby(entries, lambda entry: entry.name):
         *older, newest = group
-        if 0 < newest.expires <= now and saved_lock(newest).protects(now):
+        if newest.has_expired(now) and saved_lock(newest).protects(now):
             newest = replace(newest, is_current=False)
         yield SavedPage([*older, newest])
 

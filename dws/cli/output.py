@@ -9,8 +9,7 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -18,8 +17,6 @@ from dws.cli import exits
 
 #: Lines of a long listing are written in groups, which saves a system call per line.
 _LINES_AT_ONCE: Final = 1000
-
-_Item = TypeVar("_Item")
 
 
 class _TransientLine:
@@ -199,10 +196,3 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
         ).rstrip()
         for line in lines
     )
-
-
-def grouped(items: Iterable[_Item], size: int) -> Iterator[list[_Item]]:
-    """Yield consecutive groups of `items`, each with at most `size` elements."""
-    rest = iter(items)
-    while group := list(islice(rest, size)):
-        yield group

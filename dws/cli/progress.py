@@ -130,6 +130,12 @@ class ProgressBar:
             output.say(text)
         self._reported = text
 
+    def say(self, text: str) -> None:
+        output.say(output.printable(text))
+
+    def warn(self, text: str) -> None:
+        output.warn(output.printable(text))
+
     def _keep_drawing(self) -> None:
         wait_s = _DELAY_S
         # The terminal may be closed while the command continues.

@@ -15,6 +15,7 @@ import lmdb
 from msgspec.structs import replace
 
 from dws.errors import Full
+from dws.primitives.grouping import grouped
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import expiry_after_rebuild
 from dws.stores.catalog.catalog_history import put_history
@@ -35,7 +36,7 @@ from dws.stores.interface import KnownServer, StoredRevision
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
-_RECORDS_PER_TRANSACTION: Final = 10_000  # records in one transaction
+_RECORDS_PER_TRANSACTION: Final = 10_000
 
 
 def write_rebuilt(
@@ -75,11 +76,10 @@ def write_rebuilt(
                     put_server(txn, tables, server)
             # `records` has one record per page name.
             remaining = (replace(each, expires=expiry_after_rebuild(each)) for each in records)
-            while some := list(itertools.islice(remaining, _RECORDS_PER_TRANSACTION)):
+            for some in grouped(remaining, _RECORDS_PER_TRANSACTION):
                 with environment.begin(write=True) as txn:
                     put_records(txn, tables, some)
-            revisions = iter(history)
-            while entries := list(itertools.islice(revisions, _RECORDS_PER_TRANSACTION)):
+            for entries in grouped(history, _RECORDS_PER_TRANSACTION):
                 with environment.begin(write=True) as txn:
                     put_history(txn, tables, entries)
         except (lmdb.MapFullError, lmdb.DiskError) as error:

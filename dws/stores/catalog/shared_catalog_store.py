@@ -6,6 +6,7 @@ catalog.mdb.replaced until the next copy arrives.
 
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -104,8 +105,7 @@ def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
     stays.
     """
     make_directory(path)
-    lock = DirectoryLock(path)
-    try:
+    with closing(DirectoryLock(path)):
         copying, current, replaced = path / _COPYING, path / CATALOG_NAME, path / REPLACED_NAME
         with copying.open("wb") as file:
             for chunk in chunks:
@@ -116,5 +116,3 @@ def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
             replaced.unlink(missing_ok=True)
             os.link(current, replaced)
         install_catalog(path, copying)
-    finally:
-        lock.close()

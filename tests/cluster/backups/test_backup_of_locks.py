@@ -277,7 +277,8 @@ def test_older_settings_delete_nothing(
         new.put({"/inherits/own": b"1"}, modified={"/inherits/own": 5.0})
         said = dws(target, "restore", tmp_path, "/changed", "/inherits", "--overwrite").stderr
     finally:
-        new.remove([page := bucket_page("/")], conditions={page: next(new.list(page)).version})
+        page = bucket_page("/")
+        new.remove([page], conditions={page: next(new.list(page)).version}, with_config=True)
     assert "keeps the history of /" in said and "lifecycle rules of the bucket 'inherits' are not" in said
     assert new.bucket("changed") == changed
     policy = new.history_policy("/inherits/")

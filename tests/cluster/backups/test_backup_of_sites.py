@@ -73,8 +73,8 @@ def test_a_backup_during_deploys_restores_a_complete_site(
     deploy(client, b"0", **settings)
     listing, numbers = Client.list, count(1)
 
-    def list_during_deploys(self: Client, prefix: str = "/") -> Iterator[Record]:
-        records = list(listing(self, prefix))
+    def list_during_deploys(self: Client, prefix: str = "/", **options: Any) -> Iterator[Record]:
+        records = list(listing(self, prefix, **options))
         if prefix != "/":
             return iter(records)
         for _ in range(2):

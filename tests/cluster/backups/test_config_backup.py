@@ -9,12 +9,14 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from dws.cli.backups import backup as backup_command
+from dws.backup import create
 from dws.cli.program import program
 from dws.errors import Full, TimedOut
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Action, Step
-from dws.protocol.names import AUDIT_PREFIX, CONFIG_PREFIX, KEY_USE_PREFIX, S3_BUCKETS
+from dws.protocol.names import AUDIT_PREFIX, CONFIG_PREFIX, KEY_USE_PREFIX, LOCKS, MULTIPART_PARTS, S3_BUCKETS
+from dws.protocol.namespace import ALL_KINDS, Kind, kind_of
+from dws.protocol.releases import blob_name
 from dws.protocol.roles import ADMIN, READ, WRITE
 from dws.sdk.client import Client
 from dws.sdk.config_calls import BucketInfo
@@ -45,17 +47,17 @@ def client(running: ClusterUnderTest) -> Iterator[Client]:
 
 def everything(client: Client, *prefixes: str) -> dict[str, int]:
     """Return the version of each page below the prefixes, or else of all pages and both logs."""
-    prefixes = prefixes or ("/", AUDIT_PREFIX, KEY_USE_PREFIX)
+    prefixes = prefixes or ("/", CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
     return {record.name: record.version for prefix in prefixes for record in client.list(prefix)}
 
 
 def wipe(client: Client, *prefixes: str) -> None:
     versions = everything(client, *prefixes)
-    client.remove(list(versions), conditions=versions)
+    client.remove(list(versions), conditions=versions, with_config=True)
 
 
 def names(client: Client, prefix: str = "/") -> list[str]:
-    return [record.name for record in client.list(prefix)]
+    return [record.name for record in client.list(prefix, kinds=ALL_KINDS)]
 
 
 def buckets_of(client: Client) -> list[BucketInfo]:
@@ -113,6 +115,20 @@ def test_everything_is_restored_even_above_the_quota(
     code, result = dws_json(running, "restore", tmp_path, role=WRITE)
     assert (code, result["stored"], result["kept"]) == (0, 0, 0)
     assert len(client.audit_log()) == len(restored)
+
+
+def test_every_kind_that_is_backed_up_is_restored(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    internal = ["/blog/empty/ ", blob_name("/blog", b"1"), f"/blog{LOCKS[0]}", f"{S3_BUCKETS}blog"]
+    client.put(dict.fromkeys([*internal, f"{MULTIPART_PARTS}blog/1/1"], b""))
+    before = everything(client).keys()
+    assert set(map(kind_of, before)) == set(Kind)
+    back_up(running, tmp_path)
+    wipe(client)
+    assert not everything(client)
+    assert dws_json(running, "restore", tmp_path)[0] == 0
+    assert before - everything(client).keys() == {name for name in before if not kind_of(name).is_backed_up}
 
 
 def test_later_changes_survive_a_restore(running: ClusterUnderTest, client: Client, tmp_path: Path) -> None:
@@ -232,7 +248,7 @@ def test_an_interrupted_restore_stays_private_and_can_be_finished(
 def test_a_backup_has_the_buckets_that_come_and_go_meanwhile(
     running: ClusterUnderTest, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save = backup_command._save_pages
+    save = create._Saver._save_pages
 
     def save_and_change(*arguments: Any) -> Iterator[Any]:
         yield from save(*arguments)
@@ -241,8 +257,8 @@ def test_a_backup_has_the_buckets_that_come_and_go_meanwhile(
             client.remove_bucket("shop")
             client.set_bucket("blog", public=False)
 
-    monkeypatch.setattr(backup_command, "_ROUNDS_MAX", 1)
-    monkeypatch.setattr(backup_command, "_save_pages", save_and_change)
+    monkeypatch.setattr(create, "_ROUNDS_MAX", 1)
+    monkeypatch.setattr(create._Saver, "_save_pages", save_and_change)
     back_up(running, tmp_path)
     wipe(client)
     assert dws_json(running, "restore", tmp_path)[0] == 0

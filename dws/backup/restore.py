@@ -1,0 +1,246 @@
+"""The restore of a backup, which copies its pages into a cluster.
+
+Each put is conditional on the version seen during the comparison, so a concurrent write is never lost. A site
+is never switched from its current release to an incomplete one.
+"""
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, groupby
+from pathlib import Path
+from typing import Final, TypeVar
+
+from msgspec import structs
+
+from dws.backup.archive import CONTENT_KINDS, BackupEntry
+from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
+from dws.backup.restore_config import ConfigRestore
+from dws.backup.restore_locks import LockRestore
+from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
+from dws.backup.restore_versions import SavedPage, initial_lock, is_same, saved_pages
+from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
+from dws.protocol.extras import TAGS, pack_extra
+from dws.protocol.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES
+from dws.protocol.messages import ABSENT, Record, Span
+from dws.protocol.names import epoch_of, site_of
+from dws.protocol.namespace import kind_of
+from dws.protocol.releases import is_state, pack_state, read_state
+from dws.sdk.batching import grouped_by_size
+from dws.sdk.write_order import storing_stages
+
+#: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
+_TRIES_MAX: Final = 5
+_PUT_TIMEOUT_S: Final = 60.0
+
+_Item = TypeVar("_Item", BackupEntry, SavedPage)
+
+
+class Restore:
+    """A restore of one backup. Iterate over `run` to carry it out."""
+
+    def __init__(self, job: RestoreJob) -> None:
+        self._job = job
+        self._client = job.client
+        self.config = ConfigRestore(job)
+        self._locks = LockRestore(job, self.config, self._upload)
+        self.incomplete: set[str] = set()
+        """The prefixes of the deployed sites that lack files, in the backup or after the restore."""
+        self._sites: list[str] = []
+        """The prefixes of the deployed sites seen in the backup so far."""
+        self.other_settings = 0
+        """The number of pages left with an expiry, copy count, type or tags that differ from the backup."""
+
+    def run(self) -> Iterator[PlannedRestore]:
+        """Restore the wanted pages and the configuration, and yield the outcome for each version."""
+        job, end = self._job, self._job.archive.end(self._job.backup)
+        for site in check_backup(job.archive, job.backup, job.is_wanted):
+            self._note_incomplete(site, f"backup {job.backup}")
+        job.archive.on_read = lambda lines: None  # from here on, progress is counted in pages
+        # The manifest has totals only for the whole backup, so they are unknown when prefixes are given.
+        totals = (0, 0) if job.prefixes else (end.pages, end.bytes + end.locked_bytes)
+        job.reporter.begin("restore", *totals)
+        ordered = chain(*storing_stages(lambda: job.archive.versions(job.backup), lambda entry: entry.name))
+        entries = (it for it in ordered if job.is_wanted(it.name) and kind_of(it.name) in CONTENT_KINDS)
+        if job.permanent:
+            entries = (structs.replace(entry, expires=0) for entry in entries)
+        yield from self.config.before_pages()
+        yield from self._restore_pages(saved_pages(entries, time.time()))
+        yield from self.config.after_pages()
+        if not job.dry_run:
+            self._check_sites()
+
+    def _check_sites(self) -> None:
+        """Warn of the restored sites whose releases lack files in the cluster, or cannot be checked."""
+        for site in self._sites:
+            try:
+                if found := check_site(self._client, site):
+                    self._note_incomplete(found, "the cluster")
+            except DwsError as error:
+                self._job.reporter.warn(f"site {site}/ could not be checked for missing files: {error}")
+
+    def _note_incomplete(self, found: IncompleteSite, where: str) -> None:
+        self._job.reporter.warn(found.text(where))
+        self.incomplete.add(f"{found.site}/")
+
+    def _restore_pages(self, saved: Iterator[SavedPage]) -> Iterator[PlannedRestore]:
+        """Restore these pages of the backup, and yield each outcome."""
+        # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
+        # a separate, later put.
+        for (_, are_states), alike in groupby(saved, lambda it: (it.newest.copies, is_state(it.name))):
+            for group in _batches(alike):
+                plan = self._restore(group)
+                self._sites += (site_of(page.name) for page in group if are_states and page.current)
+                self.other_settings += sum(it.has_other_settings and it.action == Outcome.SAME for it in plan)
+                yield from plan
+                size_bytes = sum(entry.size for page in group for entry in page.entries)
+                self._job.reporter.advance(sum(page.current is not None for page in group), size_bytes)
+
+    def _restore(self, group: Sequence[SavedPage]) -> list[PlannedRestore]:
+        tries = 0
+        while True:
+            try:
+                prepared = self._locks.prepare(group)
+                plan = self._plan(prepared.currents, prepared.vacant)
+                if not self._job.dry_run:
+                    self._upload(plan)
+                self._locks.finish(group)
+                return prepared.merged(plan)
+            except (Conflict, SourceChanged):
+                tries += 1
+                if tries == _TRIES_MAX:
+                    raise
+
+    def _plan(self, group: Sequence[BackupEntry], vacant: dict[str, int]) -> list[PlannedRestore]:
+        """Plan the restore of current pages. Those in `vacant` count as missing, but have that version."""
+        plan = []
+        found = self._client.stat([entry.name for entry in group])
+        for entry, stat in zip(group, found, strict=True):
+            page = None if entry.name in vacant else stat
+            is_unchanged = page is not None and is_same(page.record, entry)
+            if page is not None and is_unchanged and page.live_copies:
+                plan.append(self._plan_settings(entry, page.record))
+            elif entry.has_expired(time.time()):
+                plan.append(PlannedRestore(entry, Outcome.EXPIRED))
+            elif page is not None and page.live_copies and is_state(entry.name):
+                plan.append(self._plan_state(entry, page.record.version))
+            elif page is not None and not (is_unchanged or self._job.overwrite):
+                plan.append(PlannedRestore(entry, Outcome.DIFFERS))
+            elif not self._job.archive.has(entry.digest):
+                plan.append(PlannedRestore(entry, Outcome.DAMAGED))
+            else:
+                version = page.record.version if page else vacant.get(entry.name, ABSENT)
+                plan.append(PlannedRestore(entry, Outcome.STORE, version))
+        for planned in plan:
+            if (
+                planned.action == Outcome.STORE
+                and not planned.has_other_settings
+                and self.config.withholds(planned.entry.name)
+            ):
+                planned.action = Outcome.WITHHELD
+        return plan
+
+    def _plan_settings(self, entry: BackupEntry, record: Record) -> PlannedRestore:
+        """Plan the restore of a page whose content matches the backup: leave it alone or, with --overwrite,
+        give it back the expiry, copy count, content type and tags that it has in the backup."""
+        settings = (record.expires, record.copies, record.content_type, record.extra.get(TAGS))
+        if settings == (entry.expires, entry.copies, entry.content_type, entry.extra.get(TAGS)):
+            return PlannedRestore(entry, Outcome.SAME)
+        # An expiry in the past deletes the page. That is right only if a rebuild made the page permanent.
+        is_expired = entry.has_expired(time.time())
+        if is_expired and (record.expires or epoch_of(record.version) >= self._job.rebuild_epoch):
+            return PlannedRestore(entry, Outcome.SAME)
+        action = Outcome.SAME if not self._job.overwrite else Outcome.EXPIRE if is_expired else Outcome.STORE
+        return PlannedRestore(entry, action, record.version, has_other_settings=True)
+
+    def _plan_state(self, entry: BackupEntry, version: int) -> PlannedRestore:
+        """Plan the restore of a site's release list that has changed since the backup. With --overwrite, the
+        release that was active in the backup becomes active again, and newer releases are kept."""
+        if_different = Outcome.STORE if self._job.overwrite else Outcome.DIFFERS
+        try:
+            saved = read_state(self._job.archive.read(entry.digest))
+            state = read_state(self._client.get(entry.name))
+        except IntegrityError:
+            # Treat it as an ordinary page. `_sources` reports it if the backup's copy is damaged.
+            return PlannedRestore(entry, if_different, version)
+        restored = state.restored(saved, time.time())
+        action = Outcome.SAME if restored == state else if_different
+        if action != Outcome.SAME:
+            shown = f"{saved.shown} in the backup, and {state.shown} now"
+            self._job.reporter.say(f"the active release of {site_of(entry.name)}/ is {shown}")
+        return PlannedRestore(entry, action, version, restored)
+
+    def _upload(self, plan: Sequence[PlannedRestore]) -> dict[str, int]:
+        """Upload the pages in `plan`, which must be distinct. Return each page's new version number."""
+        by_name = {page.entry.name: page for page in plan}
+        entries = sorted((page.entry for page in plan), key=lambda entry: entry.copies)
+        versions: dict[str, int] = {}
+        for copies, alike in groupby(entries, lambda entry: entry.copies):
+            for group in _batches(alike):
+                versions |= self._put([by_name[entry.name] for entry in group], copies)
+        return versions
+
+    def _put(self, plan: Sequence[PlannedRestore], copies: int) -> dict[str, int]:
+        sources = dict(self._sources(plan))
+        pages = {page.entry.name: page for page in plan if page.entry.name in sources}
+        if not pages:
+            return {}
+        lockable = (name for name in pages if self.config.object_lock(name) is not None)
+        stored = self._client.put(
+            sources,
+            copies=copies or None,
+            conditions={name: page.version for name, page in pages.items()},
+            content_types={name: page.entry.content_type for name, page in pages.items()},
+            modified={name: page.entry.modified for name, page in pages.items()},
+            expires={name: _expiry(page.entry) for name, page in pages.items()},
+            extras={name: page.entry.extra for name, page in pages.items()},
+            locks={name: initial_lock(pages[name].entry) for name in lockable},
+            timeout_s=_PUT_TIMEOUT_S if self._job.timeout_s is None else self._job.timeout_s,
+        )
+        for name, page in pages.items():
+            if page.state:
+                self._job.reporter.say(f"release {page.state.shown} of {site_of(name)}/ is active")
+        return dict.fromkeys(pages, stored.version)
+
+    def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, bytes | Path | Span]]:
+        """Yield the name and content of each page to upload. If the backup's copy of a page is corrupt, give
+        a warning instead and set the page's action to DAMAGED."""
+        for page in plan:
+            if page.action not in (Outcome.STORE, Outcome.EXPIRE):
+                continue
+            try:
+                yield page.entry.name, self._source(page)
+            except IntegrityError as error:
+                page.action = Outcome.DAMAGED
+                self._job.reporter.warn(f"{page.entry.name}: {error}")
+
+    def _source(self, page: PlannedRestore) -> bytes | Path | Span:
+        """Return a page's content from the backup, for uploading. Raise IntegrityError if it is unusable."""
+        entry, state = page.entry, page.state
+        if state:
+            if state.shown in missing_in_cluster(self._client, site_of(entry.name), state):
+                raise IntegrityError("the backup's release is incomplete, so the site keeps its current one")
+            return pack_state(state)
+        if page.action == Outcome.EXPIRE:
+            self._job.archive.check(entry.digest)  # the backup will have the only copy
+        if page.has_other_settings:
+            # A put of the same bytes would be skipped, and could not lower the number of copies.
+            return Span(entry.name, page.version, 0, entry.size)
+        return (self._job.archive.check if entry.size > CHUNK_BYTES else self._job.archive.read)(entry.digest)
+
+
+def _expiry(entry: BackupEntry) -> int:
+    """Return the expiry for a version's upload. An older version must not expire while it is on top."""
+    return entry.expires if entry.is_current or entry.expires > time.time() else 0
+
+
+def _batches(items: Iterable[_Item]) -> Iterator[list[_Item]]:
+    """Split the items into batches that each fit into one put."""
+    for group in grouped_by_size(items):
+        start = total_bytes = 0
+        for index, item in enumerate(group):
+            size_bytes = len(item.name.encode()) + len(pack_extra(item.extra))
+            if total_bytes + size_bytes > BATCH_METADATA_MAX_BYTES:
+                yield group[start:index]
+                start, total_bytes = index, 0
+            total_bytes += size_bytes
+        yield group[start:]
