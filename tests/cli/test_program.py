@@ -12,16 +12,25 @@ import click
 import pytest
 
 from dws.cli import handle_version_flag
-from dws.cli.program import COMMANDS, program
+from dws.cli.program import program
 from tests.cli.fake_client import Run
 
 ROOT = Path(__file__).resolve().parents[2]
+COMMANDS = list(program.commands)
 
 
 def test_no_command_shows_the_help(run: Run) -> None:
     result = run()
     assert result.exit_code == 2
-    assert "Commands:" in result.stderr
+    assert result.stderr == run("--help").stdout
+
+
+def test_help_states_the_purpose_and_then_lists_every_command_once_by_task(run: Run) -> None:
+    _, purpose, _, *sections = run("--help").stdout.partition("\n\nOptions:")[0].split("\n\n")
+    assert "websites" in purpose
+    groups = [re.findall(r"^  (\S+)", section, re.MULTILINE) for section in sections]
+    assert [name for group in groups for name in group] == COMMANDS
+    assert len(COMMANDS) == 32 and max(map(len, groups)) <= 8
 
 
 @pytest.mark.parametrize("group", ["node", "serve", "cluster", "sim", "trace"])
@@ -118,7 +127,7 @@ def test_the_version_is_told_without_click_as_click_tells_it(
 def test_commands_are_listed_by_what_their_help_begins_with() -> None:
     helps = {name: program.get_command(click.Context(program), name) for name in COMMANDS}
     assert {name: (command.help or "").split("\n\n")[0].replace("\n", " ") for name, command in helps.items()
-            if command} == {name: told for name, (*_, told) in COMMANDS.items()}  # fmt: skip
+            if command} == {name: it.help for name, it in program.commands.items()}  # fmt: skip
 
 
 def texts(module: Path) -> Iterator[str]:

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-import dws.sim.fuzz
 from dws.cli import main
 from dws.sim.fuzz import BROKEN, CRASH, NO_CONVERGENCE, RunResult
 
@@ -59,7 +58,7 @@ def test_a_failure_is_told_with_the_way_to_see_it_again(
             seed, kind if bad else "ok", "the reason" if bad else "", 1.5, 99, "d1ge57", log=["a line"]
         )
 
-    monkeypatch.setattr(dws.sim.fuzz, "run", fails)
+    monkeypatch.setattr("dws.cli.simulation.fuzz.run", fails)
     flags = ("--servers", "3", "--faults", "crash,pause")
     code, out, _ = sim("fuzz", "--seeds", "9", "--start", "50", *flags)
     assert code == status
@@ -81,7 +80,7 @@ def test_what_was_played_before_an_interruption_is_told(
             raise KeyboardInterrupt
         return RunResult(seed, "ok", "", 1.5, 99, "d1ge57")
 
-    monkeypatch.setattr(dws.sim.fuzz, "run", interrupted)
+    monkeypatch.setattr("dws.cli.simulation.fuzz.run", interrupted)
     code, out, _ = sim("fuzz", "--seeds", "9", "--start", "50")
     assert code == 130 and "3 ok; " in out
 

@@ -11,18 +11,16 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from dws.cli import exits, output, times
 from dws.cli.progress import ProgressBar
 from dws.errors import ConfigError
-from dws.sim.environment.options import ALL_FAULTS, FAULTS, PLACES, drawn, mixes_in_history
-
-if TYPE_CHECKING:
-    from dws.sim.environment.options import Options
-    from dws.sim.fuzz import RunResult
+from dws.sim.environment.options import ALL_FAULTS, FAULTS, PLACES, Options, drawn, mixes_in_history
+from dws.sim.fuzz import EXIT_CODES, OK, RunResult, run
+from dws.sim.narrator import narrate
 
 #: A random first seed is below this limit, so that seeds are short enough to type.
 _START_MAX: Final = 10_000_000
@@ -99,7 +97,7 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def _options_for(seed: int, overrides: dict[str, Any]) -> "Options":
+def _options_for(seed: int, overrides: dict[str, Any]) -> Options:
     if overrides.get("history") is None:
         history = mixes_in_history(seed, overrides.get("faults") or (), bool(overrides.get("rebuild")))
         overrides = overrides | {"history": history}
@@ -154,7 +152,9 @@ def fuzz(seeds: int, start: int | None, jobs: int, play_all: bool, lines: bool, 
     gc.freeze()
     gc.set_threshold(_COLLECT_EVERY)
     if lines:
-        return _play_for_parent(range(start, start + seeds), overrides, play_all)
+        for found in _run_seeds(start, seeds, 1, overrides, play_all):
+            output.emit_json_line(found)
+        return exits.OK
     where = "this process" if jobs == 1 else f"{jobs} processes"
     output.data(f"seeds {start} to {start + seeds - 1} in {where}; reproduce with --start {start}")
     began_s, cpu_s = time.monotonic(), _cpu_s()
@@ -214,22 +214,11 @@ def _run_seeds(
 
 
 def _play(seed: int, overrides: dict[str, Any]) -> dict[str, Any]:
-    from dws.sim.fuzz import EXIT_CODES, run
-
     found = run(seed, _options_for(seed, overrides))
     return {
         "seed": seed, "kind": found.kind, "text": found.text, "at_s": found.at_s, "event": found.event,
         "digest": found.digest, "exit": EXIT_CODES[found.kind],
     }  # fmt: skip
-
-
-def _play_for_parent(seeds: range, overrides: dict[str, Any], play_all: bool) -> int:
-    for seed in seeds:
-        found = _play(seed, overrides)
-        output.data(json.dumps(found))
-        if found["exit"] != exits.OK and not play_all:
-            break
-    return exits.OK
 
 
 def _show_failure(found: dict[str, Any], overrides: dict[str, Any]) -> None:
@@ -247,9 +236,6 @@ def _cpu_s() -> float:
 
 def replay_seed(seed: int, trace: bool, overrides: dict[str, Any]) -> int:
     """Run one seed again, print the result, and return the exit code."""
-    from dws.sim.fuzz import EXIT_CODES, OK, run
-    from dws.sim.narrator import narrate
-
     options = _options_for(seed, overrides)
     output.data(f"seed {seed}: {options.text()}")
     found = run(seed, options, prepare=lambda world: narrate(world, output.data) if trace else None)
@@ -261,7 +247,7 @@ def replay_seed(seed: int, trace: bool, overrides: dict[str, Any]) -> int:
     return EXIT_CODES[found.kind]
 
 
-def _show_verdict(found: "RunResult") -> None:
+def _show_verdict(found: RunResult) -> None:
     what = f"{found.kind}: {found.text}" if found.text else found.kind
     output.data(
         f"{what}\n{found.calls} calls, {found.faults} faults, {found.at_s:.3f} s, {found.event} events"

@@ -1,7 +1,7 @@
 """Replays a node's recording and prints the report for `dws sim replay FILE`."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 from msgspec import Struct
@@ -10,10 +10,8 @@ from dws.cli import exits, output
 from dws.cli.progress import ProgressBar
 from dws.errors import ConfigError
 from dws.nodes.source_digest import source_digest
-
-if TYPE_CHECKING:
-    from dws.recording.frames import BalancerStart, WebServerStart
-    from dws.sim.incident import Player, ReplayResult, ReplayStep
+from dws.recording.frames import BalancerStart, WebServerStart
+from dws.sim.incident import Player, ReplayResult, ReplayStep
 
 CRASHED: Final = 12
 DIFFERS: Final = 13
@@ -23,8 +21,6 @@ _BYTES_SHOWN: Final = 8
 
 def replay_file(path: Path, events: tuple[int, int] | None) -> int:
     """Replay a recording, print the events in the inclusive range `events`, and return the exit code."""
-    from dws.sim.incident import Player
-
     with path.open("rb") as file:
         try:
             player = Player(file.read)
@@ -54,7 +50,7 @@ def events_of(text: str) -> tuple[int, int]:
     return int(first), int(last or first)
 
 
-def _start_text(start: "BalancerStart | WebServerStart") -> str:
+def _start_text(start: BalancerStart | WebServerStart) -> str:
     name = getattr(start, "name", "balancer")
     what = (
         f"{output.printable(name)}, dws {start.software}, recorded from {output.time_text(start.started)} UTC"
@@ -63,7 +59,7 @@ def _start_text(start: "BalancerStart | WebServerStart") -> str:
     return f"{what}: cluster {head.cluster.hex()[:8]}, epoch {head.epoch}" if head is not None else what
 
 
-def _verdict_text(verdict: "ReplayResult") -> str:
+def _verdict_text(verdict: ReplayResult) -> str:
     played = f"{verdict.events:,} events over {output.duration_text(verdict.seconds)}"
     if verdict.fault:
         return f"differs   at event {verdict.number:,}, after {played} that matched the recording"
@@ -74,9 +70,7 @@ def _verdict_text(verdict: "ReplayResult") -> str:
     return f"{same}; the recording ends: {output.printable(verdict.end)}"
 
 
-
-
-def step_text(step: "ReplayStep", player: "Player") -> str:
+def step_text(step: ReplayStep, player: Player) -> str:
     lines = [f"event {step.number} at {step.now - player.start.now:.6f} s: {_text(step.event)}"]
     lines += [f"    {_text(effect)}" for effect in step.effects]
     if step.raised:

@@ -3,15 +3,15 @@
 import resource
 import sys
 import time
-from typing import TYPE_CHECKING
 
 import click
 
 from dws.cli import exits, output, times
 from dws.errors import ConfigError
-
-if TYPE_CHECKING:
-    from dws.sim.scale import ScaleStage
+from dws.sim.environment.observer import BrokenInvariant
+from dws.sim.environment.options import NONE, REGIONS, Options
+from dws.sim.fuzz import BROKEN, EXIT_CODES, NO_CONVERGENCE, NoConvergence
+from dws.sim.scale import ScaleStage, run
 
 # getrusage reports kilobytes, except on macOS, where it reports bytes.
 _MAXRSS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
@@ -44,14 +44,9 @@ def scale(
     seed: int,
 ) -> int:  # fmt: skip
     """Simulate a large cluster: run a workload, kill servers, and wait until all replicas are restored."""
-    from dws.sim.environment.observer import BrokenInvariant
-    from dws.sim.environment.options import NONE, REGIONS, Options
-    from dws.sim.fuzz import BROKEN, EXIT_CODES, NO_CONVERGENCE, NoConvergence
-    from dws.sim.scale import run
-
     began_s = time.process_time()
 
-    def print_stage(stage: "ScaleStage") -> None:
+    def print_stage(stage: ScaleStage) -> None:
         spent_s = time.process_time() - began_s
         memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // _MAXRSS_PER_MB
         output.data(

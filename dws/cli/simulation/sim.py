@@ -1,35 +1,22 @@
 """The `dws sim` command group. Each subcommand is in its own module and is imported on demand."""
 
-from importlib import import_module
 from typing import Final
 
 import click
 
 from dws.cli.lazy_group import LazyGroup
 
-# Command → (module in this package, attribute name). --help lists the commands in this order.
 _COMMANDS: Final = {
-    "fuzz": ("fuzz", "fuzz"),
-    "replay": ("replay", "replay"),
-    "scale": ("scale", "scale"),
-    "whatif": ("whatif", "whatif"),
+    "fuzz": ("simulation.fuzz", "Check the cluster's invariants under random workloads and faults."),
+    "replay": ("simulation.replay", "Replay a simulation seed or a node's recording."),
+    "scale": ("simulation.scale", "Simulate a large cluster that loses servers."),
+    "whatif": ("simulation.whatif", "Compare load-balancing policies."),
 }
 
 
-class _Group(LazyGroup):
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(_COMMANDS)
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _COMMANDS:
-            return None
-        module, name = _COMMANDS[cmd_name]
-        command: click.Command = getattr(import_module(f"dws.cli.simulation.{module}"), name)
-        return command
-
-
 @click.group(
-    cls=_Group,
+    cls=LazyGroup,
+    sections={"Commands": _COMMANDS},
     epilog="""\b
 Examples:
   dws sim fuzz --seeds 1000 --jobs 2

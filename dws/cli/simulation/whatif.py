@@ -1,7 +1,7 @@
 """The `dws sim whatif` command, which compares load-balancing policies on a modelled cluster."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -12,10 +12,8 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 from dws.cli.times import seconds
 from dws.primitives.units import parse_size
-
-if TYPE_CHECKING:
-    from dws.sim.studies.demand import RequestSchedule
-    from dws.sim.studies.whatif import PolicyResult, StudyResult
+from dws.sim.studies.demand import RequestSchedule, recorded
+from dws.sim.studies.whatif import PolicyResult, Study, StudyResult, run
 
 #: Options that conflict with --trace, because the trace determines their values.
 _SET_BY_TRACE: Final = ("rate", "skew", "pages", "requests")
@@ -83,8 +81,6 @@ docs/design/simulation.md lists what the model leaves out.
 def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags: Any) -> int:
     """Compare load-balancing policies by fairness, wait times, and repair time after losing 1 % of servers.
     """
-    from dws.sim.studies.whatif import Study, run
-
     given = {name: value for name, value in flags.items() if value is not None}
     if trace is not None:
         clashing = [f"--{name}" for name in _SET_BY_TRACE if name in given]
@@ -102,14 +98,12 @@ def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags:
     return exits.OK
 
 
-def _recorded(trace: Path) -> "RequestSchedule":
-    from dws.sim.studies.demand import recorded
-
+def _recorded(trace: Path) -> RequestSchedule:
     with trace.open("rb") as file:
         return recorded(file, str(trace))
 
 
-def report(findings: "StudyResult") -> str:
+def report(findings: StudyResult) -> str:
     study = findings.study
     repair = findings.outcomes[0].repair
     lines = [
@@ -137,7 +131,7 @@ _HEADINGS: Final = (
 )  # fmt: skip
 
 
-def _row(outcome: "PolicyResult") -> tuple[str, ...]:
+def _row(outcome: PolicyResult) -> tuple[str, ...]:
     waits = (outcome.wait_mean_s, outcome.wait_p50_s, outcome.wait_p99_s, outcome.wait_p999_s)
     return (
         outcome.policy,
@@ -150,7 +144,7 @@ def _row(outcome: "PolicyResult") -> tuple[str, ...]:
     )
 
 
-def _warnings(findings: "StudyResult") -> list[str]:
+def _warnings(findings: StudyResult) -> list[str]:
     """Return warnings if a `dws sim whatif` simulation was overloaded or too short to be reliable."""
     study = findings.study
     warnings = []
