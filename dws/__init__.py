@@ -20,34 +20,92 @@ if TYPE_CHECKING:
     from typing import Any
 
     from dws.deploy.site import Site as Site
+    from dws.diagnostics.trace import Trace as Trace
+    from dws.errors import *  # noqa: F403
+    from dws.protocol.config import Config as Config
     from dws.protocol.messages import ObjectLock as ObjectLock
+    from dws.protocol.messages import PageVersion as PageVersion
+    from dws.protocol.messages import Record as Record
     from dws.protocol.messages import Span as Span
+    from dws.protocol.names import format_version as format_version
+    from dws.protocol.names import make_version as make_version
+    from dws.protocol.names import parse_version as parse_version
+    from dws.protocol.namespace import Kind as Kind
     from dws.sdk.async_client import AsyncClient as AsyncClient
     from dws.sdk.async_client import connect_async as connect_async
     from dws.sdk.client import Client as Client
+    from dws.sdk.client import OpenPage as OpenPage
+    from dws.sdk.client import PageWriter as PageWriter
+    from dws.sdk.client import Progress as Progress
+    from dws.sdk.client import PutResult as PutResult
+    from dws.sdk.client import RemoveResult as RemoveResult
+    from dws.sdk.client import UploadResult as UploadResult
     from dws.sdk.client import connect as connect
+    from dws.sdk.config_calls import AccessKeyInfo as AccessKeyInfo
+    from dws.sdk.config_calls import BucketInfo as BucketInfo
+    from dws.sdk.config_calls import Credentials as Credentials
+    from dws.sdk.history_calls import HistoryEvent as HistoryEvent
+    from dws.sdk.history_calls import PurgeResult as PurgeResult
+    from dws.sdk.history_calls import UndoResult as UndoResult
+    from dws.sdk.site_calls import SiteInfo as SiteInfo
+    from dws.sdk.site_calls import SiteListing as SiteListing
+    from dws.sdk.transport.trace_hooks import Observer as Observer
+    from dws.sdk.undo_plan import UndoChange as UndoChange
+    from dws.sdk.undo_plan import UndoKind as UndoKind
+    from dws.tenancy.audit import AuditEntry as AuditEntry
+    from dws.tenancy.certificates import CertificateInfo as CertificateInfo
+    from dws.tenancy.certificates import CertificateState as CertificateState
+    from dws.tenancy.history import HistoryPolicy as HistoryPolicy
+    from dws.tenancy.records import AccessKey as AccessKey
+    from dws.tenancy.records import Bucket as Bucket
+    from dws.tenancy.records import Domain as Domain
+    from dws.tenancy.records import HostCertificate as HostCertificate
+    from dws.tenancy.records import LifecycleRule as LifecycleRule
+    from dws.tenancy.records import LockLimits as LockLimits
+    from dws.tenancy.records import LockSettings as LockSettings
 
 __version__ = "0.3.0"
 
+#: The public names of each module. The classes of `dws.errors` are public too.
 _EXPORTS = {
-    "AsyncClient": "dws.sdk.async_client",
-    "Client": "dws.sdk.client",
-    "ObjectLock": "dws.protocol.messages",
-    "Site": "dws.deploy.site",
-    "Span": "dws.protocol.messages",
-    "connect": "dws.sdk.client",
-    "connect_async": "dws.sdk.async_client",
+    "dws.deploy.site": "Site",
+    "dws.diagnostics.trace": "Trace",
+    "dws.protocol.config": "Config",
+    "dws.protocol.messages": "ObjectLock PageVersion Record Span",
+    "dws.protocol.names": "format_version make_version parse_version",
+    "dws.protocol.namespace": "Kind",
+    "dws.sdk.async_client": "AsyncClient connect_async",
+    "dws.sdk.client": "Client OpenPage PageWriter Progress PutResult RemoveResult UploadResult connect",
+    "dws.sdk.config_calls": "AccessKeyInfo BucketInfo Credentials",
+    "dws.sdk.history_calls": "HistoryEvent PurgeResult UndoResult",
+    "dws.sdk.site_calls": "SiteInfo SiteListing",
+    "dws.sdk.transport.trace_hooks": "Observer",
+    "dws.sdk.undo_plan": "UndoChange UndoKind",
+    "dws.tenancy.audit": "AuditEntry",
+    "dws.tenancy.certificates": "CertificateInfo CertificateState",
+    "dws.tenancy.history": "HistoryPolicy",
+    "dws.tenancy.records": "AccessKey Bucket Domain HostCertificate LifecycleRule LockLimits LockSettings",
 }
 
 
+def _homes() -> dict[str, str]:
+    """Return the module of each public name."""
+    classes = [it for it in vars(import_module("dws.errors")).values() if isinstance(it, type)]
+    homes = {it.__name__: it.__module__ for it in classes if it.__module__ == "dws.errors"}
+    return homes | {name: module for module, names in _EXPORTS.items() for name in names.split()}
+
+
+def __dir__() -> list[str]:
+    return list({*globals(), *_homes()})
+
+
 def __getattr__(name: str) -> "Any":
-    if name in _EXPORTS:
-        return getattr(import_module(_EXPORTS[name]), name)
-    errors = import_module("dws.errors")
-    kind = getattr(errors, name, None)
-    if isinstance(kind, type) and issubclass(kind, errors.DwsError):
-        return kind
-    if f"dws.{name}" in import_module("dws.moved").MOVED:
+    homes = _homes()
+    if name in homes:
+        return globals().setdefault(name, getattr(import_module(homes[name]), name))
+    if name == "__all__":
+        return sorted(homes)
+    if name == "errors" or f"dws.{name}" in import_module("dws.moved").MOVED:
         return import_module(f"dws.{name}")
     raise AttributeError(f"module 'dws' has no attribute {name!r}")
 

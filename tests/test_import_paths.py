@@ -1,7 +1,9 @@
 """Paths under which programs import and run this keep working, wherever the code lies today."""
 
+import ast
 import json
 import os
+import re
 import subprocess
 import sys
 from importlib import import_module
@@ -11,7 +13,8 @@ from pkgutil import resolve_name
 
 import pytest
 
-from dws.moved import MOVED
+import dws
+from dws.moved import _RENAMED, MOVED
 from tests.released_modules import released_modules
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -88,8 +91,45 @@ def test_every_module_of_every_release_can_be_imported() -> None:
     assert missing == [], "add these paths to dws/moved.py"
 
 
-def test_an_old_loadgen_path_works_as_the_first_import_of_a_program() -> None:
-    subprocess.run([sys.executable, "-c", "from loadgen.thresholds import Threshold"], cwd=ROOT, check=True)
+@pytest.mark.parametrize(
+    "program",
+    [
+        "from loadgen.thresholds import Threshold",
+        "import dws.messages; assert dws.messages.Record is dws.Record",
+        "import dws; dws.errors.NotFound, dws.limits.MIB, dws.config.Config",
+        "from dws import names; from dws.config import *; names.parse_version, Config",
+        "import dws.sim.fuzz; dws.sim.options.Options",
+        "from dws.http.sites import rules; import dws.http.content.urls",
+        "from dws.s3.operations import OPERATIONS, Operations",
+        "from dws.cli.backup_locks import history_text, locked_buckets; from dws.cli.restore import restore",
+        # This is how a release pickled ObjectLock().
+        r"import pickle; assert not pickle.loads(b'cdws.messages\nObjectLock\n(tR.').legal_hold",
+        "import sys, dws; dir(dws), dws.NotFound; assert not {'zmq', 'msgspec'} & {*sys.modules}",
+        "import sys; sys.modules.update(cryptography=None, fsspec=None); from dws import *; Bucket, NotFound",
+    ],
+)
+def test_import_works_at_the_start_of_a_program(program: str) -> None:
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def test_exports_are_the_same_at_run_time_for_type_checkers_and_in_the_docs() -> None:
+    typed = {
+        alias.name: resolve_name(f"{node.module}:{alias.name}")
+        for node in ast.walk(ast.parse(Path(dws.__file__).read_text("utf-8")))
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+        if alias.asname
+    }
+    assert typed == {name: getattr(dws, name) for name in dws.__all__ if not hasattr(dws.errors, name)}
+    documented = re.findall(r"`dws\.(\w+)`", (ROOT / "docs/reference/public-api.md").read_text("utf-8"))
+    assert set(typed) <= set(documented)
+    assert set(dws.__all__) <= set(dir(dws))
+
+
+def test_modules_that_kept_their_names_are_not_listed_as_renamed() -> None:
+    whole = {old: new for old, new in _RENAMED.items() if " " not in new}
+    kept = [old for old, new in whole.items() if old.split(".")[-1] == new.split(".")[-1]]
+    assert kept == [], "list these modules in _REGROUPED"
 
 
 def test_a_moved_name_is_the_same_object() -> None:
