@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from blake3 import blake3
 
 from dws.errors import NotFound, OverBound, SourceChanged
+from dws.primitives.grouping import grouped
 from dws.protocol import releases
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, PageStat, Span
@@ -133,8 +134,7 @@ class ReleaseBlobs:
         """Return the digest and size of each of these files that is stored with a readable copy."""
         listed, present = list(digests), set[File]()
         # Query in groups to limit memory use.
-        for start in range(0, len(listed), LOCATE_MAX_NAMES):
-            some = listed[start : start + LOCATE_MAX_NAMES]
+        for some in grouped(listed, LOCATE_MAX_NAMES):
             for digest, page in zip(some, await self._client.stat(map(self._name, some)), strict=True):
                 if page and _is_readable_with_digest(page, digest):
                     present.add(File(digest, page.record.size))

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import ConfigError
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.names import check_path
 from dws.protocol.namespace import FILES
@@ -52,8 +53,7 @@ async def download_files(client: ClientCalls, files: list[ReleaseFile], director
     for folder in {(directory / file.path[1:]).parent for file in files}:
         folder.mkdir(parents=True, exist_ok=True)
     small = [file for file in files if file.size <= CHUNK_BYTES]
-    for start in range(0, len(small), _FILES_AT_ONCE):
-        some = small[start : start + _FILES_AT_ONCE]
+    for some in grouped(small, _FILES_AT_ONCE):
         pages = await client.get_many([file.page for file in some])
         for file in some:
             (directory / file.path[1:]).write_bytes(pages[file.page])

@@ -6,6 +6,7 @@ never turn a name into a file path, which rules out path traversal.
 
 import re
 import struct
+from collections.abc import Iterator
 from typing import Final
 
 from blake3 import blake3
@@ -160,6 +161,13 @@ def is_below(name: str, prefix: str) -> bool:
     """Return True if `name` is the folder `prefix` (with a trailing slash) or is inside that folder. The
     prefix `/site/` matches `/site` and `/site/a.html`, but not `/site-b` or `/Site/a.html`."""
     return name.startswith(prefix) or name == prefix[:-1]
+
+
+def folders_above(name: str) -> Iterator[str]:
+    """Yield `/a/b/`, `/a/` and `/` for the page `/a/b/c` or the prefix `/a/b/`."""
+    while name:
+        name = name.rpartition("/")[0]
+        yield f"{name}/"
 
 
 def is_content_type(text: str) -> bool:

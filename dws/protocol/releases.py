@@ -22,7 +22,6 @@ from msgspec.structs import replace
 
 from dws.errors import IntegrityError, OverBound, Refused
 from dws.protocol.limits import MIB
-from dws.protocol.names import LOCKS as LOCKS
 from dws.protocol.names import RELEASES_FOLDER
 
 #: The format version of the state page and of all blobs that it references.

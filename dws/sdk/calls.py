@@ -22,6 +22,7 @@ from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange
 from dws.client.upload import BatchResult, RemovePages
 from dws.errors import BadRequest, ErrorReason, NotFound, OverBound, Refused
+from dws.primitives.grouping import grouped
 from dws.protocol import messages
 from dws.protocol.limits import (
     BATCH_MAX_PAGES,
@@ -484,10 +485,8 @@ class ClientCalls(ClientState):
         removed = 0
         unique = removal_order(dict.fromkeys(checked_names(names)))
         check_per_page(set(unique), conditions=conditions)
-        for start in range(0, len(unique), BATCH_MAX_PAGES):
-            some = {
-                name: (conditions or {}).get(name, ANY) for name in unique[start : start + BATCH_MAX_PAGES]
-            }
+        for group in grouped(unique, BATCH_MAX_PAGES):
+            some = {name: (conditions or {}).get(name, ANY) for name in group}
             deadline = time.monotonic() + timeout_s
             operation = RemovePages(self._directory, deadline, self._runner.new_id, some, with_config)
             with IsWantedGuard(is_wanted) as guard:
@@ -528,10 +527,8 @@ class ClientCalls(ClientState):
 
     async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:
         """Return each page's metadata (`record`) and servers (`holders`), or None for a missing page."""
-        listed = checked_names(names)
         stats: list[messages.PageStat | None] = []
-        for start in range(0, len(listed), LOCATE_MAX_NAMES):
-            some = listed[start : start + LOCATE_MAX_NAMES]
+        for some in grouped(checked_names(names), LOCATE_MAX_NAMES):
             if self._runner.has_concurrent_calls():
                 stats += await self._runner.run_coalesced(self._runner.coalescer.stat, some, self.timeout_s)
             else:
@@ -609,8 +606,8 @@ class ClientCalls(ClientState):
     async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
         """Return the balancer's size counters for each of these top-level folders."""
         usage: list[FolderUsage] = []
-        for start in range(0, len(folders), LOCATE_MAX_NAMES):
-            usage += (await self._call(Usage(folders[start : start + LOCATE_MAX_NAMES]))).folders
+        for some in grouped(folders, LOCATE_MAX_NAMES):
+            usage += (await self._call(Usage(some))).folders
         return usage
 
     async def _setting(self, page: str, kind: type[_Setting]) -> tuple[_Setting | None, int]:

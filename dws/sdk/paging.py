@@ -6,7 +6,7 @@ those kinds costs at most one request, however many pages it has.
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,9 +16,6 @@ from dws.protocol.messages import List, Listing, Record, VersionList, Versions
 from dws.protocol.namespace import ALL_KINDS, Kinds, kind_of, unwanted_folder
 from dws.sdk.arguments import check_listing
 from dws.sdk.transport.thread_runner import complete
-
-if TYPE_CHECKING:
-    from dws.sdk.calls import ClientCalls
 
 _Request = TypeVar("_Request", List, Versions)
 _Reply = TypeVar("_Reply", Listing, VersionList)
@@ -120,12 +117,17 @@ class VersionPager(_Paging[Versions, VersionList]):
         return [it.record for it in (await self.next()).versions if it.record]
 
 
+class _Client(Protocol):
+    async def _call(self, message: Any) -> Any: ...
+    def _pager(self, request: List, kinds: Kinds) -> Pager: ...
+
+
 def pages_of(
-    client: "ClientCalls", prefix: str, kinds: Kinds = ALL_KINDS, *, after: str = "", delimiter: str = ""
+    client: _Client, prefix: str, kinds: Kinds = ALL_KINDS, *, after: str = "", delimiter: str = ""
 ) -> Pager:
     return client._pager(List(prefix, after, LIST_MAX_ENTRIES, delimiter), kinds)
 
 
-def versions_of(client: "ClientCalls", request: Versions, kinds: Kinds = ALL_KINDS) -> VersionPager:
+def versions_of(client: _Client, request: Versions, kinds: Kinds = ALL_KINDS) -> VersionPager:
     check_listing(request.limit, prefix=request.prefix, after=request.after, delimiter=request.delimiter)
     return VersionPager(client._call, request, kinds)

@@ -5,7 +5,7 @@ limit. Beyond it, only the likely places are checked: top-level folders, domains
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct
@@ -16,6 +16,7 @@ from dws.protocol.messages import DEAD, SUSPECT, Listing
 from dws.protocol.names import (
     RELEASES_FOLDER,
     checked_site,
+    folders_above,
     is_in_releases,
     name_error,
     site_of,
@@ -72,7 +73,7 @@ class SiteCalls(ClientCalls):
         # With this delimiter, all releases of a site are one entry.
         pages = await self._bounded_listing(prefix, RELEASES_FOLDER[1:])
         candidates = [f"{site_of(folder)}/" for folder in pages.folders if is_in_releases(folder)]
-        candidates += (folder for site in hosts for folder in _folders_above(site))
+        candidates += (folder for site in hosts for folder in folders_above(site))
         if pages.more:
             warnings.append(
                 f"{prefix} has more than {_LISTINGS_MAX * LIST_MAX_ENTRIES:,} pages, so some sizes and deeply"
@@ -150,19 +151,12 @@ class SiteCalls(ClientCalls):
         last = pages.last
         sizes = {site: 0 for site in sites if not pages.more or (site < last and not last.startswith(site))}
         for record in pages.records:
-            for folder in filter(sizes.__contains__, _folders_above(record.name)):
+            for folder in filter(sizes.__contains__, folders_above(record.name)):
                 sizes[folder] += record.size
         # The balancer keeps the total of each top-level folder.
         folders = [top_folder(site) for site in domains if site not in sizes and site.count("/") == 2]
         usage = await self._usage_of(folders)
         return sizes | {f"/{folder}/": used.size_bytes for folder, used in zip(folders, usage, strict=True)}
-
-
-def _folders_above(name: str) -> Iterator[str]:
-    """Yield `/a/b/`, `/a/` and `/` for the page `/a/b/c` or the prefix `/a/b/`."""
-    while name:
-        name = name.rpartition("/")[0]
-        yield f"{name}/"
 
 
 def _active(state: SiteState | None) -> Release | None:
@@ -171,7 +165,7 @@ def _active(state: SiteState | None) -> Release | None:
 
 def _served_bytes(site: str, states: dict[str, SiteState | None], pages_bytes: int | None) -> int | None:
     """Return the size of what a site's visitors get, or None if it is a part of another site's release."""
-    for folder in filter(states.__contains__, _folders_above(site)):
+    for folder in filter(states.__contains__, folders_above(site)):
         if states[folder] is None:
             return None
         if (release := _active(states[folder])) and release.manifest:

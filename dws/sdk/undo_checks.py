@@ -8,7 +8,7 @@ from dws.errors import Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Versions, View
 from dws.protocol.names import is_in_releases, site_of
-from dws.protocol.releases import blob_name, missing_blobs, read_manifest, read_state, state_name
+from dws.protocol.releases import blob_name, is_state, missing_blobs, read_manifest, read_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import versions_of
 from dws.sdk.undo_plan import UndoChange
@@ -41,8 +41,8 @@ def check_lifecycle(changes: Sequence[UndoChange], buckets: Mapping[str, Bucket]
 async def check_releases(client: ClientCalls, changes: Sequence[UndoChange], at: float) -> None:
     """Raise Refused if a site would go back to an active release whose files have been purged."""
     for change in changes:
-        if change.version and change.name == state_name(site := site_of(change.name)):
-            await _check_site(client, site, change.version, at)
+        if change.version and is_state(change.name):
+            await _check_site(client, site_of(change.name), change.version, at)
 
 
 async def _check_site(client: ClientCalls, site: str, state_version: int, at: float) -> None:

@@ -153,5 +153,5 @@ def test_front_ends_treat_each_kind_of_page_as_the_name_table_says(tmp_path):
             key = command("keys", "show", role, *keys).strip()
             with dws.connect(admin.balancer, key=key) as client:
                 reads, changes = client_actions(client, key, tmp_path / role)
-                rows += rows_of(admin, role, reads, changes if role == "write" else {})
+                rows += rows_of(admin, role, reads if role == "read" else {}, changes)
     assert_table("name_table.txt", rows)

@@ -9,7 +9,7 @@ from dws.diagnostics import doctor_tenancy as rules
 from dws.diagnostics.findings import Finding, notice
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
-from dws.protocol.names import CONFIG_PREFIX, S3_BUCKETS
+from dws.protocol.names import CONFIG_PREFIX, S3_BUCKETS, folders_above
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.releases import state_name
 from dws.tenancy.config import ClusterConfig
@@ -65,8 +65,7 @@ def _has_pages(client: "Client", prefix: str) -> bool:
     """Return True if there are pages below `prefix`, or if a site deployed above it may have files there."""
     if client.listing(prefix, limit=1, kinds=OBJECTS | RELEASES).records:
         return True
-    parents = [prefix[:index] for index, letter in enumerate(prefix[:-1]) if letter == "/"]
-    return any(client.stat(map(state_name, parents)))
+    return any(client.stat(state_name(folder[:-1]) for folder in folders_above(prefix)))
 
 
 def _unchecked(reason: str) -> Finding:

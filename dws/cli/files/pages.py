@@ -13,7 +13,7 @@ from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import NotFound, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
-from dws.protocol.names import format_version
+from dws.protocol.names import folders_above, format_version
 from dws.protocol.namespace import (
     DATA,
     FILES,
@@ -177,8 +177,7 @@ def _all_within(client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA) 
 
 def _is_within_any(name: str, prefixes: dict[str, Kinds]) -> bool:
     """Return True if `name` is in `prefixes`, or if listing a folder in `prefixes` includes it."""
-    folders = {name[: index + 1] for index, letter in enumerate(name) if letter == "/"}
-    return name in prefixes or any(kind_of(name) in prefixes.get(folder, ()) for folder in folders)
+    return name in prefixes or any(kind_of(name) in prefixes.get(it, ()) for it in folders_above(name))
 
 
 def _stats(client: "Client", names: Iterable[str]) -> "Iterator[tuple[str, PageStat | None]]":
