@@ -18,7 +18,7 @@ from dws.console.api.routes import ROUTES
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.protocol.limits import MIB
-from dws.protocol.releases import LOCKS
+from dws.protocol.names import LOCKS
 from tests.console.cluster import NASTY, Api, ConsoleCluster, deploy_body, fetch
 from tests.http.real_cluster import ROOT, eventually
 

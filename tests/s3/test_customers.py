@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import pytest
 
 from dws.protocol.limits import KIB, MIB
-from dws.protocol.names import KEY_USE_PREFIX
+from dws.protocol.namespace import ALL_KINDS
 from dws.s3.operations.unsupported import UNSUPPORTED
 from dws.s3.routing import OPERATIONS
 from tests.s3.keyed_cluster import (
@@ -84,7 +84,7 @@ def is_denied(response: Response) -> bool:
 
 
 def stored(cluster: KeyedCluster) -> dict[str, int]:
-    return {it.name: it.version for it in cluster.admin.list("/") if not it.name.startswith(KEY_USE_PREFIX)}
+    return {it.name: it.version for it in cluster.admin.list("/", kinds=ALL_KINDS)}
 
 
 @pytest.mark.parametrize(

@@ -81,8 +81,8 @@ class Permission:
             raise HttpError(403, reason)
 
     def _check(self, request: Exchange, actions: dict[str, Action], *, writes: bool) -> Principal:
-        config, fields = self.config(), authorization(request)
-        sender = access.principal_of(fields, self.verify, writes) if self.has_keys else _KEYLESS
+        config, verify = self.config(), self.verify
+        sender = access.principal_of(authorization(request), verify, writes) if self.has_keys else _KEYLESS
         if isinstance(sender, Refusal):
             raise HttpError.of(sender)
         for name, action in actions.items():
