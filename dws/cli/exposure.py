@@ -12,9 +12,8 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-import click
-
 from dws.cli import output
+from dws.cli.versions import prompts
 from dws.diagnostics.findings import Finding
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.limits import KIB
@@ -56,9 +55,8 @@ def review(
         f"likely secrets, which anybody can read unless their pages are private: {_listed(secrets)};"
         f" use dws {command} --exclude NAME to skip one, and {_UNDO_HINTS[command]}"
     )
-    if may_ask and is_interactive() and not click.confirm("store them anyway?", err=True):
-        output.say("nothing was stored")
-        return False
+    if may_ask and is_interactive():
+        return prompts.confirm("store them anyway?", "nothing was stored")
     return True
 
 

@@ -94,12 +94,12 @@ def _write_all(texts: Iterable[str]) -> None:
 
 def emit_json(value: Any) -> None:
     """Print a JSON document: indented on a terminal, and on one line otherwise."""
-    click.echo(_json(value, indent=2 if sys.stdout.isatty() else None))
+    click.echo(to_json(value, indent=2 if sys.stdout.isatty() else None))
 
 
 def emit_json_line(value: Any) -> None:
     """Print a JSON document on one line, as part of a JSON Lines stream."""
-    click.echo(_json(value))
+    click.echo(to_json(value))
 
 
 def emit_json_list(values: Iterable[Any]) -> None:
@@ -108,14 +108,14 @@ def emit_json_list(values: Iterable[Any]) -> None:
     def texts() -> Iterator[str]:
         separator = "["
         for value in values:
-            yield f"{separator}\n  {_json(value)}"
+            yield f"{separator}\n  {to_json(value)}"
             separator = ","
         yield "\n]\n" if separator == "," else "[]\n"
 
     _write_all(texts())
 
 
-def _json(value: Any, indent: int | None = None) -> str:
+def to_json(value: Any, indent: int | None = None) -> str:
     import json  # imported late, because most commands print no JSON
 
     return json.dumps(value, indent=indent)

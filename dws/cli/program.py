@@ -112,7 +112,7 @@ in the current directory, ~/.config/dws and /etc/dws, in this order, unless DWS_
 @json_option
 @client_options
 @click.pass_context
-def program(ctx: click.Context) -> int | None:
+def program(ctx: click.Context) -> None:
     """Host websites and S3-compatible file storage on your own servers.
 
     dws keeps each file, called a page, on several servers, and serves it from the least loaded one.
@@ -125,7 +125,6 @@ def program(ctx: click.Context) -> int | None:
         click.echo(ctx.get_help(), err=True)
         ctx.exit(exits.USAGE)
     _check_global_options(ctx, ctx.invoked_subcommand)
-    return None
 
 
 def _check_global_options(ctx: click.Context, name: str) -> None:

@@ -4,9 +4,9 @@ Settings are loaded on first use, so that an invalid dws.toml does not break `dw
 """
 
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import cached_property, partial, reduce
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -19,20 +19,10 @@ if TYPE_CHECKING:
     from dws.cli.settings import Settings
     from dws.sdk.client import Client
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
+Decorator = Callable[[Callable[..., object]], Callable[..., object]]
 
 #: How long a command waits for the DNS lookup of the balancer before it tries to connect anyway.
 _LOOK_UP_S: Final = 2.0
-
-
-def load_settings() -> "Settings":
-    """Load the settings, and print a warning for each variable that looks misspelled."""
-    from dws.cli.settings import Settings
-
-    settings = Settings.load()
-    for warning in settings.warnings():
-        output.warn(warning)
-    return settings
 
 
 class Session:
@@ -44,7 +34,13 @@ class Session:
 
     @cached_property
     def settings(self) -> "Settings":
-        return load_settings()
+        """The settings. Loading them prints a warning for each variable that looks misspelled."""
+        from dws.cli.settings import Settings
+
+        settings = Settings.load()
+        for warning in settings.warnings():
+            output.warn(warning)
+        return settings
 
     @property
     def json(self) -> bool:
@@ -122,6 +118,13 @@ class Session:
         options.setdefault("on_silence", self._report_silence)
         return connect(self.balancer, **options)
 
+    def print_result(self, document: object, text: str) -> None:
+        """Print a command's result: `document` with --json, and `text` otherwise."""
+        if self.json:
+            output.emit_json(document)
+        else:
+            output.data(text)
+
     def _report_silence(self, limit_s: float) -> None:
         output.say(
             f"dws: no answer from {self.balancer} yet; trying for {limit_s:.0f} s; is the cluster running?"
@@ -135,35 +138,35 @@ def _remember(key: str, ctx: click.Context, _param: click.Parameter, value: obje
         ctx.ensure_object(Session).flags[key] = value
 
 
-def setting_options(*settings: Setting) -> Callable[[_Command], _Command]:
-    """Return a decorator that adds these settings' flags to a command, and stores their values in Session."""
-
-    def decorate(command: _Command) -> _Command:
-        for setting in reversed(settings):
-            words = setting.usage.removesuffix("...").split()
-            metavar = None if words[-1].startswith("-") else words.pop()
-            multiple = setting.usage.endswith("...")
-            default = f"; default {setting.default}" if setting.default else ""
-            command = click.option(
-                *words, setting.field, metavar=metavar, is_flag=metavar is None, multiple=multiple,
-                type=PATH_TEXT if metavar in ("FILE", "DIR", "PATH") else None,
-                default=None, expose_value=False, callback=partial(_remember, setting.key),
-                help=f"{setting.help}{' Repeatable.' * multiple}  [env {setting.variable}{default}]",
-            )(command)  # fmt: skip
-        return command
-
-    return decorate
+def stacked(*decorators: Decorator) -> Decorator:
+    """Return one decorator with the effect of these, written above each other in this order."""
+    return lambda command: reduce(lambda inner, decorate: decorate(inner), reversed(decorators), command)
 
 
-balancer_option = setting_options(DECLARED["balancer"])
-gateway_option = setting_options(DECLARED["gateway"])
-keys_option = setting_options(DECLARED["keys"])
+def setting_option(setting: Setting) -> Decorator:
+    """Return a decorator that adds a setting's flag to a command, and stores its value in Session."""
+    words = setting.usage.removesuffix("...").split()
+    metavar = None if words[-1].startswith("-") else words.pop()
+    multiple = setting.usage.endswith("...")
+    default = f"; default {setting.default}" if setting.default else ""
+    return click.option(
+        *words, setting.field, metavar=metavar, is_flag=metavar is None, multiple=multiple,
+        type=PATH_TEXT if metavar in ("FILE", "DIR", "PATH") else None,
+        default=None, expose_value=False, callback=partial(_remember, setting.key),
+        help=f"{setting.help}{' Repeatable.' * multiple}  [env {setting.variable}{default}]",
+    )  # fmt: skip
+
+
+gateway_option = setting_option(DECLARED["gateway"])
+keys_option = setting_option(DECLARED["keys"])
 #: The options of every command that connects to the cluster.
-client_options = setting_options(
-    *(DECLARED[key] for key in ("balancer", "timeout_s", "place", "key", "keys"))
+client_options = stacked(
+    *(setting_option(DECLARED[key]) for key in ("balancer", "timeout_s", "place", "key", "keys"))
 )
 json_option = click.option(
     "--json", is_flag=True, default=None, expose_value=False, callback=partial(_remember, "json"),
     help="Print data as JSON.",
 )  # fmt: skip
 pass_session = click.make_pass_decorator(Session)
+#: Gives a command --json and the options for connecting, and passes the Session as its first argument.
+client_command = stacked(json_option, client_options, pass_session)

@@ -179,7 +179,7 @@ def _flat(table: Mapping[str, Any], file: str) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for key, value in table.items():
         if key == "sites" and isinstance(value, dict):
-            found[key] = [f"{host}={prefix}" for host, prefix in _dotted(value)]
+            found[key] = [f"{host}={prefix}" for host, prefix in dotted_items(value)]
         elif isinstance(value, dict):
             for inner, deeper in value.items():
                 if key == "serve" and inner in ROLES and isinstance(deeper, dict):
@@ -204,11 +204,11 @@ def _flat(table: Mapping[str, Any], file: str) -> dict[str, Any]:
     return found
 
 
-def _dotted(table: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Rejoin unquoted keys such as `www.example.org`, which TOML reads as nested tables."""
+def dotted_items(table: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the values of nested TOML tables, each with its dotted key, such as `www.example.org`."""
     for key, value in table.items():
         if isinstance(value, dict):
-            yield from ((f"{key}.{inner}", deeper) for inner, deeper in _dotted(value))
+            yield from ((f"{key}.{inner}", deeper) for inner, deeper in dotted_items(value))
         else:
             yield key, value
 

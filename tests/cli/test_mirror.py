@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from dws import errors
-from dws.cli.files import pages
 from tests.cli.fake_client import FakeClient, Run, tree
 
 MIRROR = ("put", "site", "--to", "/x", "--delete")
@@ -23,7 +22,7 @@ def was_put(client: FakeClient, run: Run) -> None:
 
 
 def answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "has_terminal", lambda: True)
+    monkeypatch.setattr("dws.cli.versions.prompts.has_terminal", lambda: True)
 
 
 def test_the_tree_becomes_as_the_directory_is(run: Run, client: FakeClient) -> None:

@@ -9,7 +9,7 @@ from dws.backup.create import back_up
 from dws.cli import exits, output
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 
 
 @click.command(
@@ -28,9 +28,7 @@ Examples:
     help="With --keep: delete old backups even if the new one has lost most pages or has an incomplete site.",
 )
 @click.option("--verify", is_flag=True, help="First verify the checksums of all data already in DIR.")
-@json_option
-@client_options
-@pass_session
+@client_command
 def backup(session: Session, /, directory: Path, keep: int | None, force_prune: bool, verify: bool) -> int:
     """Back up every page of a running cluster.
 

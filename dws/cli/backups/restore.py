@@ -15,7 +15,7 @@ from dws.cli import exits, output, trees
 from dws.cli.backups.backup import history_json, history_text
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.errors import DwsError
 
 #: The key under which the older versions that were stored are counted.
@@ -42,9 +42,7 @@ Examples:
 @click.option("--allow-public", is_flag=True, help="Restore private pages even if they become public.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 @click.option("--list", "lists", is_flag=True, help="List the backups.")
-@json_option
-@client_options
-@pass_session
+@client_command
 def restore(
     session: Session, /, directory: Path, prefixes: tuple[str, ...], at: str | None, overwrite: bool,
     permanent: bool, allow_public: bool, dry_run: bool, lists: bool,

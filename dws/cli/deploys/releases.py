@@ -13,7 +13,8 @@ from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
+from dws.cli.session import Session, client_command, gateway_option
+from dws.cli.versions import prompts
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.errors import DwsError
@@ -26,11 +27,9 @@ _MESSAGE_SHOWN_CHARS: Final = 60
 _NUMBER: Final = click.IntRange(min=1)
 
 
-def _grace_seconds(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
-    if text is None:
-        return None
-    seconds = times.seconds_up_to(GRACE_MAX_S, "365d", least_s=0)(context, parameter, text)
-    return seconds and times.keep_seconds(context, parameter, text)  # a unit is required, except for 0
+def _grace_seconds(text: str) -> float:
+    seconds = times.seconds_up_to(GRACE_MAX_S, "365d", least_s=0)(text)
+    return seconds and times.keep_seconds(text)  # a unit is required, except for 0
 
 
 @click.command(
@@ -62,16 +61,14 @@ Examples:
     help="Number of releases to keep, including the active one.  [default: unchanged; initially 10]",
 )  # fmt: skip
 @click.option(
-    "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
+    "--grace", "grace_s", metavar="TIME", type=_grace_seconds,
     help="How long a replaced release's files stay available to browsers that already loaded one of its"
     " pages.  [default: unchanged; initially 3d]",
 )  # fmt: skip
 @tree_options
-@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@prompts.yes_option
 @gateway_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def deploy(
     session: Session, /, directory: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
@@ -184,9 +181,7 @@ Examples:
 )  # fmt: skip
 @click.option("--remove-preview", "preview", metavar="NAME", help="Remove a preview, by its name or number.")
 @gateway_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def releases(
     session: Session, /, prefix: str, which: str | None, lists_files: bool, directory: Path | None,
     preview: str | None,
@@ -245,24 +240,20 @@ def _report_files(session: Session, files: list[ReleaseFile]) -> None:
 
 def _report_download(session: Session, files: list[ReleaseFile], directory: Path) -> None:
     size_bytes = sum(file.size for file in files)
-    if session.json:
-        return output.emit_json({"files": len(files), "bytes": size_bytes})
     size = f"{output.counted(len(files), 'file')}, {output.bytes_text(size_bytes)}"
-    output.data(output.printable(f"downloaded {size} to {directory}"))
+    text = output.printable(f"downloaded {size} to {directory}")
+    session.print_result({"files": len(files), "bytes": size_bytes}, text)
 
 
 def _report_removal(session: Session, site: str, number: int) -> None:
-    if session.json:
-        return output.emit_json({"site": site or "/", "removed": number})
-    output.data(output.printable(f"removed preview {number} of {site}/"))
+    text = output.printable(f"removed preview {number} of {site}/")
+    session.print_result({"site": site or "/", "removed": number}, text)
 
 
 @click.command(epilog="\b\nExamples:\n  dws release /blog 7\n  dws release 7\n")
 @click.argument("words", metavar="[SITE] N", nargs=-1, required=True)
 @gateway_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def release(session: Session, /, words: tuple[str, ...]) -> None:
     """Activate a preview or another release of a site.
 
@@ -287,13 +278,11 @@ def release(session: Session, /, words: tuple[str, ...]) -> None:
 @click.argument("prefix", metavar="SITE")
 @click.argument("number", metavar="[N]", type=_NUMBER, required=False)
 @click.option(
-    "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
+    "--grace", "grace_s", metavar="TIME", type=_grace_seconds,
     help="Serve files of replaced releases for at most this long, for this rollback only; 0 stops at once.",
 )  # fmt: skip
 @gateway_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def rollback(session: Session, /, prefix: str, number: int | None, grace_s: float | None) -> None:
     """Roll a site back to an earlier release.
 

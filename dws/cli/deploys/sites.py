@@ -3,15 +3,13 @@
 import click
 
 from dws.cli import output
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.sdk.site_calls import SiteInfo
 
 
 @click.command(epilog="\b\nExamples:\n  dws sites\n  dws sites /customers --json\n")
 @click.argument("prefix", metavar="[PREFIX]", default="/")
-@json_option
-@client_options
-@pass_session
+@client_command
 def sites(session: Session, /, prefix: str) -> None:
     """List the sites with their domains, releases, sizes and traffic.
 

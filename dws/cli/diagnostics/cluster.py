@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, output, released
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor import is_emptied
 from dws.diagnostics.doctor_balancers import relay_text
@@ -55,9 +55,7 @@ Examples:
 """
 )
 @click.option("-w", "--watch", is_flag=True, help="Refresh every second. With --json, print JSON Lines.")
-@json_option
-@client_options
-@pass_session
+@client_command
 def status(session: Session, /, watch: bool) -> int:
     """Show the cluster's pages, copies and servers.
 
@@ -71,10 +69,7 @@ def status(session: Session, /, watch: bool) -> int:
         return StatusWatch(session).run()
     with session.client() as client:
         status, relay = client.status(), client.relay
-    if session.json:
-        output.emit_json(_status_json(status, relay))
-    else:
-        output.data(status_text(status, relay))
+    session.print_result(_status_json(status, relay), status_text(status, relay))
     return exits.OK
 
 
@@ -401,13 +396,13 @@ class StatusWatch:
         except DwsError as error:
             return self._error_report(error)
         if self._session.json:
-            return _json_line(_status_json(self._last, client.relay))
+            return output.to_json(_status_json(self._last, client.relay))
         return f"{self._session.balancer}\n{status_text(self._last, client.relay)}"
 
     def _error_report(self, error: DwsError) -> str:
         since = self._clock() - (self._started_at if self._replied_at is None else self._replied_at)
         if self._session.json:
-            return _json_line({"lost_touch_s": round(since, 3), "error": error.code, "text": str(error)})
+            return output.to_json({"lost_touch_s": round(since, 3), "error": error.code, "text": str(error)})
         text = (
             f"NO RESPONSE from {self._session.balancer} for {output.duration_text(since)}: {error}\n"
             "still trying; press Ctrl-C to quit"
@@ -415,12 +410,6 @@ class StatusWatch:
         if self._last is None:
             return text
         return f"{text}\n\nlast known status (may be out of date):\n{status_text(self._last)}"
-
-
-def _json_line(value: Any) -> str:
-    import json
-
-    return json.dumps(value)
 
 
 @click.command(
@@ -431,9 +420,7 @@ Examples:
 """
 )
 @click.argument("name")
-@json_option
-@client_options
-@pass_session
+@client_command
 def why(session: Session, /, name: str) -> None:
     """Show which server would serve a page, and why.
 
@@ -460,11 +447,8 @@ def why(session: Session, /, name: str) -> None:
             if page is None:
                 raise
             raise NotFound(f"{error}; did you mean {page.record.name}?") from None
-    if session.json:
-        request = {"name": name, "version": format_version(choice.version), "place": session.place}
-        output.emit_json(to_plain(choice) | request)
-    else:
-        output.data(_why_text(name, choice, session.place))
+    request = {"name": name, "version": format_version(choice.version), "place": session.place}
+    session.print_result(to_plain(choice) | request, _why_text(name, choice, session.place))
 
 
 def _why_text(name: str, reply: Because, place: str) -> str:
@@ -489,7 +473,7 @@ def _choice_row(choice: Choice, *, chosen: bool) -> tuple[str, ...]:
         choice.server,
         choice.state,
         "yes" if choice.holds else "no",
-        "-" if choice.download_load_s is None else output.duration_text(choice.download_load_s),
+        _time(choice.download_load_s),
         output.duration_text(choice.rtt_s),
         f"{choice.waiting:g}",
         f"{choice.assigned:g}",

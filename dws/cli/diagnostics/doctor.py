@@ -17,7 +17,7 @@ import click
 from dws.cli import exits, output
 from dws.cli.diagnostics import app_findings, release_findings, tenancy_findings
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.diagnostics.doctor import examine
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError
@@ -48,9 +48,7 @@ Examples:
 Exit codes: 0 healthy, 1 problems found, 4 the balancer does not respond.
 """
 )
-@json_option
-@client_options
-@pass_session
+@client_command
 def doctor(session: Session, /) -> int:
     """Check the cluster for problems and suggest how to fix them.
 
@@ -71,12 +69,9 @@ def doctor(session: Session, /) -> int:
         )  # fmt: skip
     found = examine(seen)
     problems = [finding for finding in found if finding.level == "problem"]
-    if session.json:
-        notices = [finding for finding in found if finding.level != "problem"]
-        plain = {"healthy": not problems, "problems": to_plain(problems), "notices": to_plain(notices)}
-        output.emit_json(plain)
-    else:
-        output.data(_text(seen.later, found))
+    notices = [finding for finding in found if finding.level != "problem"]
+    plain = {"healthy": not problems, "problems": to_plain(problems), "notices": to_plain(notices)}
+    session.print_result(plain, _text(seen.later, found))
     return exits.FAILED if problems else exits.OK
 
 

@@ -11,7 +11,7 @@ import click
 from dws.cli import output
 from dws.cli.diagnostics import trace_text
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.diagnostics.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.protocol.messages import to_plain
 from dws.protocol.names import check_name
@@ -114,11 +114,7 @@ def _print_end(session: Session, printer: TracePrinter, operation: str, result: 
         return output.emit_json_line(_summary_json(trace, took_s, result, failure))
     outcome, what = ("failed", failure) if failure else ("done", result)
     output.data(f"\n{outcome:<10} after {output.duration_text(took_s)}: {output.printable(what)}")
-    for line in trace_text.summary(trace):
-        output.data(line)
-    output.data("")
-    for line in trace_text.legend(trace, operation):
-        output.data(line)
+    output.data_lines([*trace_text.summary(trace), "", *trace_text.legend(trace, operation)])
 
 
 def _summary_json(trace: Trace, took_s: float, result: str, failure: str) -> dict[str, Any]:
@@ -144,10 +140,9 @@ def trace() -> None:
     """Run an operation and show each message that it sends and receives."""
 
 
-def _all_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    return click.option(
-        "--all", "show_all", is_flag=True, help="Show every message, even in a long transfer."
-    )(command)
+_all_option = click.option(
+    "--all", "show_all", is_flag=True, help="Show every message, even in a long transfer."
+)
 
 
 @trace.command(
@@ -166,9 +161,7 @@ reply is read from the socket. docs/guides/python.md explains the output.
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @_all_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def get(session: Session, /, names: tuple[str, ...], show_all: bool) -> None:
     """Download pages like `dws get`, discard them, and show every message.
 
@@ -201,9 +194,7 @@ Examples:
 @click.argument("file", metavar="FILE", type=PATH_TEXT)
 @click.option("--to", default="/", metavar="PREFIX", help="Prefix to store the page under.  [default: /]")
 @_all_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def put(session: Session, /, file: str, to: str, show_all: bool) -> None:
     """Upload a file like `dws put`, and show every message.
 

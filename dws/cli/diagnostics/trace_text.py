@@ -10,6 +10,7 @@ from dws.protocol.limits import MIB
 from dws.protocol.names import format_version
 
 _ARROWS: Final = {SENT: "→", REPLY: "←", LATE: "←", EXPIRED: "✗", NOT_SENT: "✗"}
+_FAILURES: Final = {EXPIRED: "expired", LATE: "late: dropped", NOT_SENT: "queue full"}
 _NAMES_SHOWN: Final = 3
 _TEXT_SHOWN: Final = 100
 #: A client that wants only the final outcome, and no progress updates, sends a `seen` count above this.
@@ -78,12 +79,8 @@ def _frames(step: TraceStep) -> str:
 
 def _pattern(step: TraceStep) -> str:
     """Return a message's label in `dws trace`, such as `request`, `reply: 1.20 ms` or `expired`."""
-    if step.kind == EXPIRED:
-        return "expired"
-    if step.kind == LATE:
-        return "late: dropped"
-    if step.kind == NOT_SENT:
-        return "queue full"
+    if step.kind in _FAILURES:
+        return _FAILURES[step.kind]
     if step.outstanding_bytes is not None:
         return f"{output.bytes_text(step.outstanding_bytes)} in flight"
     return "request" if step.took_s is None else f"reply: {step.took_s * 1000:,.2f} ms"

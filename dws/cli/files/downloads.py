@@ -73,7 +73,7 @@ Examples:
     "-o", "--output", "to", metavar="PATH", type=PATH_TEXT, help="Target file or directory, or - for stdout."
 )
 @click.option("--skip-unfit", is_flag=True, help="Skip pages that cannot be saved as files, with a warning.")
-@click.option("--at", metavar="TIME", callback=times.moment, help=f"Get an earlier time, {times.EXAMPLES}.")
+@click.option("--at", metavar="TIME", type=times.moment, help=f"Get an earlier time, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="Get this version of one page.")
 @client_options
 @pass_session

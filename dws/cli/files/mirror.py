@@ -12,9 +12,9 @@ import click
 from blake3 import blake3
 
 from dws.cli import output, released
-from dws.cli.files import pages
 from dws.cli.files.undo_notes import UndoNote, prepare_note
 from dws.cli.session import Session
+from dws.cli.versions import prompts
 from dws.errors import DwsError
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
@@ -30,8 +30,8 @@ def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, 
         raise click.UsageError("--delete requires --to PREFIX; use --to / to mirror the whole cluster")
     if condition is not None:
         raise click.UsageError("--delete cannot be combined with --if-absent or --if-version")
-    if asks and not pages.has_terminal():
-        raise click.UsageError("put --delete needs confirmation, but stdin is not a terminal; pass --yes")
+    if asks:
+        prompts.require_terminal("put --delete")
 
 
 class Difference(NamedTuple):
@@ -47,10 +47,8 @@ class Difference(NamedTuple):
         if not self.surplus:
             return True
         stored, removed = (output.pages_text(len(each)) for each in (self.plan, self.surplus))
-        if click.confirm(f"store {stored}, and remove {removed} below {self.prefix}?", err=True):
-            return True
-        output.say("nothing was stored or removed")
-        return False
+        question = f"store {stored}, and remove {removed} below {self.prefix}?"
+        return prompts.confirm(question, "nothing was stored or removed")
 
     def undo_note(self, session: Session) -> UndoNote:
         """Return the note on how to undo the whole upload. It is empty if no page will be removed."""

@@ -1,6 +1,5 @@
 """The `dws ls`, `dws stat` and `dws rm` commands."""
 
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -9,7 +8,8 @@ import click
 
 from dws.cli import exits, output, times, trees
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
+from dws.cli.versions import prompts
 from dws.errors import NotFound, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
@@ -85,10 +85,8 @@ Examples:
 )
 @click.argument("prefix", default="/")
 @click.option("-l", "--long", is_flag=True, help="Also show size, time, version, content type and expiry.")
-@click.option("--at", metavar="TIME", callback=times.moment, help=f"List an earlier time, {times.EXAMPLES}.")
-@json_option
-@client_options
-@pass_session
+@click.option("--at", metavar="TIME", type=times.moment, help=f"List an earlier time, {times.EXAMPLES}.")
+@client_command
 def ls(session: Session, /, prefix: str, long: bool, at: float | None) -> None:
     """List pages, sorted by name.
 
@@ -125,9 +123,7 @@ Examples:
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Show all pages under each NAME.")
-@json_option
-@client_options
-@pass_session
+@client_command
 def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
     """Show the metadata of pages and the servers that store them.
 
@@ -154,11 +150,6 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
         else:
             output.data_lines(map(_stat_text, bar.counting(found())))
     return output.report_missing(missing)
-
-
-def has_terminal() -> bool:
-    """Return True if stdin is a terminal, so that the user can be prompted."""
-    return sys.stdin.isatty()
 
 
 def _all_within(client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA) -> Iterator[str]:
@@ -224,10 +215,8 @@ Examples:
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Remove all pages under each NAME.")
 @click.option("--releases", "with_releases", is_flag=True, help="With -r, also remove deployed releases.")
-@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
-@json_option
-@client_options
-@pass_session
+@prompts.yes_option
+@client_command
 def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releases: bool, yes: bool) -> int:
     """Remove pages.
 
@@ -248,8 +237,8 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
     for name in names:
         if not (with_releases and is_releases_folder(name)):
             check_changeable(name)
-    if recursive and not yes and not has_terminal():
-        raise click.UsageError("rm -r needs confirmation, but stdin is not a terminal; pass --yes")
+    if recursive and not yes:
+        prompts.require_terminal("rm -r")
     with session.client() as client:
         if recursive:
             with ProgressBar("find the pages") as bar:
@@ -271,9 +260,7 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
             released.note_active_release(client, names)
     existing = set(names if recursive else found)
     missing = [name for name in dict.fromkeys(names) if name not in existing]
-    if session.json:
-        output.emit_json({"removed": removed, "missing": missing} | note.json)
-    else:
-        output.data(f"removed {output.pages_text(removed)}")
+    document = {"removed": removed, "missing": missing} | note.json
+    session.print_result(document, f"removed {output.pages_text(removed)}")
     note.show()
     return output.report_missing(missing)

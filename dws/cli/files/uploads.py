@@ -2,7 +2,7 @@
 
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -12,7 +12,8 @@ from dws.cli.files import mirror, password_changes
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command, stacked
+from dws.cli.versions import prompts
 from dws.errors import DwsError
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT
@@ -25,18 +26,15 @@ if TYPE_CHECKING:
 
 _DOMAINS_TIMEOUT_S: Final = 3.0
 
-
-def tree_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Add the options that select which files of a directory are uploaded."""
-    follow_links = click.option("--follow-links", is_flag=True, help="Follow symbolic links.")
-    exclude = click.option(
+#: The options that select which files of a directory are uploaded.
+tree_options = stacked(
+    click.option("--follow-links", is_flag=True, help="Follow symbolic links."),
+    click.option(
         "--exclude", metavar="GLOB", multiple=True,
         help="Skip files that match this .gitignore-style pattern; repeatable.",
-    )  # fmt: skip
-    no_hidden = click.option(
-        "--no-hidden", is_flag=True, help="Skip names that start with a dot, except .well-known."
-    )
-    return follow_links(exclude(no_hidden(command)))
+    ),
+    click.option("--no-hidden", is_flag=True, help="Skip names that start with a dot, except .well-known."),
+)  # fmt: skip
 
 
 @click.command(
@@ -58,21 +56,19 @@ Examples:
 @click.option("--to", metavar="PREFIX", help="Target prefix, or the page name if PATH is -.  [default: /]")
 @tree_options
 @click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")
-@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@prompts.yes_option
 @click.option("--copies", metavar="N", help="Number of replicas.  [env DWS_COPIES; default: the cluster's]")
 @click.option(
     "--keep",
     "keep_s",
     metavar="TIME",
-    callback=times.page_lifetime,
+    type=times.page_lifetime,
     help="Remove the pages after this time, such as 12h or 30d.  [default: never]",
 )
 @click.option("--if-absent", is_flag=True, help="Store only if none of the pages exists.")
 @click.option("--if-version", metavar="V", help="Store only if the page is at version V (single page only).")
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
-@json_option
-@client_options
-@pass_session
+@client_command
 def put(
     session: Session, /, paths: tuple[str, ...], to: str | None, follow_links: bool, exclude: tuple[str, ...],
     delete: bool, yes: bool, copies: str | None, if_absent: bool, if_version: str | None, dry_run: bool,
@@ -265,14 +261,13 @@ def _summary(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[st
 
 
 def _report(session: Session, info: dict[str, Any], keep_s: float | None) -> None:
-    if session.json:
-        return output.emit_json(info)
     stored = f"stored {output.pages_text(info['pages'])}, {output.bytes_text(info['bytes'])}"
     unchanged = f", {info['skipped']:,} of them unchanged" if info["skipped"] else ""
     version = f", version {info['version']}" if "version" in info else ""
     removed = f"; removed {output.pages_text(info['removed'])}" if "removed" in info else ""
     kept = f", kept until {output.time_text(time.time() + keep_s)} UTC" if keep_s else ""
-    output.data(f"{stored}{unchanged}, copies {info['copies']}/{info['copies']}{version}{kept}{removed}")
+    text = f"{stored}{unchanged}, copies {info['copies']}/{info['copies']}{version}{kept}{removed}"
+    session.print_result(info, text)
 
 
 def _condition(if_absent: bool, if_version: str | None) -> int | None:

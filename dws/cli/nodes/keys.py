@@ -80,7 +80,7 @@ Examples:
 @click.option(
     "--for",
     "for_s",
-    callback=seconds_up_to(_OVERLAP_MAX_S, "366d", least_s=0),
+    type=seconds_up_to(_OVERLAP_MAX_S, "366d", least_s=0),
     default="1d",
     show_default=True,
     metavar="TIME",

@@ -4,7 +4,6 @@ All four apply to web servers. Apps can also be drained and resumed, and balance
 balancer performs a drain and decides when a node is safe to stop, so a drain continues if the command exits.
 """
 
-import json
 import time
 from collections.abc import Callable
 from typing import Final
@@ -13,7 +12,7 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.cli.times import seconds_up_to
 from dws.diagnostics.app_summary import summarize_apps
 from dws.diagnostics.doctor import is_emptied
@@ -57,9 +56,7 @@ Examples:
 @click.argument("name")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the drain has started.")
 @_number_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> int:
     """Drain a web server or app, and wait until it is safe to stop.
 
@@ -72,7 +69,8 @@ def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> 
     with session.client() as client:
         target = client.drain(name, number or 0)
         if no_wait:
-            _print(session, target, f"{target.name} is draining; run `dws status` to see the progress")
+            text = f"{target.name} is draining; run `dws status` to see the progress"
+            session.print_result(to_plain(target), text)
             return exits.OK
         try:
             with ProgressBar(f"drain {target.name}") as bar:
@@ -123,7 +121,7 @@ class _Drain:
     def _show(self, reply: ClusterStatus, server: ServerStatus) -> None:
         if self._session.json:
             left = {"server": server.name, "to_move": server.to_move, "to_move_bytes": server.to_move_bytes}
-            output.data(json.dumps(left | {"state": server.state, "repair": to_plain(reply.repair)}))
+            output.emit_json_line(left | {"state": server.state, "repair": to_plain(reply.repair)})
             return
         line = (
             f"{server.name}: {output.pages_text(server.to_move)}, {output.bytes_text(server.to_move_bytes)}"
@@ -154,7 +152,7 @@ class _AppDrain(_Drain):
             raise Refused(f"the drain of {name} was cancelled")
         busy = sum(each.busy for each in apps)
         if self._session.json:
-            output.data(json.dumps({"app": self._target.name, "busy": busy}))
+            output.emit_json_line({"app": self._target.name, "busy": busy})
         else:
             self._bar.report(f"{name}: {output.counted(busy, 'request')} left")
         if not all(each.is_emptied for each in apps):
@@ -183,16 +181,14 @@ Examples:
 @click.option(
     "--for",
     "for_s",
-    callback=seconds_up_to(_PAUSE_MAX_S, "24h"),
+    type=seconds_up_to(_PAUSE_MAX_S, "24h"),
     default="10m",
     show_default=True,
     metavar="TIME",
     help="Length of the pause, such as 90s, 10m or 2h (at most 24h).",
 )
 @_number_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def pause(session: Session, /, name: str, for_s: float, number: int | None) -> None:
     """Let a web server go offline without re-replicating its pages.
 
@@ -202,15 +198,14 @@ def pause(session: Session, /, name: str, for_s: float, number: int | None) -> N
     """
     with session.client() as client:
         reply = client.pause(name, number or 0, for_s=for_s)
-    _print(session, reply, f"{reply.name} may be offline for {output.duration_text(reply.paused_s)}")
+    text = f"{reply.name} may be offline for {output.duration_text(reply.paused_s)}"
+    session.print_result(to_plain(reply), text)
 
 
 @node.command(epilog="\b\nExamples:\n  dws node resume web-3\n")
 @click.argument("name")
 @_number_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def resume(session: Session, /, name: str, number: int | None) -> None:
     """Cancel a drain or a pause.
 
@@ -218,7 +213,7 @@ def resume(session: Session, /, name: str, number: int | None) -> None:
     """
     with session.client() as client:
         reply = client.resume(name, number or 0)
-    _print(session, reply, f"{reply.name} is {reply.state}, and not draining")
+    session.print_result(to_plain(reply), f"{reply.name} is {reply.state}, and not draining")
 
 
 @node.command(
@@ -232,9 +227,7 @@ Examples:
 @click.argument("name")
 @click.option("--force", is_flag=True, help="Forget the server even if it may have the last copy of a page.")
 @_number_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def forget(session: Session, /, name: str, force: bool, number: int | None) -> None:
     """Remove a dead web server or an offline balancer from the cluster.
 
@@ -244,11 +237,4 @@ def forget(session: Session, /, name: str, force: bool, number: int | None) -> N
     """
     with session.client() as client:
         reply = client.forget(name, number or 0, force=force)
-    _print(session, reply, f"{reply.name} is forgotten")
-
-
-def _print(session: Session, reply: Maintained, text: str) -> None:
-    if session.json:
-        output.emit_json(to_plain(reply))
-    else:
-        output.data(text)
+    session.print_result(to_plain(reply), f"{reply.name} is forgotten")

@@ -1,12 +1,12 @@
 """The options of the commands that start nodes, and the validation of their values."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import click
 from msgspec import Struct
 
-from dws.cli.session import Session, setting_options
+from dws.cli.session import Decorator, Session, setting_option, stacked
 from dws.errors import ConfigError
 from dws.protocol.config import PROXY
 from dws.runtime.processes import AccessLogSettings
@@ -19,14 +19,13 @@ from dws.settings.declarations import (
     uses_cluster_certificates,
 )
 
-_Command = TypeVar("_Command", bound=Callable[..., object])
 _Struct = TypeVar("_Struct", bound=Struct)
 
 #: The parsed settings by field name. Each has the type that its parser returns.
 Values = dict[str, Any]
 
 
-def node_options(role: str) -> Callable[[_Command], _Command]:
+def node_options(role: str) -> Decorator:
     """Return a decorator that adds the setting flags of one kind of node, such as a gateway, to a command.
 
     The command function gets the `--set KEY=VALUE` flags as `pairs`, and reads all others from the Session.
@@ -34,12 +33,12 @@ def node_options(role: str) -> Callable[[_Command], _Command]:
     settings = [*declared_for(role), *map(config_setting, CONFIG_FLAGS)]
     if role == CLUSTER:
         settings = [s if s.cluster_usage is None else s._replace(usage=s.cluster_usage) for s in settings]
-    flags = setting_options(*(setting for setting in settings if setting.usage))
+    flags = [setting_option(setting) for setting in settings if setting.usage]
     pairs = click.option(
         "--set", "pairs", metavar="KEY=VALUE", multiple=True,
         help="Set any field of the [config] table, such as beat_s=0.5. Repeatable.",
     )  # fmt: skip
-    return lambda command: flags(pairs(command))
+    return stacked(*flags, pairs)
 
 
 def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:

@@ -12,7 +12,7 @@ import click
 from dws.cli import exits, output
 from dws.cli.diagnostics.cluster import rebalance_text
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.errors import TimedOut, Unreachable
 from dws.protocol.messages import ClusterStatus, RebalanceStatus, to_plain
 
@@ -32,9 +32,7 @@ Examples:
 )
 @click.option("--stop", is_flag=True, help="Stop a running rebalance.")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the rebalance has started.")
-@json_option
-@client_options
-@pass_session
+@client_command
 def rebalance(session: Session, /, stop: bool, no_wait: bool) -> int:
     """Spread pages evenly over all web servers.
 
@@ -49,7 +47,7 @@ def rebalance(session: Session, /, stop: bool, no_wait: bool) -> int:
     with session.client() as client:
         status = client.rebalance(stop=stop)
         if stop or no_wait:
-            _print(session, status, "rebalance stopped" if stop else "rebalance started")
+            session.print_result(to_plain(status), "rebalance stopped" if stop else "rebalance started")
             return exits.OK
         try:
             with ProgressBar("rebalance") as bar:
@@ -88,10 +86,3 @@ def _note(status: ClusterStatus) -> str:
     to_drop = f"{status.repair.surplus:,} to drop" if status.repair.surplus else ""
     parts = [f"uneven by {status.rebalance.uneven:.0%}", to_drop, status.rebalance.text]
     return ", ".join(filter(None, parts))
-
-
-def _print(session: Session, status: RebalanceStatus, text: str) -> None:
-    if session.json:
-        output.emit_json(to_plain(status))
-    else:
-        output.data(text)

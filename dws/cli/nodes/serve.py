@@ -5,16 +5,15 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
 from dws.cli.local_path import LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
-from dws.cli.session import Session, pass_session
+from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.errors import ConfigError
 from dws.https.settings import HttpsSettings
 from dws.primitives.units import parse_duration
@@ -27,15 +26,17 @@ from dws.supervisor.options import check_announced, check_private
 if TYPE_CHECKING:
     from dws.nodes.recording import RecordSettings
 
-_Command = TypeVar("_Command", bound=Callable[..., object])
-
 #: The read end of a pipe that the parent process holds open. The node exits when the pipe closes.
 _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=True)
+#: The parameters of an internal command that runs a node's child process.
+_child_options = stacked(
+    click.argument("settings"), click.option("--log-level", default="info"), _lifeline_option
+)
 
 
-def _child_options(command: _Command) -> _Command:
-    """Add SETTINGS, --log-level and --lifeline to an internal command that runs a node's child process."""
-    return click.argument("settings")(click.option("--log-level", default="info")(_lifeline_option(command)))
+def _node_command(role: str) -> Decorator:
+    """Return a decorator that gives a command the options of a node, and passes the Session to it."""
+    return stacked(node_options(role), _lifeline_option, pass_session)
 
 
 @click.group()
@@ -57,9 +58,7 @@ Examples:
 """
 )
 @click.option("--rebuild", is_flag=True, help="Rebuild the catalog from the pages on the web servers.")
-@node_options("balancer")
-@_lifeline_option
-@pass_session
+@_node_command("balancer")
 def balancer(session: Session, /, rebuild: bool, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run the balancer.
 
@@ -92,9 +91,7 @@ Examples:
 )
 # Accepted for compatibility with existing scripts. It has no effect: every web server serves the whole site.
 @click.option("--gateway", hidden=True, expose_value=False)
-@node_options("webserver")
-@_lifeline_option
-@pass_session
+@_node_command("webserver")
 def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run a web server.
 
@@ -125,9 +122,7 @@ Examples:
   dws serve gateway --mode proxy --public-url https://www.example.org --site www.example.org=/www
 """
 )
-@node_options("gateway")
-@_lifeline_option
-@pass_session
+@_node_command("gateway")
 def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run an HTTP gateway, the entry point for browsers.
 
@@ -155,9 +150,7 @@ Examples:
   dws serve s3 --bind 192.0.2.10 --keys /etc/dws/keys --tls-cert tls.pem --tls-key tls.key
 """
 )
-@node_options("s3")
-@_lifeline_option
-@pass_session
+@_node_command("s3")
 def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run an S3 gateway. Buckets are top-level folders, and objects are pages.
 
@@ -182,9 +175,7 @@ Examples:
       --console-hostname console.example.org
 """
 )
-@node_options("console")
-@_lifeline_option
-@pass_session
+@_node_command("console")
 def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run the console, a web application for files, history, sites and access keys.
 
@@ -228,9 +219,7 @@ Examples:
     help="The number of processes.  [default 1]",
 )  # fmt: skip
 @click.option("--reload", is_flag=True, help="Restart when a Python file in the working directory changes.")
-@node_options("app")
-@_lifeline_option
-@pass_session
+@_node_command("app")
 def app(
     session: Session, /, app: str, at: str, threads: int | None, timeout: float | None, workers: int,
     reload: bool, lifeline: int | None, pairs: tuple[str, ...],

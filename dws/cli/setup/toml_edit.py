@@ -3,10 +3,10 @@
 import json
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
+from dws.cli.settings import dotted_items
 from dws.errors import ConfigError
 
 _HEADING: Final = re.compile(r"\s*\[\s*([\w.-]+)\s*\]")
@@ -14,7 +14,7 @@ _HEADING: Final = re.compile(r"\s*\[\s*([\w.-]+)\s*\]")
 
 def values_of(text: str) -> dict[str, object]:
     """Return the values of a TOML document by dotted key, such as `serve.gateway.mode`."""
-    return dict(_flatten(tomllib.loads(text), ""))
+    return dict(dotted_items(tomllib.loads(text)))
 
 
 def with_value(text: str, key: str, value: object) -> str:
@@ -52,11 +52,3 @@ def _rows_of(lines: list[str], table: str) -> range | None:
     ends = [*(row for row, _ in headings[1:]), len(lines)]
     bodies = {name: range(row + 1, end) for (row, name), end in zip(headings, ends, strict=True)}
     return bodies.get(table)
-
-
-def _flatten(table: Mapping[str, object], prefix: str) -> Iterator[tuple[str, object]]:
-    for key, value in table.items():
-        if isinstance(value, dict):
-            yield from _flatten(value, f"{prefix}{key}.")
-        else:
-            yield prefix + key, value

@@ -8,16 +8,18 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
 import click
 
-from dws.cli import exits, output, times
+from dws.cli import exits, output
 from dws.cli.progress import ProgressBar
+from dws.cli.session import stacked
 from dws.errors import ConfigError
+from dws.primitives.units import parse_duration
 from dws.sim.environment.options import ALL_FAULTS, FAULTS, PLACES, Options, drawn, mixes_in_history
 from dws.sim.fuzz import EXIT_CODES, OK, RunResult, run
 from dws.sim.narrator import narrate
@@ -43,20 +45,17 @@ Exit codes:
    12  a state machine raised an exception"""
 
 
-def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, ...] | None:
-    if text is None:
-        return None
+def _faults(text: str) -> tuple[str, ...]:
     names = () if text == "none" else tuple(FAULTS) if text == "all" else tuple(text.split(","))
     for name in names:
         if name not in ALL_FAULTS:
-            message = f"unknown fault {name!r}; choose from {', '.join(ALL_FAULTS)}, none or all"
-            raise click.BadParameter(message, param=parameter)
+            raise ValueError(f"unknown fault {name!r}; choose from {', '.join(ALL_FAULTS)}, none or all")
     return names
 
 
-_time_option: Final = partial(click.option, metavar="TIME", callback=times.seconds)
+_time_option: Final = partial(click.option, metavar="TIME", type=parse_duration)
 #: Flags that override the values derived from a seed. Their names match dws.sim.environment.options.Options.
-_FLAGS: Final = (
+run_options: Final = stacked(
     click.option("--servers", type=int, metavar="N", help="Number of web servers."),
     click.option("--balancers", type=int, metavar="N", help="Number of balancers; several use etcd."),
     click.option("--clients", type=int, metavar="N", help="Number of simulated clients."),
@@ -67,7 +66,7 @@ _FLAGS: Final = (
     _time_option("--seconds", help="Virtual seconds of client work and faults."),
     _time_option("--calm", "calm_s", help="Time allowed to converge after the faults end."),
     _time_option("--think", "think_s", help="Mean pause between a client's calls."),
-    click.option("--faults", metavar="NAME,…", callback=_faults, help="Faults; or none; or all (but clock)."),
+    click.option("--faults", metavar="NAME,…", type=_faults, help="Faults; or none; or all (but clock)."),
     _time_option("--fault-every", "fault_s", help="Mean time between faults."),
     _time_option("--delay", "delay_s", help="Maximum network delay of a message."),
     _time_option("--late", "late_s", help="Maximum added delay of 10% of messages."),
@@ -89,12 +88,6 @@ _FLAGS: Final = (
     click.option("--history", type=bool, metavar="yes|no", help="Keep, restore, lock and purge versions."),
     click.option("--rebuild", type=bool, metavar="yes|no", help="With history: rebuild the catalog once."),
 )
-
-
-def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    for flag in reversed(_FLAGS):
-        command = flag(command)
-    return command
 
 
 def _options_for(seed: int, overrides: dict[str, Any]) -> Options:

@@ -6,24 +6,16 @@ from typing import Any, Final
 import click
 import msgspec
 
-from dws.cli import exits, output
+from dws.cli import output
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
-from dws.cli.times import seconds
-from dws.primitives.units import parse_size
+from dws.primitives.units import parse_duration, parse_size
 from dws.sim.studies.demand import RequestSchedule, recorded
 from dws.sim.studies.whatif import PolicyResult, Study, StudyResult, run
 
 #: Options that conflict with --trace, because the trace determines their values.
 _SET_BY_TRACE: Final = ("rate", "skew", "pages", "requests")
-
-
-def _bytes(_: Any, parameter: click.Parameter, text: str | None) -> int | None:
-    try:
-        return None if text is None else parse_size(text)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param=parameter) from None
 
 
 @click.command(
@@ -57,18 +49,18 @@ docs/design/simulation.md lists what the model leaves out.
 )
 @click.option("--workers", type=int, metavar="N", help="Concurrent requests per server.  [default: 1]")
 @click.option(
-    "--service-time", "service_s", metavar="TIME", callback=seconds,
+    "--service-time", "service_s", metavar="TIME", type=parse_duration,
     help="Mean time to serve one request, such as 1ms or 50us.  [default: 1ms]",
 )  # fmt: skip
 @click.option(
     "--service", metavar="exponential|constant", help="Distribution of service times.  [default: exponential]"
 )
-@click.option("--page-size", "page_bytes", metavar="SIZE", callback=_bytes, help="[default: 16KiB]")
+@click.option("--page-size", "page_bytes", metavar="SIZE", type=parse_size, help="[default: 16KiB]")
 @click.option(
     "--batch", type=int, metavar="N", help="Pages per upload, stored on the same servers.  [default: 1,000]"
 )
 @click.option(
-    "--copy-rate", "copy_rate_bytes", metavar="SIZE", callback=_bytes,
+    "--copy-rate", "copy_rate_bytes", metavar="SIZE", type=parse_size,
     help="Bytes per second that an idle server copies during repair.  [default: 100MB]",
 )  # fmt: skip
 @click.option("--seed", type=int, metavar="N", help="Random seed.  [default: 1]")
@@ -78,7 +70,7 @@ docs/design/simulation.md lists what the model leaves out.
 )  # fmt: skip
 @json_option
 @pass_session
-def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags: Any) -> int:
+def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags: Any) -> None:
     """Compare load-balancing policies by fairness, wait times, and repair time after losing 1 % of servers.
     """
     given = {name: value for name, value in flags.items() if value is not None}
@@ -91,11 +83,7 @@ def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags:
     study = Study(**given)
     with ProgressBar("simulate") as bar:
         findings = run(study, bar.show_share, _recorded(trace) if trace is not None else None)
-    if session.json:
-        output.emit_json(msgspec.to_builtins(findings))
-    else:
-        output.data(report(findings))
-    return exits.OK
+    session.print_result(msgspec.to_builtins(findings), report(findings))
 
 
 def _recorded(trace: Path) -> RequestSchedule:

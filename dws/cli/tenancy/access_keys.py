@@ -10,7 +10,7 @@ import click
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output
 from dws.cli.local_path import LocalPath
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds
 from dws.errors import NotFound
@@ -60,16 +60,14 @@ Examples:
     help="Allow everything that S3, HTTP and the console offer, including creating keys.",
 )
 @click.option(
-    "--for", "valid_s", metavar="TIME", callback=keep_seconds,
+    "--for", "valid_s", metavar="TIME", type=keep_seconds,
     help="Let the key expire after this time, such as 12h or 90d. By default, it does not expire.",
 )  # fmt: skip
 @click.option(
     "--import", "imported", metavar="FILE", type=LocalPath(dir_okay=False, allow_dash=True),
     help="Use the id and secret in this environment, INI, JSON or CSV file (- for standard input).",
 )  # fmt: skip
-@json_option
-@client_options
-@pass_session
+@client_command
 def create(
     session: Session, /, name: str, read: _Prefixes, write: _Prefixes, deploy: _Prefixes, admin: bool,
     objects: _Prefixes, valid_s: float | None, imported: str | None,
@@ -103,9 +101,7 @@ def create(
 
 
 @access_key.command(epilog="\b\nExamples:\n  dws access-key ls\n")
-@json_option
-@client_options
-@pass_session
+@client_command
 def ls(session: Session, /) -> None:
     """List the access keys with their grants, expiry and last use."""
     with session.client() as client:

@@ -6,15 +6,13 @@ import click
 from msgspec.structs import asdict
 
 from dws.cli import output
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.cli.times import keep_seconds
 
 
 @click.command(epilog="\b\nExamples:\n  dws audit\n  dws audit --since 7d --json\n")
-@click.option("--since", "age_s", metavar="TIME", callback=keep_seconds, help="Only this recent, such as 7d.")
-@json_option
-@client_options
-@pass_session
+@click.option("--since", "age_s", metavar="TIME", type=keep_seconds, help="Only this recent, such as 7d.")
+@client_command
 def audit(session: Session, /, age_s: float | None) -> None:
     """Show who changed buckets, access keys, domains and releases.
 

@@ -1,17 +1,17 @@
 """The options of `dws bucket` for history, S3 versioning, Object Lock and lifecycle rules."""
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from math import ceil, inf
-from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from dws.cli import output
-from dws.cli.files import pages
 from dws.cli.moments import moment_text
+from dws.cli.session import stacked
 from dws.cli.times import retention_seconds
 from dws.cli.versions import prompts
 from dws.errors import BadRequest, Refused
@@ -26,95 +26,85 @@ if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.sdk.config_calls import BucketInfo
 
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 _OFF: Final = ("off", "none")
 #: Backslashes, patterns, and spaces or quotes at either end. Page names may have them, but rarely do.
 _MISTYPED: Final = re.compile(r"""[\\?{\[]|^[\s^"'“]|\s$""")
 
 
-def _period(context: click.Context, parameter: click.Parameter, text: str) -> int:
+def _period(text: str) -> int:
     """Parse a period into whole seconds, with a warning if its minutes may have been meant as months."""
-    period_s = ceil(retention_seconds(context, parameter, text))
+    period_s = ceil(retention_seconds(text))
     if re.fullmatch(r"[\d.]+\s*m", text.strip()):
         output.warn(f"{text.strip()} means {output.period_text(period_s)}; {MONTHS_ADVICE}")
     return period_s
 
 
-def _age(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+def _age(text: str) -> int:
     """Parse a period into whole seconds, or `off` into 0."""
-    if text is not None and text.strip().lower() in _OFF:
+    if text.strip().lower() in _OFF:
         return 0
     try:
-        return None if text is None else _period(context, parameter, text)
-    except click.BadParameter as error:
-        raise click.BadParameter(f"{error.message}; `off` turns it off", param=parameter) from None
+        return _period(text)
+    except ValueError as error:
+        raise ValueError(f"{error}; `off` turns it off") from None
 
 
-def _history(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
-    return inf if text is not None and text.strip().lower() == "forever" else _age(context, parameter, text)
+def _history(text: str) -> float:
+    return inf if text.strip().lower() == "forever" else _age(text)
 
 
-def _retention(context: click.Context, parameter: click.Parameter, text: str | None) -> LockSettings | None:
-    if text is None:
-        return None
+def _retention(text: str) -> LockSettings:
     mode, _, period = text.partition(":")
     mode = mode.strip().lower()
     if mode in _OFF and not period:
         return LockSettings()
     if mode not in LOCK_MODES or not period:
         wanted = "governance:30d, compliance:1y or off"
-        raise click.BadParameter(f"{text!r} is not a mode and a period: write {wanted}", param=parameter)
-    retain_s = _period(context, parameter, period)
+        raise ValueError(f"{text!r} is not a mode and a period: write {wanted}")
+    retain_s = _period(period)
     whole_years = LockSettings.for_years(mode, int(years_in(period)))
     return whole_years if whole_years.retain_s == retain_s else LockSettings(mode, retain_s)
 
 
 history_option = click.option(
-    "--history", "history_s", metavar="PERIOD", callback=_history,
+    "--history", "history_s", metavar="PERIOD", type=_history,
     help="Keep replaced and removed versions this long: a period such as 30d, `forever` or `off`.",
 )  # fmt: skip
-
-
-def retention_options(command: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-    """Add an option for each field of RetentionFlags."""
-    options = (
-        history_option,
-        click.option(
-            "--versioning", type=click.Choice([ENABLED, SUSPENDED], case_sensitive=False),
-            help="Let S3 clients see and delete versions. It can be suspended later, but not turned off.",
-        ),
-        click.option("--object-lock", is_flag=True, help="Turn on Object Lock and versioning, for good."),
-        click.option(
-            "--retention", metavar="MODE:PERIOD", callback=_retention,
-            help="Lock each new version by default: governance:30d, compliance:1y or `off`.",
-        ),
-        click.option(
-            "--allow-compliance/--no-allow-compliance", "allows_compliance", default=None,
-            help="Let keys with a --write grant use compliance mode, which not even an admin can undo.",
-        ),
-        click.option(
-            "--max-retention", "retention_max_s", metavar="PERIOD", callback=_age,
-            help="The longest retention that an S3 client can set, such as 90d, or `off`.",
-        ),
-        click.option(
-            "--expire", "expire_s", metavar="AGE", callback=_age,
-            help="Lifecycle: remove pages this long after they were stored, such as 90d, or `off`.",
-        ),
-        click.option(
-            "--expire-noncurrent", "noncurrent_s", metavar="AGE", callback=_age,
-            help="Lifecycle: delete S3 versions this long after they were replaced, or `off`.",
-        ),
-        click.option(
-            "--abort-uploads", "abort_s", metavar="AGE", callback=_age,
-            help="Lifecycle: abort incomplete S3 uploads this long after they began, or `off`.",
-        ),
-        click.option("--clear-lifecycle", is_flag=True, help="Remove all rules, or those of --prefix."),
-        click.option("--prefix", metavar="PREFIX", help="The prefix of the lifecycle rule, such as logs/."),
-    )  # fmt: skip
-    for option in reversed(options):
-        command = option(command)
-    return command
+#: An option for each field of RetentionFlags.
+retention_options = stacked(
+    history_option,
+    click.option(
+        "--versioning", type=click.Choice([ENABLED, SUSPENDED], case_sensitive=False),
+        help="Let S3 clients see and delete versions. It can be suspended later, but not turned off.",
+    ),
+    click.option("--object-lock", is_flag=True, help="Turn on Object Lock and versioning, for good."),
+    click.option(
+        "--retention", metavar="MODE:PERIOD", type=_retention,
+        help="Lock each new version by default: governance:30d, compliance:1y or `off`.",
+    ),
+    click.option(
+        "--allow-compliance/--no-allow-compliance", "allows_compliance", default=None,
+        help="Let keys with a --write grant use compliance mode, which not even an admin can undo.",
+    ),
+    click.option(
+        "--max-retention", "retention_max_s", metavar="PERIOD", type=_age,
+        help="The longest retention that an S3 client can set, such as 90d, or `off`.",
+    ),
+    click.option(
+        "--expire", "expire_s", metavar="AGE", type=_age,
+        help="Lifecycle: remove pages this long after they were stored, such as 90d, or `off`.",
+    ),
+    click.option(
+        "--expire-noncurrent", "noncurrent_s", metavar="AGE", type=_age,
+        help="Lifecycle: delete S3 versions this long after they were replaced, or `off`.",
+    ),
+    click.option(
+        "--abort-uploads", "abort_s", metavar="AGE", type=_age,
+        help="Lifecycle: abort incomplete S3 uploads this long after they began, or `off`.",
+    ),
+    click.option("--clear-lifecycle", is_flag=True, help="Remove all rules, or those of --prefix."),
+    click.option("--prefix", metavar="PREFIX", help="The prefix of the lifecycle rule, such as logs/."),
+)  # fmt: skip
 
 
 class RetentionFlags(Struct, frozen=True):
@@ -141,7 +131,7 @@ class RetentionFlags(Struct, frozen=True):
 
 def change_for(flags: RetentionFlags, info: "BucketInfo") -> HistoryChange:
     """Return what the flags change in a bucket. Raise a DwsError if that is invalid or has no effect."""
-    bucket = info.settings or Bucket(info.name)
+    bucket = settings_of(info)
     lock = flags.retention
     if lock is not None and not flags.object_lock and bucket.object_lock is None:
         raise Refused(f"--retention needs Object Lock, which {info.name!r} does not have; add --object-lock")
@@ -234,7 +224,7 @@ def confirm_lasting(flags: RetentionFlags, info: "BucketInfo", *, yes: bool) -> 
     warnings = list(_lasting_effects(flags, info))
     for warning in warnings:
         output.warn(output.printable(warning))
-    return yes or not warnings or not pages.has_terminal() or prompts.confirm(f"change {info.name}?")
+    return yes or not warnings or not prompts.has_terminal() or prompts.confirm(f"change {info.name}?")
 
 
 def _lasting_effects(flags: RetentionFlags, info: "BucketInfo") -> Iterator[str]:
@@ -271,15 +261,15 @@ def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
         users = "keys with a --write grant" if info.settings.allows_compliance else "only admin keys"
         longest = output.period_text(max_s) if max_s else "unlimited"
         yield "lock limits", f"{users} may use compliance mode; the longest retention is {longest}"
-    for rule in _rules_of(info):
+    for rule in settings_of(info).lifecycle:
         notes = "".join([f" (rule {rule.id})"] * bool(rule.id) + [" (disabled)"] * (not rule.is_enabled))
         if problem := prefix_problem(rule.prefix):
             notes += f" (its prefix {rule.prefix!r} {problem})"
         yield "lifecycle", f"/{info.name}/{rule.prefix}…: {', '.join(_actions(rule))}{notes}"
 
 
-def _rules_of(info: "BucketInfo") -> Sequence[LifecycleRule]:
-    return info.settings.lifecycle if info.settings else ()
+def settings_of(info: "BucketInfo") -> Bucket:
+    return info.settings or Bucket(info.name)
 
 
 def _actions(rule: LifecycleRule) -> list[str]:
@@ -295,7 +285,7 @@ def _actions(rule: LifecycleRule) -> list[str]:
 
 def settings_json(info: "BucketInfo") -> dict[str, object]:
     """Return the keys that describe a bucket's history in `--json`. A `history_s` of None means forever."""
-    policy, bucket = info.history, info.settings or Bucket(info.name)
+    policy, bucket = info.history, settings_of(info)
     return {
         "history_s": None if policy.keep_s == inf else int(policy.keep_s),
         "kept_versions": info.kept_versions,
@@ -304,7 +294,7 @@ def settings_json(info: "BucketInfo") -> dict[str, object]:
         "object_lock": None if policy.object_lock is None else _lock_json(policy.object_lock),
         "allows_compliance": bucket.allows_compliance,
         "retention_max_s": (bucket.lock_limits or LockLimits()).retention_max_s or None,
-        "lifecycle": list(map(asdict, _rules_of(info))),
+        "lifecycle": list(map(asdict, bucket.lifecycle)),
     }
 
 

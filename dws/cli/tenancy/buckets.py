@@ -7,13 +7,13 @@ from msgspec.structs import asdict, replace
 
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy import bucket_retention
-from dws.cli.tenancy.bucket_retention import RetentionFlags
+from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.cli.versions import prompts
 from dws.primitives.units import parse_size
 from dws.tenancy.bucket_history import HistoryChange
-from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.records import ROOT
 from dws.tenancy.validation import checked_bucket
 
 if TYPE_CHECKING:
@@ -28,17 +28,12 @@ _SITE_TEXTS: Final = {
 }
 
 
-def _quota(_context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
-    if text is None:
-        return None
+def _quota(text: str) -> int:
     if text.strip().lower() == "none":
         return 0
-    try:
-        size_bytes = parse_size(text)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param=parameter) from None
+    size_bytes = parse_size(text)
     if not size_bytes:
-        raise click.BadParameter("a quota must be at least one byte; `none` removes it", param=parameter)
+        raise ValueError("a quota must be at least one byte; `none` removes it")
     return size_bytes
 
 
@@ -51,7 +46,7 @@ _site_option = click.option(
     help="Apply or ignore its _headers and _redirects files. A new bucket applies them once it has a domain.",
 )  # fmt: skip
 _quota_option = click.option(
-    "--quota", "quota_bytes", metavar="SIZE", callback=_quota,
+    "--quota", "quota_bytes", metavar="SIZE", type=_quota,
     help="Limit its size, including releases, history and unfinished uploads, such as 5GiB or `none`.",
 )  # fmt: skip
 
@@ -81,9 +76,7 @@ def bucket() -> None:
 @_quota_option
 @bucket_retention.history_option
 @prompts.yes_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def create(
     session: Session, /, name: str, public: bool, private: bool, is_site: bool | None,
     quota_bytes: int | None, history_s: float | None, yes: bool,
@@ -125,9 +118,7 @@ Examples:
 @_quota_option
 @bucket_retention.retention_options
 @prompts.yes_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def set_(
     session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
     is_site: bool | None, yes: bool, **retention: object,
@@ -163,9 +154,7 @@ def set_(
 
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket ls\n")
-@json_option
-@client_options
-@pass_session
+@client_command
 def ls(session: Session, /) -> None:
     """List the buckets and other top-level folders, with their sizes, history and readers.
 
@@ -197,9 +186,7 @@ def ls(session: Session, /) -> None:
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket show shop\n")
 @click.argument("name")
-@json_option
-@client_options
-@pass_session
+@client_command
 def show(session: Session, /, name: str) -> None:
     """Show a bucket's settings, size, domains and access keys."""
     with session.client() as client:
@@ -216,9 +203,9 @@ def show(session: Session, /, name: str) -> None:
         ("history", bucket_retention.history_text(info)),
         ("kept", f"{output.bytes_text(info.kept_bytes)} in {output.counted(info.kept_versions, 'version')}"),
         *bucket_retention.s3_settings(info),
-        ("site", _SITE_TEXTS[_settings_of(info).is_site]),
-        *(("CORS", f"{' '.join(it.methods)} from {' '.join(it.origins)}") for it in _settings_of(info).cors),
-        *(("tag", f"{key}={value}") for key, value in _settings_of(info).tags),
+        ("site", _SITE_TEXTS[settings_of(info).is_site]),
+        *(("CORS", f"{' '.join(it.methods)} from {' '.join(it.origins)}") for it in settings_of(info).cors),
+        *(("tag", f"{key}={value}") for key, value in settings_of(info).tags),
         ("readable by", _readers_text(info, keys)),
         *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
         *(("access key", f"{key.name}: {key.grants_text}") for key in holders),
@@ -274,8 +261,8 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
     for label, text in bucket_retention.s3_settings(info):
         output.say(f"{label}: {output.printable(text)}")
     if shows_site:
-        output.say(f"site: {_SITE_TEXTS[_settings_of(info).is_site]}")
-    if not info.public and _settings_of(info).public:
+        output.say(f"site: {_SITE_TEXTS[settings_of(info).is_site]}")
+    if not info.public and settings_of(info).public:
         output.warn("it stays private until you remove it from the balancer's `private` setting")
     if 0 < info.quota_bytes < info.size_bytes:
         output.warn(f"it already holds {output.bytes_text(info.size_bytes)}, so it accepts nothing new")
@@ -299,10 +286,6 @@ def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
     return [key.name for key in keys if _has_grant(key, info.name, Action.READ)]
 
 
-def _settings_of(info: "BucketInfo") -> Bucket:
-    return info.settings or Bucket(info.name)
-
-
 def _is_removed(info: "BucketInfo") -> bool:
     return bool(info.settings and info.settings.removed_at and info.kept_versions and not info.pages)
 
@@ -315,7 +298,7 @@ def _readers_text(info: "BucketInfo", keys: "list[AccessKey]") -> str:
     if info.public:
         return "anyone"
     hosts, names = ", ".join(info.published_at), ", ".join(_reading_keys(info, keys))
-    parts = [f"anyone in /{info.name}/{prefix}*" for prefix in _settings_of(info).public_prefixes]
+    parts = [f"anyone in /{info.name}/{prefix}*" for prefix in settings_of(info).public_prefixes]
     parts += [f"anyone, published at {hosts}"] * bool(hosts) + [f"keys {names}"] * bool(names)
     return "; ".join(parts) or "nobody yet"
 
@@ -332,7 +315,7 @@ def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
         "readers": _reading_keys(info, keys),
         "created_at": info.settings.created_at if info.settings else None,
         "removed": _is_removed(info),
-        "site": bool(_settings_of(info).is_site),
-        "public_prefixes": list(_settings_of(info).public_prefixes),
-        "tags": dict(_settings_of(info).tags),
+        "site": bool(settings_of(info).is_site),
+        "public_prefixes": list(settings_of(info).public_prefixes),
+        "tags": dict(settings_of(info).tags),
     } | bucket_retention.settings_json(info)

@@ -8,7 +8,7 @@ import click
 
 from dws.cli import output
 from dws.cli.local_path import LocalPath
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command, client_options, pass_session
 
 if TYPE_CHECKING:
     from dws.tenancy.certificates import CertificateInfo
@@ -31,9 +31,7 @@ def cert() -> None:
 
 
 @cert.command(epilog="\b\nExamples:\n  dws cert ls\n")
-@json_option
-@client_options
-@pass_session
+@client_command
 def ls(session: Session, /) -> None:
     """List each host name's certificate, and the reason if it has none."""
     with session.client() as client:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dws.cli import output
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import certificate_document, explain_certificates
 from dws.cli.times import keep_seconds
 from dws.tenancy.certificates import CertificateInfo, CertificateState
@@ -41,9 +41,7 @@ Examples:
 @click.argument("host")
 @click.option("--to", metavar="PREFIX", help="Serve the pages under PREFIX.")
 @click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
-@json_option
-@client_options
-@pass_session
+@client_command
 def add(session: Session, /, host: str, to: str | None, redirect_to: str | None) -> None:
     """Publish a prefix on a host name, or redirect the host name.
 
@@ -62,9 +60,7 @@ def add(session: Session, /, host: str, to: str | None, redirect_to: str | None)
 
 
 @domain.command(epilog="\b\nExamples:\n  dws domain ls\n")
-@json_option
-@client_options
-@pass_session
+@client_command
 def ls(session: Session, /) -> None:
     """List the domains, where they lead, and the state of their certificates."""
     with session.client() as client:
@@ -85,10 +81,10 @@ def ls(session: Session, /) -> None:
         output.say("there are no domains; add one with `dws domain add HOST --to PREFIX`")
 
 
-def _hsts_seconds(context: click.Context, parameter: click.Parameter, text: str) -> int:
+def _hsts_seconds(text: str) -> int:
     if text.strip().lower() in ("off", "0"):
         return 0
-    return round(keep_seconds(context, parameter, text) or 0)
+    return round(keep_seconds(text))
 
 
 @domain.command(
@@ -101,12 +97,10 @@ Examples:
 )
 @click.argument("host")
 @click.option(
-    "--hsts", metavar="TIME|off", required=True, callback=_hsts_seconds,
+    "--hsts", metavar="TIME|off", required=True, type=_hsts_seconds,
     help="Make browsers refuse plain HTTP for this host, for this long after each visit.",
 )  # fmt: skip
-@json_option
-@client_options
-@pass_session
+@client_command
 def set_(session: Session, /, host: str, hsts: int) -> None:
     """Change the settings of a domain."""
     with session.client() as client:

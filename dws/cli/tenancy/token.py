@@ -1,13 +1,12 @@
 """The `dws token` command, which issues expiring HTTP tokens and S3 access keys for given prefixes."""
 
-from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from dws.cli import output
-from dws.cli.session import Session, json_option, keys_option, pass_session
+from dws.cli.session import Decorator, Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
 from dws.protocol.names import normalize_prefix
@@ -29,9 +28,7 @@ def _prefixes(_context: click.Context, parameter: click.Parameter, texts: _Prefi
         raise click.BadParameter(str(error), param=parameter) from None
 
 
-def _prefix_option(
-    flag: str, meaning: str
-) -> Callable[[Callable[..., int | None]], Callable[..., int | None]]:
+def _prefix_option(flag: str, meaning: str) -> Decorator:
     return click.option(
         flag, metavar="PREFIX", multiple=True, callback=_prefixes, help=f"{meaning}; repeatable."
     )
@@ -60,7 +57,7 @@ With curl, keeping the token out of the process list:
     "--for",
     "for_s",
     required=True,
-    callback=seconds_up_to(_FOR_MAX_S, "3660d", least_s=1),
+    type=seconds_up_to(_FOR_MAX_S, "3660d", least_s=1),
     metavar="TIME",
     help="How long the token is valid, such as 90s, 12h or 30d.",
 )

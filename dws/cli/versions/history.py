@@ -9,7 +9,7 @@ import click
 from dws.cli import exits, output, times, trees
 from dws.cli.history_text import lock_json, lock_text
 from dws.cli.moments import moment_text
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.cli.versions import prompts
 from dws.cli.versions.purge import purge_versions
 from dws.errors import NotFound
@@ -43,9 +43,7 @@ Examples:
 @click.option("--bypass-governance", is_flag=True, help="With --purge, override locks in governance mode.")
 @prompts.yes_option
 @prompts.dry_run_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def history(
     session: Session, /, name: str, limit: int | None, summary: bool, purge: bool, version: int,
     bypass_governance: bool, yes: bool, dry_run: bool,

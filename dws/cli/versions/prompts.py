@@ -1,27 +1,32 @@
-"""The options, previews and questions of the commands that change a history."""
+"""The options, previews and questions of the commands that ask before they change something."""
 
+import sys
 from collections.abc import Iterable
 
 import click
 
 from dws.cli import output
-from dws.cli.files import pages
 from dws.cli.session import Session
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
 
 
+def has_terminal() -> bool:
+    """Return True if stdin is a terminal, so that the user can be prompted."""
+    return sys.stdin.isatty()
+
+
 def require_terminal(what: str) -> None:
     """Raise UsageError if nobody can be asked to confirm `what`."""
-    if not pages.has_terminal():
+    if not has_terminal():
         raise click.UsageError(f"{what} needs confirmation, but stdin is not a terminal; pass --yes")
 
 
-def confirm(question: str) -> bool:
+def confirm(question: str, if_declined: str = "nothing was changed") -> bool:
     if click.confirm(output.printable(question), err=True):
         return True
-    output.say("nothing was changed")
+    output.say(if_declined)
     return False
 
 

@@ -9,7 +9,7 @@ from dws.cli import exits, output, released, times, trees
 from dws.cli.history_text import command_text, first_lines, undo_command
 from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, json_option, pass_session
+from dws.cli.session import Session, client_command
 from dws.cli.versions import prompts
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
@@ -38,14 +38,12 @@ Examples:
 )
 @click.argument("prefix")
 @click.option(
-    "--to", metavar="TIME", callback=times.moment, help=f"The time to go back to, {times.EXAMPLES}."
+    "--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}."
 )
 @click.option("--version", metavar="V", callback=times.version, help="The version of one page to go back to.")
 @prompts.yes_option
 @prompts.dry_run_option
-@json_option
-@client_options
-@pass_session
+@client_command
 def undo(session: Session, /, prefix: str, to: float | None, version: int, yes: bool, dry_run: bool) -> int:
     """Bring a page or folder back to an earlier time.
 
