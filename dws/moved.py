@@ -36,7 +36,7 @@ _REGROUPED = {
     ("dws.cli", "dws.cli.simulation"): "fuzz incident replay scale sim whatif",
     ("dws.cli", "dws.cli.tenancy"): """
         access_keys audit bucket_retention buckets certificates credential_files domains token""",
-    ("dws.cli", "dws.cli.versions"): "history prompts purge undo",
+    ("dws.cli", "dws.cli.versions"): "history purge undo",
     ("dws.cli", "dws.primitives"): "packed_list",
     ("dws.cli", "dws.sdk"): "batching",
     ("dws.client", "dws.client.batching"): "caller shared_put shared_read",

@@ -12,8 +12,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from dws.cli import output
-from dws.cli.versions import prompts
+from dws.cli import output, prompts
 from dws.diagnostics.findings import Finding
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.limits import KIB

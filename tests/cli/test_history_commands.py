@@ -59,7 +59,7 @@ def printed_command(result: Result, start: str) -> str:
 
 
 def on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.cli.versions.prompts.has_terminal", lambda: True)
+    monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
 
 
 def test_the_times_and_versions_of_the_history_select_each_state(sh: Shell, real: dws.Client) -> None:

@@ -22,7 +22,7 @@ def was_put(client: FakeClient, run: Run) -> None:
 
 
 def answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.cli.versions.prompts.has_terminal", lambda: True)
+    monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
 
 
 def test_the_tree_becomes_as_the_directory_is(run: Run, client: FakeClient) -> None:

@@ -60,7 +60,7 @@ def test_rm_asks_on_a_terminal(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch, answer: str, left: int
 ) -> None:
     client.add("/docs/c")
-    monkeypatch.setattr("dws.cli.versions.prompts.has_terminal", lambda: True)
+    monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
     result = run("rm", "-r", "/docs", stdin=answer.encode())
     assert "remove 1 page within /docs?" in result.stderr
     assert len(client.pages) == left

@@ -7,14 +7,13 @@ from typing import Final
 
 import click
 
-from dws.cli import exits, exposure, output, released, times
+from dws.cli import exits, exposure, output, prompts, released, times
 from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, gateway_option
-from dws.cli.versions import prompts
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.errors import DwsError

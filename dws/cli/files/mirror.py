@@ -11,10 +11,9 @@ from typing import Any, NamedTuple
 import click
 from blake3 import blake3
 
-from dws.cli import output, released
+from dws.cli import output, prompts, released
 from dws.cli.files.undo_notes import UndoNote, prepare_note
 from dws.cli.session import Session
-from dws.cli.versions import prompts
 from dws.errors import DwsError
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS

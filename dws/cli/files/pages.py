@@ -6,10 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, output, times, trees
+from dws.cli import exits, output, prompts, times, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.cli.versions import prompts
 from dws.errors import NotFound, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES

@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.cli import exits, exposure, output, released, times
+from dws.cli import exits, exposure, output, prompts, released, times
 from dws.cli.files import mirror, password_changes
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
-from dws.cli.versions import prompts
 from dws.errors import DwsError
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT

@@ -9,11 +9,10 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from dws.cli import output
+from dws.cli import output, prompts
 from dws.cli.moments import moment_text
 from dws.cli.session import stacked
 from dws.cli.times import retention_seconds
-from dws.cli.versions import prompts
 from dws.errors import BadRequest, Refused
 from dws.primitives.units import MONTHS_ADVICE, years_in
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES

@@ -6,11 +6,10 @@ import click
 from msgspec.structs import asdict, replace
 
 from dws.access.principal import Action, FrontEnd, Principal
-from dws.cli import exits, output
+from dws.cli import exits, output, prompts
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
-from dws.cli.versions import prompts
 from dws.primitives.units import parse_size
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import ROOT

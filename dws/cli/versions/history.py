@@ -6,11 +6,10 @@ from typing import Final
 
 import click
 
-from dws.cli import exits, output, times, trees
+from dws.cli import exits, output, prompts, times, trees
 from dws.cli.history_text import lock_json, lock_text
 from dws.cli.moments import moment_text
 from dws.cli.session import Session, client_command
-from dws.cli.versions import prompts
 from dws.cli.versions.purge import purge_versions
 from dws.errors import NotFound
 from dws.protocol.names import format_version

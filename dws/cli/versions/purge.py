@@ -4,11 +4,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dws.cli import exits, output, released
+from dws.cli import exits, output, prompts, released
 from dws.cli.history_text import first_lines, lock_json, lock_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
-from dws.cli.versions import prompts
 from dws.errors import Conflict, NotFound
 from dws.protocol.messages import GOVERNANCE, PageVersion
 from dws.protocol.names import format_version

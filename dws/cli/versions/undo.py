@@ -5,12 +5,11 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from dws.cli import exits, output, released, times, trees
+from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.history_text import command_text, first_lines, undo_command
 from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.cli.versions import prompts
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
