@@ -9,18 +9,16 @@ from dws.console.assets import Assets
 from dws.console.requests.responses import INERT, send_error, send_json
 from dws.console.services.links import LINKS
 from dws.errors import DwsError
-from dws.gateway.auth.permission import HttpError
-from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
+from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import TEXT
+from dws.httpd.headers import READS, TEXT, HttpError
 from dws.httpd.writer import ClientGone
 from dws.protocol.error_table import report_of
 
 _log = logging.getLogger("dws.console")
 
 _API: Final = "/api/"
-_READS: Final = ("GET", "HEAD")
 _REQUESTS_MAX: Final = 256
 #: Links have a limit of their own, so that slow downloads by strangers cannot lock users out.
 _LINKS_MAX: Final = 64
@@ -36,14 +34,12 @@ class Console:
 
     async def handle(self, request: Exchange) -> None:
         reader = BodyReader(request, -1, BodyLimits())
-        challenges: tuple[tuple[str, str], ...] = ()
+        headers: tuple[tuple[str, str], ...] = ()
         try:
             await self._route(request, reader)
             return
         except HttpError as error:
-            status, text, challenges = error.status, error.text, error.challenges
-        except BodyFailed as error:
-            status, text = error.status, error.text
+            status, text, headers = error.status, error.text, error.headers
         except DwsError as error:
             status, text = report_of(error).http_status, str(error)
         except ClientGone:
@@ -54,7 +50,7 @@ class Console:
         if status != 408 and (reader.is_begun or "expect" not in request.headers):
             await reader.drain()
         if request.path.startswith(_API):
-            send_error(request, status, text, challenges)
+            send_error(request, status, text, headers)
         else:
             request.response_str(status, [*INERT, TEXT], f"{text}\n")
 
@@ -67,7 +63,7 @@ class Console:
                 handler = handler_for(request.method, path)
                 if (document := await handler(Call(request, reader, caller, services))) is not None:
                     send_json(request, document)
-        elif request.method not in _READS:
+        elif request.method not in READS:
             raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))
         elif path.startswith(f"{LINKS}/"):
             with Claim(self._links, 1):

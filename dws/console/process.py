@@ -67,7 +67,7 @@ class ConsoleFrontEnd(FrontEndApp):
             watch=watch,
             authenticator=Authenticator(permission, watch),
             uploads=UploadHandler(client, settings.name, permission=permission, send_error=send_error),
-            links=Links(client, watch, link.keyring),
+            links=Links(link),
             sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
             traffic=TrafficHistory(time.time()),
             monitoring=MonitoringRoutes(link.calls, balancer, settings.name),

@@ -15,10 +15,10 @@ import msgspec
 from dws.deploy.http_client import ERROR_FIELD, REASON_FIELD
 from dws.deploy.store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
 from dws.errors import BadRequest, DwsError, OverBound
-from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
+from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import NO_STORE, TEXT_HEADERS
+from dws.httpd.headers import NO_STORE, TEXT_HEADERS, HttpError
 from dws.protocol.error_table import deploy_status_of
 from dws.protocol.limits import MIB
 from dws.protocol.names import checked_site
@@ -49,7 +49,7 @@ class DeployHandler:
             store = ReleaseStore(self._client, site, is_wanted=request.is_awaited, key_name=key_name)
             with Claim(self._requests, 1):
                 result = await self._run_step(store, request, reader)
-        except BodyFailed as error:
+        except HttpError as error:
             status, failure = error.status, DwsError(error.text)
         except DwsError as error:
             status, failure = deploy_status_of(error), error

@@ -22,11 +22,12 @@ from blake3 import blake3
 from msgspec import Struct
 
 from dws.errors import Conflict, DwsError, TryAgain
-from dws.gateway.auth.permission import HttpError, Permission
+from dws.gateway.auth.permission import Permission
 from dws.gateway.content.conditional import etag_matches_page, etags_of, parse_http_date
-from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader, too_large
+from dws.httpd.bodies import BodyLimits, BodyReader, too_large
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
+from dws.httpd.headers import NO_STORE, NOSNIFF, TEXT, HttpError
 from dws.httpd.request_fields import HeaderFields
 from dws.protocol.error_table import report_of
 from dws.protocol.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
@@ -42,6 +43,7 @@ _PUT_TIMEOUT_S: Final = 45.0
 #: After a put result has reported whether its page was new, skip the separate existence check this long.
 _SKIP_STAT_S: Final = 1.0
 _RETRY_AFTER_S: Final = "2"
+_CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
 
 
 class UploadBounds(Struct, frozen=True, kw_only=True):
@@ -67,15 +69,9 @@ class _UploadRequest(Struct):
 
     name: str
     url: str
+    headers: HeaderFields
     length: int = -1
     content_type: str = ""
-    if_match: str | None = None
-    if_none_match: str | None = None
-    if_unmodified_since: str = ""
-
-    @property
-    def is_conditional(self) -> bool:
-        return self.if_match is not None or bool(self.if_none_match or self.if_unmodified_since)
 
 
 class UploadHandler:
@@ -106,12 +102,12 @@ class UploadHandler:
         """Begin shutdown: respond with 503 to new requests and to those that are still sending their body."""
         self._is_ending = True
         for body in self._bodies:
-            body.interrupt(BodyFailed(503, self._ending_text))
+            body.interrupt(HttpError(503, self._ending_text))
 
     async def handle(self, request: Exchange, name: str = "") -> None:
         """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path."""
         reader = BodyReader(request, -1, self._bounds.body)
-        challenges: tuple[tuple[str, str], ...] = ()
+        headers: tuple[tuple[str, str], ...] = ()
         self._bodies.add(reader)
         try:
             if self._is_ending:
@@ -127,10 +123,8 @@ class UploadHandler:
             except Conflict:
                 raise _precondition_failed(head.name) from None
             return
-        except BodyFailed as error:
-            status, text = error.status, error.text
         except HttpError as error:
-            status, text, challenges = error.status, error.text, error.challenges
+            status, text, headers = error.status, error.text, error.headers
         except DwsError as error:
             status, text = report_of(error).http_status, str(error)
         except Exception:
@@ -140,7 +134,7 @@ class UploadHandler:
             self._bodies.discard(reader)
         if status != 408 and (reader.is_begun or "expect" not in request.headers):
             await reader.drain()
-        self._send_error(request, status, text, challenges)
+        self._send_error(request, status, text, headers)
 
     async def _visible(self, name: str) -> Record | None:
         with Claim(self._calls, 1):
@@ -148,7 +142,26 @@ class UploadHandler:
         return stat.record if stat is not None else None
 
     async def _condition(self, head: _UploadRequest) -> int:
-        return _condition(head, await self._visible(head.name)) if head.is_conditional else ANY
+        """Check a write's If-* headers (RFC 9110, 13.2.2) against the stored page, or raise HttpError.
+
+        Return the version that the page must still have at commit, so that a concurrent write is detected.
+        """
+        match, none_match, unmodified_since = map(head.headers.get, _CONDITIONS)
+        if match is None and not (none_match or unmodified_since):
+            return ANY
+        record = await self._visible(head.name)
+        if match is not None:
+            # Compare strong ETags only. A weak match could overwrite another client's write.
+            if record is None or not etag_matches_page(match, record.digest.hex(), weakly=False):
+                raise _precondition_failed(head.name)
+        elif (since := parse_http_date(unmodified_since)) is not None:
+            if record is not None and int(record.modified) > since.timestamp():
+                raise _precondition_failed(head.name)
+        if record is None:
+            return ABSENT
+        if none_match and etag_matches_page(none_match, record.digest.hex(), weakly=True):
+            raise _precondition_failed(head.name)
+        return record.version
 
     async def _remove(self, head: _UploadRequest, request: Exchange) -> None:
         condition = await self._condition(head)
@@ -165,7 +178,7 @@ class UploadHandler:
             )
         if not result.removed:
             raise missing
-        request.response_empty(204, [("cache-control", "no-store")])
+        request.response_empty(204, [NO_STORE])
 
     async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
         condition = await self._condition(head)
@@ -180,12 +193,11 @@ class UploadHandler:
                 async with self._stream_slot():
                     stream = SizedStream(_chunks(first, reader, hasher), head.length)
                     copies, is_new = await self._store(head, stream, condition, request)
-        headers = [("cache-control", "no-store"), ("etag", f'"{hasher.hexdigest()}"')]
-        headers.append(("content-location", head.url))
+        headers = [NO_STORE, ("etag", f'"{hasher.hexdigest()}"'), ("content-location", head.url)]
         if not is_new:
             request.response_empty(204, headers)
             return
-        headers += [("location", head.url), *_TEXT_HEADERS]
+        headers += [("location", head.url), TEXT, NOSNIFF]
         text = f"stored {head.name}: {reader.received:,} bytes on {copies} servers\n"
         request.response_str(201, headers, text)
 
@@ -231,11 +243,8 @@ async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIter
         yield chunk
 
 
-_TEXT_HEADERS: Final = [("content-type", "text/plain; charset=utf-8"), ("x-content-type-options", "nosniff")]
-
-
 def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:
-    headers = [("cache-control", "no-store"), *_TEXT_HEADERS, *more]
+    headers = [NO_STORE, TEXT, NOSNIFF, *more]
     if status == 503:
         headers.append(("retry-after", _RETRY_AFTER_S))
     request.response_str(status, headers, text + "\n")
@@ -258,14 +267,8 @@ def _read_head(request: Exchange, name: str, bounds: BodyLimits) -> _UploadReque
         problem = "is not valid UTF-8"
     if problem is not None:
         raise HttpError(400, f"page name {name[:80]!r}: {problem}")
-    head = _UploadRequest(
-        name,
-        quote(request.path),
-        if_match=headers.get("if-match"),
-        if_none_match=headers.get("if-none-match"),
-        if_unmodified_since=headers.get("if-unmodified-since", ""),
-    )
-    if head.if_none_match is not None and not etags_of(head.if_none_match):
+    head = _UploadRequest(name, quote(request.path), headers)
+    if "if-none-match" in headers and not etags_of(headers["if-none-match"]):
         # Such a header would allow every write, which the client cannot have intended.
         raise HttpError(400, "If-None-Match is empty or malformed; send * or a quoted ETag")
     if request.method != "DELETE":
@@ -302,22 +305,3 @@ def _page_type(field: str) -> str:
         raise HttpError(415, f"{kind}: {text}")
     # curl sends this type by default for any data.
     return "" if kind == "application/x-www-form-urlencoded" else field
-
-
-def _condition(head: _UploadRequest, record: Record | None) -> int:
-    """Check a write's If-* headers (RFC 9110, 13.2.2) against the stored page. Raises HttpError if they fail.
-
-    Return the version that the page must still have at commit, so that a concurrent write is detected.
-    """
-    if head.if_match is not None:
-        # Compare strong ETags only. A weak match could overwrite another client's write.
-        if record is None or not etag_matches_page(head.if_match, record.digest.hex(), weakly=False):
-            raise _precondition_failed(head.name)
-    elif head.if_unmodified_since:
-        since = parse_http_date(head.if_unmodified_since)
-        if since is not None and record is not None and int(record.modified) > since.timestamp():
-            raise _precondition_failed(head.name)
-    if head.if_none_match and record is not None:
-        if etag_matches_page(head.if_none_match, record.digest.hex(), weakly=True):
-            raise _precondition_failed(head.name)
-    return record.version if record is not None else ABSENT

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.httpd.exchange import Exchange
+from dws.httpd.headers import HttpError
 from dws.httpd.writer import ClientGone
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES
 
@@ -30,17 +31,8 @@ class BodyLimits(Struct, frozen=True, kw_only=True):
     page_max_bytes: int = PAGE_MAX_BYTES
 
 
-class BodyFailed(Exception):
-    """A request body could not be read completely. Carries the HTTP status and error message to send."""
-
-    def __init__(self, status: int, text: str) -> None:
-        super().__init__(text)
-        self.status = status
-        self.text = text
-
-
-def too_large(limit_bytes: int) -> BodyFailed:
-    return BodyFailed(413, f"request body too large (limit: {limit_bytes:,} bytes per page)")
+def too_large(limit_bytes: int) -> HttpError:
+    return HttpError(413, f"request body too large (limit: {limit_bytes:,} bytes per page)")
 
 
 class BodyReader:
@@ -56,7 +48,7 @@ class BodyReader:
         self._waited_s = 0.0  # time spent waiting for the current MiB
         self._mib = 0
         self._limit: asyncio.Timeout | None = None  # set while waiting for the client
-        self._interrupted: BodyFailed | None = None
+        self._interrupted: HttpError | None = None
 
     @property
     def is_begun(self) -> bool:
@@ -66,14 +58,14 @@ class BodyReader:
     def is_complete(self) -> bool:
         return self.ended or self.received == self.length
 
-    def interrupt(self, error: BodyFailed) -> None:
+    def interrupt(self, error: HttpError) -> None:
         """Cancel reading the request body: the pending read and later ones that must wait raise `error`."""
         self._interrupted = error
         if self._limit is not None:
             self._limit.reschedule(0.0)
 
     async def next(self) -> bytes:
-        """Return the next bytes, or b"" at the end. Raises BodyFailed if the body is cut off or too slow."""
+        """Return the next bytes, or b"" at the end. Raises HttpError if the body is cut off or too slow."""
         if self.ended:
             return b""
         if self._chunks is None:
@@ -106,10 +98,10 @@ class BodyReader:
         except TimeoutError:
             if self._interrupted is not None:
                 raise self._interrupted from None
-            raise BodyFailed(408, f"request body timed out after {self.received:,} bytes") from None
+            raise HttpError(408, f"request body timed out after {self.received:,} bytes") from None
         except ClientGone:
             expected = f" of the expected {self.length:,}" if self.length >= 0 else ""
-            raise BodyFailed(400, f"request body ended after {self.received:,} bytes{expected}") from None
+            raise HttpError(400, f"request body ended after {self.received:,} bytes{expected}") from None
         finally:
             self._limit = None
         self._waited_s += loop.time() - began
@@ -133,7 +125,7 @@ class BodyReader:
             pass
         self.ended = True
 
-    async def up_to(self, size_bytes: int, keep: Callable[[int], None]) -> list[bytes]:
+    async def up_to(self, size_bytes: int, keep: Callable[[int], None] = lambda size: None) -> list[bytes]:
         """Return body chunks until the body ends or exceeds `size_bytes`. `keep` accounts for their memory.
         """
         parts = []

@@ -14,7 +14,7 @@ from socket import SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
 from dws.httpd.exchange import Exchange, ServerContext
-from dws.httpd.headers import HttpProtocolError
+from dws.httpd.headers import HttpError
 from dws.httpd.parser import RequestParser
 from dws.httpd.tls import Tls
 from dws.httpd.writer import PIECE_BYTES, ResponseWriter
@@ -127,7 +127,7 @@ class Connection(asyncio.Protocol):
     def _decrypted(self, tls: Tls, data: bytes) -> bytes:
         if not tls.is_begun and data[:1].isalpha():
             self.tls = self.writer.tls = None
-            self._parser.refuse(HttpProtocolError(400, _PLAIN_HTTP))
+            self._parser.refuse(HttpError(400, _PLAIN_HTTP))
             return b""
         try:
             data = tls.decrypt(data)

@@ -7,6 +7,7 @@ complete.
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from typing import Final, Protocol, Self
 
 from msgspec import Struct
@@ -16,7 +17,7 @@ from dws.httpd.headers import (
     TEXT_HEADERS,
     WITHOUT_BODY,
     Headers,
-    HttpProtocolError,
+    HttpError,
     ResponseHead,
     response_head,
 )
@@ -79,7 +80,7 @@ class Exchange(Struct, eq=False):
     known: KnownFields
     _raw_fields: RawFields
     keep_alive: bool = False
-    refusal: HttpProtocolError | None = None
+    refusal: HttpError | None = None
     is_received: bool = False
     is_answered: bool = False
     stream: "Stream | None" = None
@@ -202,6 +203,27 @@ class Exchange(Struct, eq=False):
         length = head.length if self._has_body(status) else 0
         self.stream = Stream(self, length, is_chunked=length is None and self.http_version == "1.1")
         return self.stream
+
+    async def send_stream(
+        self,
+        status: int,
+        headers: Headers,
+        part: bytes | memoryview,
+        next_part: Callable[[], Awaitable[bytes | memoryview]],
+    ) -> None:
+        """Stream a response body: first `part`, then each result of `next_part()` until one is empty.
+
+        Raises ClientGone if the client leaves. If `next_part` raises or ends early, the stream is aborted.
+        """
+        stream = self.response_stream(status, headers)
+        try:
+            await stream.send_bytes(part)
+            while part := await next_part():
+                await stream.send_bytes(part)
+        except BaseException:
+            stream.abort()
+            raise
+        stream.end()
 
     def switch_protocols(self, protocol: str, headers: Headers) -> "Stream":
         """Send 101. From then on, the request body and the returned stream carry the connection's raw bytes.

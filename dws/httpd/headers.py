@@ -43,13 +43,14 @@ def url_path(path: str) -> str:
     return quote(path, safe=_SAFE_IN_PATH)
 
 
-class HttpProtocolError(Exception):
-    """An invalid request that ends its connection. Carries the HTTP status and error message to send."""
+class HttpError(Exception):
+    """An error that ends a request, with the status, message and additional headers to send."""
 
-    def __init__(self, status: int, text: str) -> None:
+    def __init__(self, status: int, text: str, headers: tuple[tuple[str, str], ...] = ()) -> None:
         super().__init__(text)
         self.status = status
         self.text = text
+        self.headers = headers
 
 
 class ResponseHead(Struct, frozen=True, gc=False):

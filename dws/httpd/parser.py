@@ -12,7 +12,7 @@ from urllib.parse import unquote
 import httptools
 
 from dws.httpd.exchange import Channel, Exchange
-from dws.httpd.headers import HttpProtocolError
+from dws.httpd.headers import HttpError
 from dws.httpd.request_fields import NO_FIELDS, RawFields, checked_fields, origin_form
 from dws.protocol.limits import KIB
 
@@ -86,21 +86,21 @@ class RequestParser:
             except httptools.HttpParserUpgrade as upgrade:
                 data = self._without_upgrade() + data[upgrade.args[0] :]
             except httptools.HttpParserCallbackError as error:
-                if not isinstance(error.__context__, HttpProtocolError):
+                if not isinstance(error.__context__, HttpError):
                     raise
                 self.refuse(error.__context__)
             except httptools.HttpParserInvalidMethodError:
-                self.refuse(HttpProtocolError(501, _UNKNOWN_METHOD))
+                self.refuse(HttpError(501, _UNKNOWN_METHOD))
             except httptools.HttpParserError as error:
-                self.refuse(HttpProtocolError(400, f"malformed HTTP/1.1 request: {error}"))
+                self.refuse(HttpError(400, f"malformed HTTP/1.1 request: {error}"))
             else:
                 if self._buffered_bytes:
                     self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
                     if self._buffered_bytes + _OVERHEAD_BYTES * len(self._fields) > HEAD_MAX_BYTES:
-                        self.refuse(HttpProtocolError(431, _TOO_LARGE))
+                        self.refuse(HttpError(431, _TOO_LARGE))
                 return
 
-    def refuse(self, refusal: HttpProtocolError) -> None:
+    def refuse(self, refusal: HttpError) -> None:
         """Stop parsing and queue an error response. In mid-body, mark the body as truncated instead."""
         if self._incoming is None and not self._has_ended:
             method = self._parser.get_method().decode() if self._target else "-"
@@ -152,11 +152,11 @@ class RequestParser:
             return  # this is the synthetic head from _without_upgrade
         parser, target, fields = self._parser, self._target, self._fields
         if len(target) + len(b"".join(fields)) + _OVERHEAD_BYTES * len(fields) > HEAD_MAX_BYTES:
-            raise HttpProtocolError(431, _TOO_LARGE)
+            raise HttpError(431, _TOO_LARGE)
         method, version = parser.get_method().decode(), parser.get_http_version()
         known = checked_fields(version, fields)
         if method == "CONNECT":
-            raise HttpProtocolError(501, _UNKNOWN_METHOD)
+            raise HttpError(501, _UNKNOWN_METHOD)
         if target[0] != _SLASH:
             target = origin_form(method, target, known)
         path, _, query = target.decode("latin-1").partition("#")[0].partition("?")

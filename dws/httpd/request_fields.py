@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.httpd.headers import HttpProtocolError
+from dws.httpd.headers import HttpError
 from dws.protocol.addresses import host_name
 
 _HOST: Final = re.compile(rb"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?")
@@ -99,21 +99,21 @@ def known_fields(fields: Mapping[str, str | None]) -> KnownFields:
 def checked_fields(version: str, raw: RawFields) -> KnownFields:
     """Return the known fields of a request.
 
-    Raises HttpProtocolError for a request that a proxy might interpret differently (RFC 9112, 3.2, 6.1).
+    Raises HttpError for a request that a proxy might interpret differently (RFC 9112, 3.2, 6.1).
     """
     if version not in ("1.1", "1.0"):
-        raise HttpProtocolError(505, "unsupported HTTP version; use HTTP/1.1")
+        raise HttpError(505, "unsupported HTTP version; use HTTP/1.1")
     if select := _selector(b"\n".join(raw[::2])):
         known = KnownFields(*select([*raw, None]))
     else:
         known = known_fields(fields := header_fields(raw))
         if len(fields.get_all("host")) > 1:
-            raise HttpProtocolError(400, "the request has more than one Host header")
+            raise HttpError(400, "the request has more than one Host header")
     if known.host is None:
         if version == "1.1":
-            raise HttpProtocolError(400, "the request has no Host header")
+            raise HttpError(400, "the request has no Host header")
     elif not _is_host(known.host):
-        raise HttpProtocolError(400, "the Host header is not a valid ASCII host name or address")
+        raise HttpError(400, "the Host header is not a valid ASCII host name or address")
     if known.transfer_encoding is not None:
         _check_codings(version, header_fields(raw).get_all("transfer-encoding"))
     return known
@@ -141,9 +141,9 @@ def _is_host(value: bytes) -> bool:
 def _check_codings(version: str, transfer_encodings: list[str]) -> None:
     *others, last = ",".join(transfer_encodings).lower().split(",")
     if version == "1.0" or last.strip() != "chunked":
-        raise HttpProtocolError(400, "Transfer-Encoding requires HTTP/1.1 and must end with chunked")
+        raise HttpError(400, "Transfer-Encoding requires HTTP/1.1 and must end with chunked")
     if others:
-        raise HttpProtocolError(501, "unsupported Transfer-Encoding; only chunked is supported")
+        raise HttpError(501, "unsupported Transfer-Encoding; only chunked is supported")
 
 
 def host_of(fields: KnownFields) -> str:
@@ -157,6 +157,6 @@ def origin_form(method: str, target: bytes, known: KnownFields) -> bytes:
         return target
     url = _ABSOLUTE.fullmatch(target)
     if url is None or not _is_host(url[1]):
-        raise HttpProtocolError(400, "the request target is neither a path nor a URL")
+        raise HttpError(400, "the request target is neither a path nor a URL")
     known.host = url[1]
     return b"/" + url[2]

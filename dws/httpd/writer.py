@@ -9,11 +9,10 @@ import fcntl
 import os
 import termios
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
-from dws.httpd.headers import Headers
 from dws.httpd.tls import Tls
 from dws.protocol.limits import KIB, MIB
 
@@ -193,35 +192,3 @@ class ResponseWriter:
         for event in (self._writable, self._drained):
             if event is not None:
                 event.set()
-
-
-class BodyStream(Protocol):
-    async def send_bytes(self, part: bytes | memoryview) -> None: ...
-    def end(self) -> None: ...
-    def abort(self) -> None: ...
-
-
-class Responder(Protocol):
-    def response_stream(self, status: int, headers: Headers) -> BodyStream: ...
-
-
-async def send_stream(
-    responder: Responder,
-    status: int,
-    headers: Headers,
-    part: bytes | memoryview,
-    next_part: Callable[[], Awaitable[bytes | memoryview]],
-) -> None:
-    """Stream a response body: first `part`, then each result of `next_part()` until one is empty.
-
-    Raises ClientGone if the client disconnects. If `next_part` raises or ends early, the response is aborted.
-    """
-    stream = responder.response_stream(status, headers)
-    try:
-        await stream.send_bytes(part)
-        while part := await next_part():
-            await stream.send_bytes(part)
-    except BaseException:
-        stream.abort()
-        raise
-    stream.end()

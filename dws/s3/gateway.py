@@ -17,6 +17,7 @@ from dws.gateway.auth import csrf
 from dws.gateway.content.builtin_pages import RETRY_AFTER
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
+from dws.httpd.headers import READS
 from dws.httpd.writer import ClientGone
 from dws.s3.addressing import Addressing
 from dws.s3.auth.authentication import Authenticator
@@ -26,7 +27,7 @@ from dws.s3.wire import cors
 from dws.s3.wire.bodies import RawBody, UploadLimits
 from dws.s3.wire.errors import S3Error, s3_error
 from dws.s3.wire.form_parser import Form, form_of
-from dws.s3.wire.targets import READS, Target
+from dws.s3.wire.targets import Target
 from dws.s3.wire.xml import DECLARATION
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule

@@ -14,22 +14,17 @@ from dws.gateway.link import ClusterLink
 from dws.gateway.process import FrontEndApp, Process
 from dws.gateway.settings import ProcessSettings
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import TEXT_HEADERS
+from dws.httpd.headers import READS, TEXT_HEADERS
 from dws.protocol.messages import Ping
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.s3.addressing import Addressing
-from dws.s3.auth.anonymous import AnonymousReads
 from dws.s3.auth.authentication import Authenticator
-from dws.s3.context.object_cache import ObjectCache
-from dws.s3.context.spans import SpanReader
 from dws.s3.context.storage import Storage
 from dws.s3.gateway import S3Gateway
 from dws.s3.hosts import HostCheck
-from dws.s3.operations.reading import ObjectReader
 from dws.s3.routing import Operations
 from dws.s3.virtual_hosts import VirtualHosts
 from dws.s3.wire.bodies import UploadLimits
-from dws.s3.wire.targets import READS
 
 _log = logging.getLogger(__name__)
 
@@ -58,12 +53,8 @@ class S3FrontEnd(FrontEndApp):
         self._limits = UploadLimits()
         is_strict = bool(settings.s3_hosts)
         hosts = VirtualHosts(settings.s3_domains, (*settings.s3_hosts, settings.host), is_strict=is_strict)
-        spans = SpanReader(link.runner, link.fetcher, link.bodies)
-        storage = Storage(link.client, link.watch, spans, settings.s3_region)
-        anonymous = AnonymousReads(link.cache, link.lease, link.lookups, link.site_files)
-        objects = ObjectCache(link.cache, link.lease, link.lookups, link.client)
-        reader = ObjectReader(storage, objects, link.bodies, anonymous)
-        operations = Operations(storage, reader, HostCheck(storage, hosts.own_hosts, is_strict))
+        storage = Storage(link, settings.s3_region)
+        operations = Operations(storage, HostCheck(storage, hosts.own_hosts, is_strict))
         authenticator = Authenticator(link.keyring, storage.current_config, link.key_use.note)
         self._addressing = Addressing(hosts, storage.has_bucket_now)
         self._gateway = S3Gateway(

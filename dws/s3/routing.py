@@ -10,6 +10,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from dws.access.principal import Action
+from dws.httpd.headers import READS
 from dws.s3.auth.permissions import NOT_SIGNED
 from dws.s3.context.request import S3Request
 from dws.s3.context.storage import Storage
@@ -41,7 +42,6 @@ from dws.s3.wire.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CO
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.metadata import OVERRIDES
 from dws.s3.wire.names import check_bucket
-from dws.s3.wire.targets import READS
 from dws.s3.wire.upload_checks import OBJECT_SIZE
 from dws.s3.wire.version_ids import NULL_ID
 
@@ -216,9 +216,9 @@ _NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYL
 class Operations:
     """A router that passes authenticated S3 requests to their handlers."""
 
-    def __init__(self, storage: Storage, reader: ObjectReader, hosts: HostCheck) -> None:
+    def __init__(self, storage: Storage, hosts: HostCheck) -> None:
         self._storage = storage
-        self._reader = reader
+        self._reader = ObjectReader(storage)
         self._hosts = hosts
 
     async def handle(self, request: S3Request) -> None:

@@ -54,7 +54,7 @@ with_signed_trailer = partial(signed, payload=f"{CHUNKS}-TRAILER", trailer=CRC32
 @pytest.mark.parametrize("make", [signed, presigned, in_chunks, with_trailer, with_signed_trailer])
 def test_every_kind_of_body_arrives_without_its_framing(make: Callable[[], bytes], secrets: Any) -> None:
     visit = Visit(make(), secrets)
-    assert (visit.code, visit.got, visit.request.body.md5) == ("", DATA, CHECKSUMS["content-md5"])
+    assert (visit.code, visit.got, visit.request.body.check.md5) == ("", DATA, CHECKSUMS["content-md5"])
 
 
 def named_key(credentials: tuple[str, str], **fields: Any) -> AccessKey:

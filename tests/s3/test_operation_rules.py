@@ -112,7 +112,7 @@ def test_the_metadata_cache_is_bounded_in_bytes() -> None:
 
     async def cached_bytes() -> int:
         lookups: Any = SimpleNamespace(locate=locate, record=record_of)
-        cache = object_cache.ObjectCache(Cache(MIB // 4), Mock(), lookups, Mock())
+        cache = object_cache.ObjectCache(Mock(cache=Cache(MIB // 4), lookups=lookups))
         before = tracemalloc.get_traced_memory()[0]
         for number in range(50):
             await cache.find(f"/bucket/{number}")
@@ -233,7 +233,7 @@ def test_a_client_gets_white_space_until_long_work_ends(error: Exception | None,
     client.settings, client.id, client.exchange = (
         Bucket("bucket"),
         "ID",
-        SimpleNamespace(raw_path="/bucket/a"),
+        SimpleNamespace(raw_path="/bucket/a", response_stream=client.response_stream),
     )
 
     async def work() -> Result:

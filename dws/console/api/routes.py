@@ -4,7 +4,7 @@ from typing import Final
 
 from dws.console.api import access, buckets, cluster, deploys, files, history, sites
 from dws.console.api.call import Handler
-from dws.gateway.auth.permission import HttpError
+from dws.httpd.headers import HttpError
 
 #: A path that ends with a slash is followed by a file's name.
 ROUTES: Final[dict[str, dict[str, Handler]]] = {

@@ -7,8 +7,9 @@ from dws.auth.access_keys import UnknownKey
 from dws.console.requests.caller import Caller
 from dws.gateway.auth import csrf
 from dws.gateway.auth.access import extract_token, is_bearer
-from dws.gateway.auth.permission import HttpError, Permission, authorization
+from dws.gateway.auth.permission import Permission, authorization
 from dws.httpd.exchange import Exchange
+from dws.httpd.headers import HttpError
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.records import TOKEN_PREFIX, BadToken
 

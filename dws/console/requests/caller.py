@@ -5,7 +5,7 @@ from msgspec import Struct
 from dws.access.policy import decide
 from dws.access.principal import Action, Principal
 from dws.errors import BadName
-from dws.gateway.auth.permission import HttpError
+from dws.httpd.headers import HttpError
 from dws.protocol.names import check_path, checked_site
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT

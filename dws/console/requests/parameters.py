@@ -30,7 +30,7 @@ def query_of(request: Exchange, kind: type[_Struct]) -> _Struct:
 
 
 async def body_of(reader: BodyReader, kind: type[_Struct]) -> _Struct:
-    body = b"".join(await reader.up_to(_BODY_MAX_BYTES, lambda size_bytes: None))
+    body = b"".join(await reader.up_to(_BODY_MAX_BYTES))
     if len(body) > _BODY_MAX_BYTES:
         raise OverBound(f"request body too large (limit: {_BODY_MAX_BYTES:,} bytes)")
     return decoded(body, kind)

@@ -19,15 +19,13 @@ from msgspec import Struct
 from dws.access.policy import decide
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.auth.access_keys import AccessKeyChecker
-from dws.auth.keyring import Keyring
 from dws.console.requests.parameters import query_of
 from dws.console.requests.responses import INERT
 from dws.errors import NotFound
-from dws.gateway.auth.permission import HttpError
+from dws.gateway.link import ClusterLink
 from dws.httpd.exchange import Exchange
-from dws.sdk.async_client import AsyncClient
+from dws.httpd.headers import HttpError
 from dws.sdk.content_types import content_type
-from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.records import AccessKey, BadToken
 
 LINKS: Final = "/share"
@@ -45,10 +43,9 @@ class _Signature(Struct):
 
 
 class Links:
-    def __init__(self, client: AsyncClient, watch: ConfigWatch, keyring: Keyring | None) -> None:
-        self._client = client
-        self._watch = watch
-        self._checker = AccessKeyChecker(keyring.identity) if keyring else None
+    def __init__(self, cluster: ClusterLink) -> None:
+        self._cluster = cluster
+        self._checker = AccessKeyChecker(cluster.keyring.identity) if cluster.keyring else None
         self._local_secret = secrets.token_hex(32)
 
     def url_for(self, key: AccessKey | None, name: str, version: int, expires: int) -> str:
@@ -64,7 +61,7 @@ class Links:
         kind = content_type(name)
         file_name = quote(name.rpartition("/")[2], safe="")
         try:
-            file = await self._client.open(name, version=version)
+            file = await self._cluster.client.open(name, version=version)
         except NotFound:
             raise HttpError(404, "the file of this link has been deleted") from None
         async with file:
@@ -80,7 +77,7 @@ class Links:
                     await stream.send_bytes(chunk)
 
     async def _verified_version(self, name: str, link: _Signature) -> int:
-        config = await self._watch.current()
+        config = await self._cluster.watch.current()
         key = config.keys.get(link.key)
         try:
             expected = self._signature(key, name, link.version, link.expires)

@@ -5,10 +5,9 @@ import shlex
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from msgspec import Struct
-
 from dws.access.policy import Denial, Reason
 from dws.access.principal import FrontEnd, Principal
+from dws.httpd.headers import HttpError
 from dws.protocol.names import is_below
 from dws.tenancy.config import top_folder
 from dws.tenancy.records import BadToken
@@ -19,34 +18,24 @@ _TEXT_MAX_CHARS: Final = 2000
 _BASIC: Final = ("www-authenticate", 'Basic realm="dws", charset="UTF-8"')
 
 
-class Refusal(Struct, frozen=True):
-    """A denied request: its status (400, 401 or 403), error message and WWW-Authenticate headers."""
-
-    status: int
-    text: str
-    challenges: tuple[tuple[str, str], ...] = ()
-
-
-def principal_of(
-    authorization: Sequence[str], verify: Callable[[str], Principal], writes: bool
-) -> Principal | Refusal:
-    """Return the sender that a request's Authorization headers prove. `verify` raises BadToken."""
+def principal_of(authorization: Sequence[str], verify: Callable[[str], Principal], writes: bool) -> Principal:
+    """Return the sender that Authorization headers prove, or raise HttpError. `verify` raises BadToken."""
     if len(authorization) > 1:
-        return _refused(400, "invalid_request", "the request has more than one Authorization header", writes)
+        raise _refused(400, "invalid_request", "the request has more than one Authorization header", writes)
     token = extract_token(authorization[0]) if authorization else ""
     try:
         return verify(token) if token else Principal(FrontEnd.HTTP)
     except BadToken as error:
-        return _refused(401, "invalid_token", f"the token {error}", writes)
+        raise _refused(401, "invalid_token", f"the token {error}", writes) from None
 
 
-def refusal_for(denial: Denial, writes: bool, names: Sequence[str], private: Sequence[str]) -> Refusal:
+def refusal_for(denial: Denial, writes: bool, names: Sequence[str], private: Sequence[str]) -> HttpError:
     """Return the response to a denial. The denied names and the `private` setting determine its advice."""
     if denial.reason is Reason.NO_CREDENTIAL:
         return _token_required(writes, names, private)
     text = _printable(denial.text, _TEXT_MAX_CHARS)
     if denial.reason is Reason.NO_CLUSTER_KEYS:
-        return Refusal(403, text)
+        return HttpError(403, text)
     return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)
 
 
@@ -69,7 +58,7 @@ def extract_token(field: str) -> str:
     return password or name
 
 
-def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) -> Refusal:
+def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) -> HttpError:
     """Return the 401 response for a request without a token. It has no error code (RFC 6750, 3.1)."""
     if writes:
         what, prefixes = "requires a token with write access", [name[: name.rfind("/") + 1] for name in names]
@@ -89,13 +78,13 @@ def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) 
         f"{_printable(names[0])} {what}. Send it as Authorization: Bearer TOKEN, or as the password in a"
         f" browser. To create one, {advice}"
     )
-    return Refusal(401, text, _challenges('Bearer realm="dws"', writes))
+    return HttpError(401, text, _challenges('Bearer realm="dws"', writes))
 
 
-def _refused(status: int, code: str, description: str, writes: bool, text: str = "") -> Refusal:
+def _refused(status: int, code: str, description: str, writes: bool, text: str = "") -> HttpError:
     """Build a refusal with a Bearer error code. The description goes into a header: use no double quotes."""
     bearer = f'Bearer realm="dws", error="{code}", error_description="{description}"'
-    return Refusal(status, text or description, _challenges(bearer, writes or status != 401))
+    return HttpError(status, text or description, _challenges(bearer, writes or status != 401))
 
 
 def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:

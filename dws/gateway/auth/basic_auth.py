@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from dws.gateway.auth.access import Refusal
 from dws.gateway.auth.path_patterns import Pattern, RuleIndex
 from dws.gateway.content.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
+from dws.httpd.headers import HttpError
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.names import SITE_DEPTH_MAX, name_error
 
@@ -32,14 +32,15 @@ class AuthRule(NamedTuple):
     digests: frozenset[bytes] = frozenset()
     error: str = ""
 
-    def refusal(self, authorization: Sequence[str]) -> Refusal | None:
+    def refusal(self, authorization: Sequence[str]) -> HttpError | None:
         """Check the values of a request's Authorization headers. Return None if access is allowed."""
         if self.error:
-            return Refusal(403, f"this page is blocked until the site's _headers file is fixed: {self.error}")
+            text = f"this page is blocked until the site's _headers file is fixed: {self.error}"
+            return HttpError(403, text)
         given = _digest(_credentials(authorization))
         if any(hmac.compare_digest(given, digest) for digest in self.digests):
             return None
-        return Refusal(401, "this page requires a user name and password", (_CHALLENGE,))
+        return HttpError(401, "this page requires a user name and password", (_CHALLENGE,))
 
 
 class Passwords:

@@ -6,22 +6,16 @@ not enough, because an attacker can point their own domain at this host after th
 rebinding). So Host must be an IP address, localhost, or a name configured for this node.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import Final, Protocol
+from typing import Final
 from urllib.parse import urlsplit
 
 from dws.protocol.addresses import host_name, origin_of
 
 #: Header values are truncated to this length in error messages.
 _VALUE_MAX_CHARS: Final = 100
-
-
-class RequestHeaders(Protocol):
-    def __contains__(self, name: str, /) -> bool: ...
-
-    def get(self, name: str, default: str, /) -> str: ...
 
 
 def own_hosts(
@@ -35,7 +29,7 @@ def own_hosts(
     return frozenset(own)
 
 
-def csrf_error(fields: RequestHeaders, own_hosts: frozenset[str]) -> str | None:
+def csrf_error(fields: Mapping[str, str], own_hosts: frozenset[str]) -> str | None:
     """Return an error message if a write with these headers may be cross-site, or None if it is allowed."""
     if "origin" not in fields and "sec-fetch-site" not in fields:
         return None

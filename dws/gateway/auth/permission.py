@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, Self
+from typing import Final
 
 from dws.access.policy import decide
 from dws.access.principal import Action, FrontEnd, Principal
@@ -10,28 +10,13 @@ from dws.access.visibility import visibility
 from dws.auth.keyring import Keyring
 from dws.errors import ConfigError
 from dws.gateway.auth import access, csrf
-from dws.gateway.auth.access import Refusal
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import TEXT_HEADERS
+from dws.httpd.headers import TEXT_HEADERS, HttpError
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import TOKEN_PREFIX, AccessKey
 
 _KEYLESS: Final = Principal(FrontEnd.HTTP, is_keyless=True)
-
-
-class HttpError(Exception):
-    """An error that ends a request, with the status, message and WWW-Authenticate headers to send."""
-
-    def __init__(self, status: int, text: str, challenges: tuple[tuple[str, str], ...] = ()) -> None:
-        super().__init__(text)
-        self.status = status
-        self.text = text
-        self.challenges = challenges
-
-    @classmethod
-    def of(cls, refusal: Refusal) -> Self:
-        return cls(refusal.status, refusal.text, refusal.challenges)
 
 
 class Permission:
@@ -47,17 +32,23 @@ class Permission:
         self.config: Callable[[], ClusterConfig] = ClusterConfig
         """Returns the buckets, access keys and domains that requests are checked against."""
         self.on_key_use: Callable[[AccessKey], None] = lambda key: None
-        self._verify = self._verifier(keyring) if keyring is not None else None
+        self.has_keys = keyring is not None
         self._own_hosts = own_hosts
+        if keyring is not None:
+            # Imported lazily, because clusters without keys never need these packages.
+            from dws.auth import access_keys, tokens
 
-    @property
-    def has_keys(self) -> bool:
-        return self._verify is not None
+            self._checker = access_keys.AccessKeyChecker(keyring.identity)
+            self._check_token, self._secrets = tokens.check, keyring.secrets
 
     def verify(self, token: str, front_end: FrontEnd = FrontEnd.HTTP) -> Principal:
         """Return the owner of a token, on a cluster with keys, and note its use. Raises BadToken."""
-        assert self._verify is not None
-        return self._verify(token, front_end)
+        if not token.startswith(TOKEN_PREFIX):
+            return Principal(front_end, self._check_token(token, self._secrets(), time.time()))
+        key_id, _, secret = token.removeprefix(TOKEN_PREFIX).partition(":")
+        key = self._checker.verify(self.config(), key_id, secret, time.time())
+        self.on_key_use(key)
+        return Principal.of_key(front_end, key)
 
     def check_read(self, request: Exchange, names: Sequence[str], host: str = "") -> None:
         """Require the right to look up the first name, which is a URL, and to read the pages that follow."""
@@ -83,29 +74,10 @@ class Permission:
     def _check(self, request: Exchange, actions: dict[str, Action], *, writes: bool) -> Principal:
         config, verify = self.config(), self.verify
         sender = access.principal_of(authorization(request), verify, writes) if self.has_keys else _KEYLESS
-        if isinstance(sender, Refusal):
-            raise HttpError.of(sender)
         for name, action in actions.items():
             if denial := decide(sender, action, name, config):
-                raise HttpError.of(access.refusal_for(denial, writes, list(actions), config.private))
+                raise access.refusal_for(denial, writes, list(actions), config.private)
         return sender
-
-    def _verifier(self, keyring: Keyring) -> Callable[[str, FrontEnd], Principal]:
-        # Imported lazily, because clusters without keys never need these packages.
-        from dws.auth import tokens
-        from dws.auth.access_keys import AccessKeyChecker
-
-        checker = AccessKeyChecker(keyring.identity)
-
-        def verify(token: str, front_end: FrontEnd) -> Principal:
-            if not token.startswith(TOKEN_PREFIX):
-                return Principal(front_end, tokens.check(token, keyring.secrets(), time.time()))
-            key_id, _, secret = token.removeprefix(TOKEN_PREFIX).partition(":")
-            key = checker.verify(self.config(), key_id, secret, time.time())
-            self.on_key_use(key)
-            return Principal.of_key(front_end, key)
-
-        return verify
 
 
 def has_access_key(request: Exchange) -> bool:
@@ -119,4 +91,4 @@ def authorization(request: Exchange) -> list[str]:
 
 
 def send_error(request: Exchange, error: HttpError) -> None:
-    request.response_str(error.status, [*TEXT_HEADERS, *error.challenges], f"{error.text}\n")
+    request.response_str(error.status, [*TEXT_HEADERS, *error.headers], f"{error.text}\n")

@@ -39,12 +39,10 @@ class Bodies:
     Where a method takes `compression`, that is a content encoding to apply, or "". Methods raise DwsError.
     """
 
-    def __init__(
-        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, local: LocalStore | None = None
-    ) -> None:
+    def __init__(self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher) -> None:
         self._lookups = lookups
         self._fetcher = fetcher
-        self.local = local
+        self.local: LocalStore | None = None
         self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
         self._image_types: Section[bytes, str] = Section(cache)

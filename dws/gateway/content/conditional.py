@@ -2,9 +2,9 @@
 
 import codecs
 import re
-import time
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
+from email.utils import formatdate
 from functools import lru_cache
 from typing import Final
 from zlib import crc32
@@ -16,19 +16,16 @@ from werkzeug.http import parse_date, parse_etags
 
 from dws.gateway.content.encodings import ENCODINGS, is_compressible
 from dws.gateway.content.stored_headers import DECLARED_TYPE
+from dws.httpd.headers import ANY_ORIGIN, NOSNIFF, TEXT_HEADERS, Headers
 from dws.httpd.request_fields import KnownFields, text_of
 from dws.protocol.messages import Record
 from dws.protocol.names import is_content_type
 from dws.sdk.content_types import UNKNOWN_TYPE, content_type, is_text
 
-Headers = list[tuple[str, str]]
-
 #: Headers, besides If-None-Match, which show that the client already has a version of the page.
 _VERSION_HEADERS: Final = ("if-modified-since", "if-match", "if-unmodified-since", "if-range")
 
 _RANGE: Final = re.compile(r"[ \t]*bytes[ \t]*=[ \t]*(?P<first>[0-9]*)-(?P<last>[0-9]*)[ \t]*", re.IGNORECASE)
-_DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
-_MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
 #: The optional suffix of an ETag: an encoding, and then the digest of a precompressed file.
 _TAG_SUFFIX: Final = re.compile(rf"(-({'|'.join(ENCODINGS)})(-[0-9a-f]{{16}})?)?")
@@ -271,18 +268,18 @@ def page_headers(
     status, start, end = result.status, result.start, result.end
     vary = [("vary", "accept-encoding")] if rep.varies else []
     if status == 412:
-        return plain_headers(*vary)
+        return [*TEXT_HEADERS, *vary]
     if status == 416:
         size = ("content-range", f"bytes */{rep.size}")
-        return plain_headers(size, ("accept-ranges", "bytes"), _EXPOSED, *vary)
+        return [*TEXT_HEADERS, size, ("accept-ranges", "bytes"), _EXPOSED, *vary]
     headers = [
         ("content-type", rep.content_type),
         ("cache-control", "max-age=31536000, immutable" if immutable else "no-cache"),
         ("etag", f'"{rep.tag}"'),
         *([] if rep.modified is None else [("last-modified", http_date(rep.modified))]),
-        ("access-control-allow-origin", "*"),
+        ANY_ORIGIN,
         _EXPOSED,
-        ("x-content-type-options", "nosniff"),
+        NOSNIFF,
     ]
     if own or removed:
         replaced = {name for name, _ in own}.union(removed)
@@ -340,16 +337,6 @@ def add_vary(field: str, headers: Headers) -> Headers:
     return [*(each for each in headers if each[0] != "vary"), ("vary", ", ".join([*fields, field]))]
 
 
-def plain_headers(*more: tuple[str, str]) -> Headers:
-    return [
-        ("content-type", "text/plain; charset=utf-8"),
-        ("cache-control", "no-store"),
-        ("access-control-allow-origin", "*"),
-        ("x-content-type-options", "nosniff"),
-        *more,
-    ]
-
-
 def http_date(seconds: float) -> str:
     """Format a Unix time as an HTTP date, such as `Sun, 06 Nov 1994 08:49:37 GMT`."""
     return _format_date(int(seconds // 1))
@@ -358,11 +345,7 @@ def http_date(seconds: float) -> str:
 # The files of a site tend to have the same few dates.
 @lru_cache(4_096)
 def _format_date(seconds: int) -> str:
-    at = time.gmtime(seconds)
-    return (
-        f"{_DAYS[at.tm_wday]}, {at.tm_mday:02} {_MONTHS[at.tm_mon - 1]} {at.tm_year:04}"
-        f" {at.tm_hour:02}:{at.tm_min:02}:{at.tm_sec:02} GMT"
-    )
+    return formatdate(seconds, usegmt=True)
 
 
 def parse_http_date(field: str | None) -> datetime | None:

@@ -10,7 +10,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import Final, NamedTuple
 
 import lmdb
 from blake3 import blake3
@@ -29,14 +29,11 @@ _HEAD_BYTES: Final = 64 * KIB
 _CHECKED_FILES_MAX: Final = 4_096
 
 
-class _VerifiedChunks:
+class _VerifiedChunks(NamedTuple):
     """A record of which chunks of a file passed their checksum test, and when that result expires."""
 
-    __slots__ = ("chunks", "until")
-
-    def __init__(self, count: int, until: float) -> None:
-        self.chunks = bytearray(count)
-        self.until = until
+    chunks: bytearray
+    until: float
 
 
 class LocalStore:
@@ -126,8 +123,8 @@ class LocalStore:
                     return True
                 checked = self._checked.get(key)
                 if checked is None or checked.until < time.monotonic():
-                    count = -(-record.size // CHUNK_BYTES)
-                    checked = self._checked[key] = _VerifiedChunks(count, time.monotonic() + _CHECKED_S)
+                    chunks = bytearray(-(-record.size // CHUNK_BYTES))
+                    checked = self._checked[key] = _VerifiedChunks(chunks, time.monotonic() + _CHECKED_S)
                     self._checked.move_to_end(key)
                     if len(self._checked) > _CHECKED_FILES_MAX:
                         self._checked.popitem(last=False)

@@ -24,11 +24,11 @@ from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.http.app_proxy.translate import app_request, filter_response_headers, is_retryable
 from dws.http.app_proxy.upstream import WINDOW_BYTES, AppConnection
 from dws.http.app_proxy.websocket_tunnel import Tunnel
-from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
+from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import TEXT_HEADERS
+from dws.httpd.headers import TEXT_HEADERS, HttpError
 from dws.httpd.trusted_proxies import TrustedProxies
-from dws.httpd.writer import ClientGone, send_stream
+from dws.httpd.writer import ClientGone
 from dws.protocol.limits import KIB
 from dws.protocol.messages import (
     AppBody,
@@ -137,6 +137,11 @@ class _AppCall:
     def settle(self) -> None:
         if not self.answered.done():
             self.answered.set_result(None)
+
+    def refuse(self, reason: str) -> None:
+        """End the request with a 503 page."""
+        self.exchange.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(reason))
+        self.settle()
 
     def abort(self, why: Exception) -> None:
         """Wake the tasks that wait for this request, because no more of its response will arrive."""
@@ -317,7 +322,7 @@ class AppRouter:
         visit.body = body = BodyReader(visit.exchange, request.size, _BODY_LIMITS)
         try:
             request.data = await self._read_first_part(body)
-        except BodyFailed as error:
+        except HttpError as error:
             visit.exchange.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
             visit.settle()
             return
@@ -331,7 +336,7 @@ class AppRouter:
             return b""
         # Buffer a small body completely, so that no app thread waits for a slow client.
         if 0 < body.length <= _PART_BYTES:
-            return b"".join(await body.up_to(body.length - 1, lambda _: None))
+            return b"".join(await body.up_to(body.length - 1))
         return await body.next()
 
     def _submit(self, visit: _AppCall) -> None:
@@ -477,12 +482,9 @@ class AppRouter:
             _log.warning("%s %s: " + text, method, path, visit.app.prefix)
             body = builtin_pages.page("Bad gateway", "<p>The app stopped responding during this request.</p>")
             visit.exchange.response_str(502, PAGE_HEADERS, body)
+            visit.settle()
         else:
-            why = "has too many requests" if reason == FULL else "is not running"
-            visit.exchange.response_str(
-                503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(f"The app {why}.")
-            )
-        visit.settle()
+            visit.refuse("The app has too many requests." if reason == FULL else "The app is not running.")
 
     async def _upload(self, visit: _AppCall) -> None:
         """Stream the rest of the request body to the app, with flow control."""
@@ -499,7 +501,7 @@ class AppRouter:
                     visit.unacked.append(len(part))
                     process.enqueue_data(AppBody(visit.request.call, part, not body.is_complete))
             await body.drain()
-        except BodyFailed as error:
+        except HttpError as error:
             if visit.process is not None:
                 self._leave(visit)
                 if not visit.is_answered:
@@ -537,10 +539,9 @@ class AppRouter:
         self._streams += 1
         try:
             if self._streams > _STREAMS_MAX:
-                text = builtin_pages.unavailable("This server is streaming too many app responses at once.")
-                visit.exchange.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
+                visit.refuse("This server is streaming too many app responses at once.")
             else:
-                await send_stream(visit.exchange, head.status, headers, head.data, next_part)
+                await visit.exchange.send_stream(head.status, headers, head.data, next_part)
         except ClientGone:
             _log.debug("the client disconnected from the app at %s", visit.app.prefix)
         except DwsError as error:
@@ -557,11 +558,7 @@ class AppRouter:
     def _open_tunnel(self, visit: _AppCall, head: AppHead) -> None:
         if len(self._tunnels) >= _TUNNELS_MAX:
             self._leave(visit)
-            text = builtin_pages.unavailable(
-                f"This server has reached its limit of {_TUNNELS_MAX:,} open WebSockets."
-            )
-            visit.exchange.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
-            visit.settle()
+            visit.refuse(f"This server has reached its limit of {_TUNNELS_MAX:,} open WebSockets.")
             return
         assert visit.process is not None
         tunnel = Tunnel(visit.exchange, visit.process, head)

@@ -7,11 +7,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from dws.httpd.exchange import Exchange
+from dws.httpd.headers import Headers
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.protocol.messages import AppRequest
 from patterns.address import bracketed
-
-Headers = list[tuple[str, str]]
 
 #: Headers that apply to a single connection and are not forwarded (RFC 9110, 7.6.1).
 _HOP_BY_HOP: Final = frozenset({

@@ -262,13 +262,11 @@ class MonitoringRoutes:
 
     def _history(self, since: float) -> bytes:
         points = [point for point in self.model.points if point[0] > since]
-        history = {"fields": FIELDS, "points": points, "poll_s": _POLL_S, "feed": self._feed()}
+        feed = self.model.feed(time.monotonic())
+        history = {"fields": FIELDS, "points": points, "poll_s": _POLL_S, "feed": feed}
         # This lets the page distinguish another host with an earlier clock from a worker with less history.
         history["clock_s"] = time.monotonic()
         return b"retry: %d\n" % _RECONNECT_MS + encode_event("history", self._number, _json.encode(history))
-
-    def _feed(self) -> dict[str, Any]:
-        return self.model.feed(time.monotonic())
 
     def _next_event(self) -> "asyncio.Future[bytes]":
         if self._event is None or self._event.done():

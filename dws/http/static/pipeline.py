@@ -24,7 +24,7 @@ from typing import Final, Protocol
 from dws.client.download import replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
-from dws.gateway.auth.permission import HttpError, Permission, authorization, has_access_key, send_error
+from dws.gateway.auth.permission import Permission, authorization, has_access_key, send_error
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.bodies import PAGE_MAX
 from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
@@ -42,10 +42,10 @@ from dws.http.static.routes import PageTarget, Reply, Route, RouteKey, Variant, 
 from dws.http.static.variants import VariantSelector, is_in_future, response_headers
 from dws.http.static.visits import VisitLog
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import READS, Headers, ResponseHead, response_head, url_path
+from dws.httpd.headers import READS, Headers, HttpError, ResponseHead, response_head, url_path
 from dws.httpd.request_fields import NO_FIELDS, host_of
 from dws.httpd.trusted_proxies import TrustedProxies, says_https
-from dws.httpd.writer import ClientGone, send_stream
+from dws.httpd.writer import ClientGone
 from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.tenancy.records import Domain
@@ -105,11 +105,8 @@ class Pipeline:
         sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "",
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
-        self.resolver = Resolver(
-            link.cache, link.lookups, link.site_files, link.bodies, apps, link.watch, listings=listings,
-            url=url,
-        )  # fmt: skip
-        self._selector = VariantSelector(link.lookups, link.site_files, link.bodies, link.watch)
+        self.resolver = Resolver(link, apps, listings=listings, url=url)
+        self._selector = VariantSelector(link)
         self._routes: Section[RouteKey, Route] = Section(link.cache)
         self._link = link
         # Every cached request uses these three, so they are kept one attribute lookup away.
@@ -236,7 +233,7 @@ class Pipeline:
             self._permission.check_read(request, route.names, host)
         for rule in route.passwords:
             if refusal := rule.refusal(authorization(request)):
-                raise HttpError.of(refusal)
+                raise refusal
         if request.known.upgrade and is_websocket_upgrade(request):
             # Browsers let any site open a WebSocket and read from it, and they send the cached password.
             if route.is_private or any(map(self.resolver.is_private, route.names)):
@@ -341,7 +338,7 @@ class Pipeline:
             first = await reader.next()
             self._metrics.relayed(target, end - start)
             try:
-                await send_stream(request, status, headers, first, reader.next)
+                await request.send_stream(status, headers, first, reader.next)
             except DwsError as error:
                 # The head is already sent, so aborting the response is the only way to signal the error.
                 _log.warning("aborted the response for %s: %s", ascii(target.name[:200]), error)

@@ -11,9 +11,7 @@ from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
 from dws.gateway.auth.basic_auth import AuthFiles, auth_rule_for
-from dws.gateway.auth.permission import HttpError
 from dws.gateway.content import builtin_pages
-from dws.gateway.content.bodies import Bodies
 from dws.gateway.content.builtin_pages import PAGE_HEADERS
 from dws.gateway.content.conditional import private_headers
 from dws.gateway.content.release_affinity import NEW_VISITOR, Visitor
@@ -30,17 +28,15 @@ from dws.gateway.content.urls import (
     page_name_error,
     parse_version_path,
 )
+from dws.gateway.link import ClusterLink
 from dws.gateway.sites.listing import hide_protected, list_folder, render_listing
 from dws.gateway.sites.rules import NO_RULES, Redirect, Rules
-from dws.gateway.sites.site_files import SiteFiles
 from dws.gateway.sites.site_view import Found, SiteView
 from dws.http.app_proxy.router import AppRouter
 from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
-from dws.httpd.headers import ANY_ORIGIN, NO_STORE, url_path
-from dws.primitives.cache import Cache, Section
+from dws.httpd.headers import ANY_ORIGIN, NO_STORE, HttpError, url_path
+from dws.primitives.cache import Section
 from dws.protocol.namespace import Kind, kind_of
-from dws.sdk.transport.config_watch import ConfigWatch
-from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.history import folder_of, history_of
 
 #: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
@@ -58,19 +54,13 @@ class Resolver:
         url: The public URL of this process.
     """
 
-    def __init__(
-        self, cache: Cache, lookups: LookupBatcher, files: SiteFiles, bodies: Bodies, apps: AppRouter,
-        watch: ConfigWatch, *, listings: bool, url: str,
-    ) -> None:  # fmt: skip
-        self._lookups = lookups
-        self._files = files
+    def __init__(self, link: ClusterLink, apps: AppRouter, *, listings: bool, url: str) -> None:
+        self._link = link
         self._apps = apps
-        self._watch = watch
-        self._bodies = bodies
         self._listings = listings
         self._url = url
         self._cluster = ""
-        own_cache = cache.split_off(_SERVED_SHARE if bodies.local is not None else 0.0)
+        own_cache = link.cache.split_off(_SERVED_SHARE if link.bodies.local is not None else 0.0)
         self._served_publicly: Section[tuple[str, int], LocatedPage] = Section(own_cache)
         """The page versions that this web server has served without a password or token."""
 
@@ -115,9 +105,9 @@ class Resolver:
 
     def is_private(self, name: str) -> bool:
         """Return True if a page is known to need a token or password, or is internal to dws."""
-        if not (kind_of(name).is_listed and visibility(self._watch.config, name).is_open):
+        if not (kind_of(name).is_listed and visibility(self._link.watch.config, name).is_open):
             return True
-        return auth_rule_for(name, self._files.last_seen_passwords(name)) is not None
+        return auth_rule_for(name, self._link.site_files.last_seen_passwords(name)) is not None
 
     async def _site_url(
         self, key: RouteKey, name: str, view: SiteView, route: Route
@@ -183,7 +173,7 @@ class Resolver:
         if key.path != "/":
             return _html(404, builtin_pages.not_found(key.path))
         view.expires_at = _UNCACHEABLE
-        if count := (await self._lookups.status()).pages:
+        if count := (await self._link.lookups.status()).pages:
             return _html(404, builtin_pages.no_index(count))
         return _html(200, builtin_pages.empty(self._url))
 
@@ -192,8 +182,8 @@ class Resolver:
         view.expires_at = _UNCACHEABLE
         name = key.root + key.path
         prefix = name if name.endswith("/") else f"{name}/"
-        folder = await view.folder(prefix) or await list_folder(self._lookups.ask, prefix)
-        seen = partial(visibility, self._watch.config, host=key.host)
+        folder = await view.folder(prefix) or await list_folder(self._link.lookups.ask, prefix)
+        seen = partial(visibility, self._link.watch.config, host=key.host)
         if seen(name).is_open:
             folder.files = [each for each in folder.files if seen(each.name).is_open]
             folder.folders = [each for each in folder.folders if seen(f"{prefix}{each}/").is_open]
@@ -238,20 +228,20 @@ class Resolver:
         # Pages below an app's prefix are never served directly, because the app may store data there.
         if wanted is None or is_rules_file(wanted.name) or self._apps.route("", wanted.name):
             return Route(not_found, names_read_by(path), expires_at=_UNCACHEABLE)
-        self._cluster = self._cluster or (await self._lookups.status()).cluster.hex()
+        self._cluster = self._cluster or (await self._link.lookups.status()).cluster.hex()
         name, view = wanted.name, self._view(NEW_VISITOR, "", wanted.name)
         # A bucket with history stores old versions for long, and visitors must not see them.
-        keeps_versions = history_of(self._watch.config.buckets, folder_of(name)).keeps_versions
+        keeps_versions = history_of(self._link.watch.config.buckets, folder_of(name)).keeps_versions
         page = None if keeps_versions else self._served_publicly.get((name, wanted.version))
         try:
             found = await view.locate([name])
         except Unreachable:
             if page is None:
                 raise
-            found, view.expires_at = Found({}, self._files.last_seen_passwords(name)), _UNCACHEABLE
+            found, view.expires_at = Found({}, self._link.site_files.last_seen_passwords(name)), _UNCACHEABLE
         route = Route(not_found, (path,), lookups=view.lookups, expires_at=view.expires_at)
         self._require_access(route, name, found.auth)
-        if page is None or not self._bodies.is_held(page):
+        if page is None or not self._link.bodies.is_held(page):
             page = found.pages.get(name)
         is_wanted = page and (self._cluster, page.version) == (wanted.cluster, wanted.version)
         if page is not None and is_wanted and not view.is_deployed:
@@ -260,18 +250,19 @@ class Resolver:
         return route
 
     def _remember_if_public(self, route: Route, page: LocatedPage) -> None:
-        if self._bodies.local is not None and page.holders and not route.is_private:
+        if self._link.bodies.local is not None and page.holders and not route.is_private:
             self._served_publicly.put((page.name, page.version), page, _PAGE_BYTES + 2 * len(page.name))
 
     def _view(self, visitor: Visitor, root: str, name: str) -> SiteView:
-        return SiteView(self._lookups, self._files, self._watch.config, visitor, root, name)
+        link = self._link
+        return SiteView(link.lookups, link.site_files, link.watch.config, visitor, root, name)
 
     def _require_access(self, route: Route, name: str, auth: AuthFiles, host: str = "") -> None:
         """Add the token or password that a page requires to a route. `host` is the request's domain."""
         if name not in route.names:
             route.names = (*route.names, name)
         # A request has only one Authorization header, so the operator's token overrides the site's password.
-        if not visibility(self._watch.config, name, host).is_open:
+        if not visibility(self._link.watch.config, name, host).is_open:
             route.is_private = True
         elif auth and (rule := auth_rule_for(name, auth)) is not None:
             route.is_private = True

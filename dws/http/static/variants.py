@@ -12,7 +12,7 @@ from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
 from dws.gateway.auth.basic_auth import auth_rule_for, names_above
-from dws.gateway.content.bodies import PAGE_MAX, TEXT_MAX, Bodies
+from dws.gateway.content.bodies import PAGE_MAX, TEXT_MAX
 from dws.gateway.content.conditional import (
     ConditionResult,
     add_vary,
@@ -27,15 +27,13 @@ from dws.gateway.content.conditional import (
 from dws.gateway.content.encodings import is_compressible
 from dws.gateway.content.stored_headers import stored_headers
 from dws.gateway.content.urls import SUFFIXES, page_name_error, uncompressed
+from dws.gateway.link import ClusterLink
 from dws.gateway.sites.rules import NO_RULES
-from dws.gateway.sites.site_files import SiteFiles
 from dws.gateway.sites.site_view import Pages, ReleasedFile
 from dws.http.static.routes import PageTarget, Route, RouteKey, Variant
 from dws.httpd.headers import Headers
 from dws.protocol.messages import Record
 from dws.sdk.content_types import bare_type, content_type
-from dws.sdk.transport.config_watch import ConfigWatch
-from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import is_in_site
 
 #: Headers that describe the requested page, and are therefore omitted from error pages such as 404.html.
@@ -45,11 +43,8 @@ _VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
 class VariantSelector:
     """A selector of the variant in which a page is sent. Its methods raise DwsError."""
 
-    def __init__(self, lookups: LookupBatcher, files: SiteFiles, bodies: Bodies, watch: ConfigWatch) -> None:
-        self._watch = watch
-        self._lookups = lookups
-        self._files = files
-        self._bodies = bodies
+    def __init__(self, link: ClusterLink) -> None:
+        self._link = link
 
     async def select(
         self, key: RouteKey, route: Route, target: PageTarget, encodings: tuple[str, ...]
@@ -58,13 +53,13 @@ class VariantSelector:
 
         A precompressed file comes first, then compression by dws, then the page as it is stored.
         """
-        source, record = target.page, await self._lookups.record(target.page)
+        source, record = target.page, await self._link.lookups.record(target.page)
         if target.name != record.name:
             # One blob of a release may be files of several types.
             record = replace(record, content_type=content_type(target.name))
         kind = page_type(record)
         own, removed = _site_headers(key, target, kind)
-        if "content-encoding" in own and await self._bodies.is_utf8(source, kind):
+        if "content-encoding" in own and await self._link.bodies.is_utf8(source, kind):
             # UTF-8 text is not compressed data, even if a rule sets Content-Encoding for its whole folder.
             del own["content-encoding"]
         if "content-encoding" in own and kind == content_type(target.name):
@@ -76,7 +71,7 @@ class VariantSelector:
             files = await self._precompressed(key, route, target, record, may_compress)
             if encoding := next((each for each in encodings if each in files), ""):
                 source, encoded = files[encoding], representation_of(record, encoding)
-                representation = as_precompressed(encoded, await self._lookups.record(source))
+                representation = as_precompressed(encoded, await self._link.lookups.record(source))
             elif may_compress:
                 compression = encodings[0]
                 representation = representation_of(record, compression)
@@ -96,11 +91,11 @@ class VariantSelector:
         blobs = target.released.precompressed if target.released else None
         own = target.name
         names = {encoding: own + end for encoding, end in SUFFIXES.items() if not page_name_error(own + end)}
-        config = self._watch.config
+        config = self._link.watch.config
         if target.is_exact or not names or (blobs is None and not is_in_site(config.buckets, own)):
             return {}
         if blobs is not None:
-            located = await self._files.locate_blobs(list(blobs.values()))
+            located = await self._link.site_files.locate_blobs(list(blobs.values()))
             pages: Pages = {own + SUFFIXES[encoding]: located[blob] for encoding, blob in blobs.items()}
         else:
             pages = await self._locate_beside(route, target, list(names.values()))
@@ -109,7 +104,7 @@ class VariantSelector:
             page = pages.get(name)
             if page is None or not page.holders or (may_compress and page.size > max(record.size, PAGE_MAX)):
                 continue
-            its = await self._lookups.record(page)
+            its = await self._link.lookups.record(page)
             is_current = blobs is not None or its.version >= record.version or its.modified >= record.modified
             readers = {
                 (visibility(config, it, key.host).is_open, auth_rule_for(it, target.auth))
@@ -122,7 +117,7 @@ class VariantSelector:
     async def _locate_beside(self, route: Route, target: PageTarget, names: list[str]) -> Pages:
         """Look up more pages of a target's folder. Raises Unavailable if its passwords have changed since."""
         site_files = names_above(target.name)
-        lookup = await self._lookups.locate(names[0], (*names[1:], *site_files))
+        lookup = await self._link.lookups.locate(names[0], (*names[1:], *site_files))
         for earlier in route.lookups:
             if any(lookup.version(it) != earlier.version(it) for it in site_files if it in earlier.names):
                 raise replaced(target.name)

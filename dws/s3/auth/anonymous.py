@@ -10,14 +10,12 @@ from dws.client.lookup import Lookup
 from dws.gateway.auth.basic_auth import auth_rule_for
 from dws.gateway.content.release_affinity import NEW_VISITOR
 from dws.gateway.content.urls import is_rules_file
-from dws.gateway.sites.site_files import SiteFiles
+from dws.gateway.link import ClusterLink
 from dws.gateway.sites.site_view import SiteView
-from dws.primitives.cache import Cache, Section
+from dws.primitives.cache import Section
 from dws.protocol.limits import KIB
 from dws.protocol.names import name_error, reservation_name
 from dws.s3.wire.errors import S3Error
-from dws.sdk.transport.lease_keeper import LeaseKeeper
-from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import ClusterConfig
 
 #: Estimated memory of an entry's Python objects, and of each page that it has found.
@@ -33,29 +31,27 @@ class _Allowed(NamedTuple):
 
 
 class AnonymousReads:
-    def __init__(self, cache: Cache, lease: LeaseKeeper, lookups: LookupBatcher, files: SiteFiles) -> None:
-        self._allowed: Section[str, _Allowed] = Section(cache)
-        self._lease = lease
-        self._lookups = lookups
-        self._files = files
+    def __init__(self, link: ClusterLink) -> None:
+        self._link = link
+        self._allowed: Section[str, _Allowed] = Section(link.cache)
 
     async def readable_version(self, config: ClusterConfig, name: str) -> int:
         """Return the version of a page that anyone may read, or 0 if there is no such page.
 
         The caller must send no other version, because that may have a password. Raises S3Error or DwsError.
         """
-        allowed = self._allowed.get(name)
-        if allowed and allowed.config_checksum == config.checksum and self._lease.covers(allowed.lookups):
+        allowed, lease = self._allowed.get(name), self._link.lease
+        if allowed and allowed.config_checksum == config.checksum and lease.covers(allowed.lookups):
             return allowed.version
         if is_rules_file(name):
             raise _denied("it is a site's _headers or _redirects file")
-        view = SiteView(self._lookups, self._files, config, NEW_VISITOR, "", name)
+        view = SiteView(self._link.lookups, self._link.site_files, config, NEW_VISITOR, "", name)
         found = await view.locate([name])
         if auth_rule_for(name, found.auth) or auth_rule_for(name, found.stored_auth):
             raise _denied("a _headers file gives it a password")
         parents = [name[:end] for end, character in enumerate(f"{name}/") if character == "/" and end]
         markers = tuple(each for each in map(reservation_name, parents) if not name_error(each))
-        reserved = await self._lookups.locate(markers[0], markers[1:])
+        reserved = await self._link.lookups.locate(markers[0], markers[1:])
         if reserved.pages:
             raise _denied("it is below the prefix of an app")
         allowed = _Allowed(view.lookups[0].version(name), config.checksum, [*view.lookups, reserved])

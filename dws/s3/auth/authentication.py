@@ -12,13 +12,14 @@ from typing import Final, NamedTuple
 from dws.access.principal import FrontEnd, Principal
 from dws.auth.keyring import Keyring
 from dws.httpd.exchange import Exchange
+from dws.httpd.headers import READS
 from dws.s3.auth import access_keys
 from dws.s3.auth.permissions import NOT_SIGNED, Permissions
 from dws.s3.wire import signatures, signatures_v2
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.form_parser import Form
 from dws.s3.wire.signatures import UNSIGNED_PAYLOAD, SignatureChain, Unverified
-from dws.s3.wire.targets import READS, Target
+from dws.s3.wire.targets import Target
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, BadToken
 

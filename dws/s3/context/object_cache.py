@@ -14,7 +14,8 @@ from msgspec import Struct
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage, Lookup
 from dws.gateway.content.conditional import http_date, page_type
-from dws.primitives.cache import Cache, Section
+from dws.gateway.link import ClusterLink
+from dws.primitives.cache import Section
 from dws.protocol.limits import KIB
 from dws.protocol.messages import Record, Revision, View
 from dws.s3.context.locks import lock_headers
@@ -22,9 +23,6 @@ from dws.s3.wire.metadata import etag_of, stored_metadata
 from dws.s3.wire.storage_classes import restore_headers
 from dws.s3.wire.tags import TAG_COUNT, stored_tags
 from dws.s3.wire.version_ids import VERSION_ID, id_of
-from dws.sdk.async_client import AsyncClient
-from dws.sdk.transport.lease_keeper import LeaseKeeper
-from dws.sdk.transport.lookup_batcher import LookupBatcher
 
 #: Estimated memory of the Python objects of one entry, and of one header field, without their text.
 _ENTRY_BYTES: Final = KIB
@@ -41,22 +39,20 @@ class CachedObject(Struct, frozen=True, gc=False):
 
 
 class ObjectCache:
-    def __init__(self, cache: Cache, lease: LeaseKeeper, lookups: LookupBatcher, client: AsyncClient) -> None:
-        self._client = client
-        self._objects: Section[str, CachedObject] = Section(cache)
-        self._lease = lease
-        self._lookups = lookups
+    def __init__(self, link: ClusterLink) -> None:
+        self._link = link
+        self._objects: Section[str, CachedObject] = Section(link.cache)
 
     async def find(self, name: str, *, is_versioned: bool = False) -> CachedObject | None:
         """Return the current version of the object with this page name, or None. Raises DwsError."""
         cached = self._objects.get(name)
         if cached is not None and (VERSION_ID in cached.fields) == is_versioned:
-            if self._lease.covers((cached.lookup,)):
+            if self._link.lease.covers((cached.lookup,)):
                 return cached
-        lookup = await self._lookups.locate(name)
+        lookup = await self._link.lookups.locate(name)
         if (page := lookup.pages.get(name)) is None:
             return None
-        record = await self._lookups.record(page)
+        record = await self._link.lookups.record(page)
         fields = fields_of(record, await self._revision(page) if is_versioned else None)
         size_bytes = _ENTRY_BYTES + 2 * (getsizeof(name) + len(record.packed_extra))
         size_bytes += _FIELD_BYTES * len(fields)
@@ -66,7 +62,7 @@ class ObjectCache:
         return cached
 
     async def _revision(self, page: LocatedPage) -> Revision:
-        found = await self._client.find_version(page.name, page.version, View.LISTED)
+        found = await self._link.client.find_version(page.name, page.version, View.LISTED)
         if found is None:
             raise replaced(page.name)
         return found.revision

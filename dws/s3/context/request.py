@@ -6,21 +6,21 @@ depends on the operation.
 """
 
 from collections.abc import Sequence
+from functools import cached_property
 from urllib.parse import quote
 
 from dws.access.principal import Action
-from dws.httpd.exchange import Exchange, Stream
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import READS
 from dws.httpd.request_fields import HeaderFields
 from dws.s3.auth.authentication import Authenticated
 from dws.s3.wire.bodies import Body, RawBody
 from dws.s3.wire.checksums import BodyCheck
 from dws.s3.wire.form_parser import Form
 from dws.s3.wire.signatures import joined
-from dws.s3.wire.targets import READS, Target, headers_in
+from dws.s3.wire.targets import Target, headers_in
 from dws.s3.wire.version_ids import parse_id
 from dws.tenancy.records import Bucket
-
-_Headers = Sequence[tuple[str, str]]
 
 
 class S3Request:
@@ -50,7 +50,6 @@ class S3Request:
             self.permissions.check_part_of(action, self.bucket)
         self.headers = _effective_headers(exchange.headers, self.query) if form is None else form.headers()
         self._raw_body = raw_body
-        self._body: Body | None = None
 
     @property
     def settings(self) -> Bucket:
@@ -68,21 +67,14 @@ class S3Request:
         path = self.key if self.is_virtual else f"{self.bucket}/{self.key}"
         return f"{self.exchange.scheme}://{self.exchange.headers.get('host', '')}/{quote(path)}"
 
-    @property
+    @cached_property
     def body(self) -> Body:
-        if self._body is None:
-            lists_parts = self.method == "POST" and "uploadId" in self.query
-            check = BodyCheck(
-                self.headers, self._payload, self._chain, is_object=not lists_parts, decoder=self.form
-            )
-            self._body = Body(self._raw_body, check)
-        return self._body
+        is_object = not (self.method == "POST" and "uploadId" in self.query)
+        check = BodyCheck(self.headers, self._payload, self._chain, is_object=is_object, decoder=self.form)
+        return Body(self._raw_body, check)
 
-    def respond(self, status: int, headers: _Headers = (), body: bytes = b"") -> None:
+    def respond(self, status: int, headers: Sequence[tuple[str, str]] = (), body: bytes = b"") -> None:
         self.exchange.response_bytes(status, [*headers], body)
-
-    def response_stream(self, status: int, headers: _Headers) -> Stream:
-        return self.exchange.response_stream(status, [*headers])
 
 
 def _effective_headers(fields: HeaderFields, query: dict[str, str]) -> HeaderFields:

@@ -51,7 +51,7 @@ async def respond_when_done(
             result = task.result()
             respond_xml(request, name, result.elements, headers=[*headers, *result.headers])
             return
-        stream = request.response_stream(200, [*_HEADERS, *headers])
+        stream = request.exchange.response_stream(200, [*_HEADERS, *headers])
         await stream.send_bytes(DECLARATION.encode())
         while not task.done():
             await stream.send_bytes(b" ")

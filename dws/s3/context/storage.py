@@ -6,25 +6,23 @@ is cached for a second to save a lookup per upload, so an upload into a just-del
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from dws.errors import TryAgain, Unreachable
 from dws.gateway.content.conditional import http_date
+from dws.gateway.link import ClusterLink
 from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
 from dws.s3.context.request import S3Request
-from dws.s3.context.spans import SpanReader
 from dws.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.metadata import ETAG, Metadata
 from dws.s3.wire.names import BUCKETS, check_bucket, name_of
 from dws.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
-from dws.sdk.async_client import AsyncClient
 from dws.sdk.paging import pages_of
 from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source
-from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ENABLED, Bucket
 
@@ -62,11 +60,10 @@ class Written(NamedTuple):
 class Storage:
     """The cluster as the S3 operations use it. `region` is the region that the gateway reports, or ""."""
 
-    def __init__(self, client: AsyncClient, watch: ConfigWatch, spans: SpanReader, region: str = "") -> None:
-        self.client = client
-        self.spans = spans
+    def __init__(self, link: ClusterLink, region: str = "") -> None:
+        self.link = link
+        self.client = link.client
         self.region = region
-        self._watch = watch
         self._marked_until: dict[str, float] = {}
         self._missing_until: dict[str, float] = {}
 
@@ -75,7 +72,7 @@ class Storage:
         deadline = time.monotonic() + RETRY_S
         while True:
             try:
-                return await self._watch.current()
+                return await self.link.watch.current()
             except (Unreachable, TryAgain):
                 if time.monotonic() >= deadline:
                     raise
@@ -111,7 +108,7 @@ class Storage:
 
     async def require_bucket(self, bucket: str, *, for_writing: bool = False) -> None:
         """Raise S3Error if the bucket does not exist."""
-        if self._watch.config.bucket(bucket) is not None:
+        if self.link.watch.config.bucket(bucket) is not None:
             return
         if time.monotonic() < self._marked_until.get(bucket, 0.0) or await self.is_marked(bucket):
             return
@@ -157,12 +154,6 @@ class Storage:
         await self.require_bucket(bucket)
         return S3Error("NoSuchKey", f"the object {key[:80]!r} does not exist in the bucket {bucket!r}")
 
-    async def folders(self, prefix: str) -> AsyncIterator[str]:
-        """Yield the names of the folders directly under `prefix`, relative to it."""
-        async for listing in pages_of(self.client, prefix, delimiter="/"):
-            for folder in listing.folders:
-                yield folder[len(prefix) : -1]
-
     async def condition(self, request: S3Request, name: str) -> int:
         """Check an S3 write's If-* headers. Return the version to require at commit (ANY: no check)."""
         return await self.version_for(name, sent_condition(request.headers))
@@ -204,17 +195,17 @@ class Storage:
         lock: ObjectLock | None = None,
     ) -> list[tuple[str, str]]:  # fmt: skip
         """Store the request body as the page `name`, and return the response headers."""
-        body = request.body
+        check = request.body.check
 
         def sums(quote: str = "") -> dict[str, str]:
-            return {ETAG: f"{quote}{body.md5.hex()}{quote}"} | body.checksums
+            return {ETAG: f"{quote}{check.md5.hex()}{quote}"} | check.checksums
 
-        source = await body.source()
+        source = await request.body.source()
         written = await self.put(
             request, name, source, metadata, condition=condition, expires=expires, lock=lock, late_pairs=sums
         )
         checksum_type = (
-            [(CHECKSUM_TYPE, FULL_OBJECT)] if body.checksums and "uploadId" not in request.query else []
+            [(CHECKSUM_TYPE, FULL_OBJECT)] if check.checksums and "uploadId" not in request.query else []
         )
         return [*sums('"').items(), *checksum_type, *written.headers]
 

@@ -10,16 +10,7 @@ from dws.s3.context.storage import Storage
 from dws.s3.operations.bucket_settings import change_settings, read_settings
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.periods import DAY_S, days_in, format_time, parse_days, parse_time
-from dws.s3.wire.xml import (
-    XML_MAX_BYTES,
-    children,
-    choice,
-    element,
-    fields,
-    malformed,
-    parse_document,
-    required,
-)
+from dws.s3.wire.xml import children, choice, element, fields, malformed, parse_document, required
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import LifecycleRule
 
@@ -43,7 +34,7 @@ async def put_lifecycle(storage: Storage, request: S3Request) -> None:
     header, default = _MINIMUM_SIZE
     if request.headers.get(header, default) != default:
         raise S3Error("NotImplemented", f"{header} is not supported, because dws has no storage classes")
-    await _replace_rules(storage, request, parse_rules(await request.body.whole(XML_MAX_BYTES)))
+    await _replace_rules(storage, request, parse_rules(await request.body.whole()))
     request.respond(200, [_MINIMUM_SIZE])
 
 

@@ -11,18 +11,10 @@ from dws.s3.context.request import S3Request
 from dws.s3.context.responses import respond_xml
 from dws.s3.context.storage import Storage
 from dws.s3.operations.bucket_settings import change_settings, read_settings
+from dws.s3.wire.arguments import parse_count
 from dws.s3.wire.errors import S3Error
-from dws.s3.wire.periods import DAY_S, days_in, parse_count, parse_days
-from dws.s3.wire.xml import (
-    XML_MAX_BYTES,
-    children,
-    choice,
-    element,
-    fields,
-    malformed,
-    parse_document,
-    required,
-)
+from dws.s3.wire.periods import DAY_S, days_in, parse_days
+from dws.s3.wire.xml import children, choice, element, fields, malformed, parse_document, required
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import ENABLED, Bucket, LockSettings
 
@@ -38,7 +30,7 @@ async def get_lock_configuration(storage: Storage, request: S3Request) -> None:
 
 
 async def put_lock_configuration(storage: Storage, request: S3Request) -> None:
-    document = parse_document(await request.body.whole(XML_MAX_BYTES), _DOCUMENT)
+    document = parse_document(await request.body.whole(), _DOCUMENT)
     found = children(document, "ObjectLockEnabled", "Rule")
     choice(required(document, "ObjectLockEnabled"), {"Enabled": True})
     wanted = _parse_rule(found["Rule"]) if "Rule" in found else LockSettings()
@@ -78,7 +70,7 @@ def _parse_rule(rule: Element) -> LockSettings:
         raise malformed("must have either Days or Years in DefaultRetention")
     if "Days" in found:
         return LockSettings(mode, parse_days(found["Days"]))
-    return LockSettings.for_years(mode, parse_count(found["Years"], YEARS_MAX))
+    return LockSettings.for_years(mode, parse_count("Years", found["Years"].text or "", YEARS_MAX))
 
 
 def _rule_xml(lock: LockSettings) -> str:

@@ -7,7 +7,7 @@ from dws.s3.context.responses import respond_xml
 from dws.s3.context.storage import Storage
 from dws.s3.operations.bucket_settings import change_settings, read_settings
 from dws.s3.wire.errors import S3Error
-from dws.s3.wire.xml import XML_MAX_BYTES, children, choice, fields, parse_document
+from dws.s3.wire.xml import children, choice, fields, parse_document
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import ENABLED, SUSPENDED
 
@@ -21,7 +21,7 @@ async def get_versioning(storage: Storage, request: S3Request) -> None:
 
 
 async def put_versioning(storage: Storage, request: S3Request) -> None:
-    document = parse_document(await request.body.whole(XML_MAX_BYTES), _DOCUMENT)
+    document = parse_document(await request.body.whole(), _DOCUMENT)
     # The API reference has both spellings.
     found = children(document, "Status", "MfaDelete", "MFADelete")
     status = found.pop("Status", None)

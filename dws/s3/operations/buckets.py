@@ -17,11 +17,12 @@ from dws.s3.operations.acls import asks_for_public
 from dws.s3.operations.bucket_settings import change_settings, retry_conflicts
 from dws.s3.operations.tagging import replace_bucket_tags
 from dws.s3.operations.visibility import publish
-from dws.s3.wire.arguments import parse_token, parse_uint, token_after
+from dws.s3.wire.arguments import parse_count, parse_token, token_after
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
 from dws.s3.wire.tags import BUCKET_TAGS_MAX, parse_tag_set
-from dws.s3.wire.xml import XML_MAX_BYTES, element, escaped, fields, parse_document, timestamp
+from dws.s3.wire.xml import element, escaped, fields, parse_document, timestamp
+from dws.sdk.paging import pages_of
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import BY_ADMIN, BY_KEY, Bucket, LockSettings
@@ -38,11 +39,10 @@ async def list_buckets(storage: Storage, request: S3Request) -> None:
     """List the buckets of which the access key may read at least a part."""
     permissions, query = request.permissions, request.query
     prefix, after = query.get("prefix", ""), parse_token(query.get("continuation-token", ""))
-    limit = parse_uint("max-buckets", query["max-buckets"]) if "max-buckets" in query else None
-    if limit is not None and not 1 <= limit <= _BUCKETS_MAX:
-        raise S3Error("InvalidArgument", f"max-buckets must be from 1 to {_BUCKETS_MAX:,}, got {limit:,}")
+    limit = parse_count("max-buckets", query["max-buckets"], _BUCKETS_MAX) if "max-buckets" in query else None
+    top_level = pages_of(storage.client, "/", delimiter="/")
     # A folder that was never written through S3 has no marker page, so its creation time is unknown.
-    created = {folder: 0.0 async for folder in storage.folders("/")}
+    created = {folder[1:-1]: 0.0 async for listing in top_level for folder in listing.folders}
     created |= {
         each.name: each.created_at for each in permissions.config.buckets.values() if not each.removed_at
     }
@@ -67,7 +67,7 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
     if wants_lock not in ("true", "false"):
         raise S3Error("InvalidArgument", f"{_LOCK_ENABLED} must be true or false, got {wants_lock[:40]!r}")
     lock = LockSettings() if wants_lock == "true" else None
-    body = await request.body.whole(XML_MAX_BYTES)
+    body = await request.body.whole()
     # An upload of an XML file with the bucket in Host must not look successful.
     document = parse_document(body, "CreateBucketConfiguration", "CreateBucketConstraint") if body else None
     tag_set = None if document is None else document.find("Tags")

@@ -13,6 +13,7 @@ from dws.protocol.messages import ANY, ObjectLock, Record, Span
 from dws.s3.context.locks import sent_lock
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import Result, respond_when_done
+from dws.s3.context.spans import open_span
 from dws.s3.context.storage import Storage
 from dws.s3.operations.objects import new_metadata
 from dws.s3.wire.checksums import asked_checksum, checksum_xml, new_hash, typed_checksums
@@ -84,7 +85,7 @@ async def checksums_for(storage: Storage, source: Record, span: Span, checksum_n
         return {checksum_name: stored}
     computed = new_hash(checksum_name)
     try:
-        async with storage.spans.open(span) as reader:
+        async with open_span(storage.link, span) as reader:
             while chunk := await reader.next():
                 await asyncio.to_thread(computed.update, bytes(chunk))
     except Replaced:

@@ -22,7 +22,7 @@ from dws.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition
 from dws.s3.wire.errors import S3Error, s3_error
 from dws.s3.wire.names import name_of
 from dws.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, no_such_version, parse_id
-from dws.s3.wire.xml import XML_MAX_BYTES, element, fields, malformed, parse
+from dws.s3.wire.xml import element, fields, malformed, parse
 from dws.sdk.write_order import is_headers_file
 from dws.tenancy.records import ENABLED
 
@@ -62,7 +62,7 @@ async def delete_object(storage: Storage, request: S3Request) -> None:
 async def delete_objects(storage: Storage, request: S3Request) -> None:
     """Handle S3 DeleteObjects, normally in one commit. An object that is rejected blocks no others."""
     await storage.require_bucket(request.bucket, for_writing=True)
-    deletions, is_quiet = _parse_deletions(await request.body.whole(XML_MAX_BYTES))
+    deletions, is_quiet = _parse_deletions(await request.body.whole())
     waiting = iter(deletions)
 
     async def prepare_waiting() -> None:

@@ -35,7 +35,7 @@ from dws.s3.wire.part_layout import layout_pairs
 from dws.s3.wire.storage_classes import class_of
 from dws.s3.wire.tags import sent_tags, stored_tags
 from dws.s3.wire.upload_checks import check_object, declared_checksum, stated_values
-from dws.s3.wire.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
+from dws.s3.wire.xml import element, fields, malformed, parse, timestamp
 from dws.sdk.content_types import content_type
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")
@@ -68,7 +68,7 @@ async def upload_part(storage: Storage, request: S3Request) -> None:
     name = _part_name(request, parse_part_number(request.query.get("partNumber", "")))
     upload = await _upload(storage, request)
     if checksum_name := asked_checksum(upload.extra):
-        request.body.also_compute(checksum_name)
+        request.body.check.also_compute(checksum_name)
     request.respond(200, await storage.put_body(request, name, Metadata("", {}), expires=upload.expires))
 
 
@@ -112,7 +112,7 @@ class _Completed(NamedTuple):
 
 async def complete_upload(storage: Storage, request: S3Request) -> None:
     name = name_of(request.bucket, request.key)
-    body = await request.body.whole(XML_MAX_BYTES)
+    body = await request.body.whole()
     try:
         parts = named_parts(body)
     except S3Error:

@@ -25,8 +25,8 @@ async def store_object(storage: Storage, request: S3Request) -> list[tuple[str, 
     lock, condition = sent_lock(request), await storage.condition(request, name)
     # A form or a presigned URL is signed before the content is known, so it may name only the algorithm.
     asked = asked_checksum(request.headers) or asked_checksum(request.headers, SDK_ALGORITHM)
-    if asked and not request.body.checksums:
-        request.body.also_compute(asked)
+    if asked and not request.body.check.checksums:
+        request.body.check.also_compute(asked)
     return await storage.put_body(request, name, metadata, condition=condition, lock=lock)
 
 

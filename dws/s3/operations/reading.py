@@ -11,13 +11,14 @@ from typing import Final
 from dws.client.download import Replaced, replaced
 from dws.client.lookup import LocatedPage, NotInSync
 from dws.errors import TryAgain, Unreachable
-from dws.gateway.content.bodies import PAGE_MAX, Bodies, TooManyStreams
-from dws.gateway.content.conditional import ConditionResult, Headers, content_range, http_date
-from dws.httpd.writer import send_stream
+from dws.gateway.content.bodies import PAGE_MAX, TooManyStreams
+from dws.gateway.content.conditional import ConditionResult, content_range, http_date
+from dws.httpd.headers import Headers
 from dws.protocol.messages import NULL_VERSION, Record, Span
 from dws.s3.auth.anonymous import AnonymousReads
 from dws.s3.context.object_cache import ObjectCache, fields_of
 from dws.s3.context.request import S3Request
+from dws.s3.context.spans import open_span
 from dws.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage
 from dws.s3.wire.arguments import parse_part_number
 from dws.s3.wire.checksums import CHECKSUM_TYPE
@@ -38,13 +39,11 @@ _NOT_FOR_ANONYMOUS: Final = (TAG_COUNT, "x-amz-object-lock-")
 
 
 class ObjectReader:
-    def __init__(
-        self, storage: Storage, objects: ObjectCache, bodies: Bodies, anonymous: AnonymousReads
-    ) -> None:
+    def __init__(self, storage: Storage) -> None:
         self._storage = storage
-        self._objects = objects
-        self._bodies = bodies
-        self._anonymous = anonymous
+        self._objects = ObjectCache(storage.link)
+        self._bodies = storage.link.bodies
+        self._anonymous = AnonymousReads(storage.link)
 
     async def get_object(self, request: S3Request) -> None:
         name, deadline, overwrites = name_of(request.bucket, request.key), time.monotonic() + RETRY_S, 0
@@ -106,7 +105,7 @@ class ObjectReader:
             await self._send(request, page, result, headers)
         else:
             span = Span(record.name, record.version, result.start, result.end)
-            async with self._storage.spans.open(span) as reader:
+            async with open_span(self._storage.link, span) as reader:
                 await _stream(request, result.status, headers, reader)
 
     async def _send(
@@ -123,7 +122,7 @@ class ObjectReader:
 
 async def _stream(request: S3Request, status: int, headers: Headers, reader: RangeReader) -> None:
     # Read the first chunk before sending headers, while a failure can still get an error status.
-    await send_stream(request, status, headers, await reader.next(), reader.next)
+    await request.exchange.send_stream(status, headers, await reader.next(), reader.next)
     # It counts as a stream until the client has taken the last chunks, which stay in memory.
     await request.exchange.connection.writer.drained()
 

@@ -22,7 +22,7 @@ from dws.s3.context.storage import Storage, StoredObject
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.periods import format_time
 from dws.s3.wire.version_ids import no_such_version
-from dws.s3.wire.xml import XML_MAX_BYTES, children, choice, fields, parse_document, required
+from dws.s3.wire.xml import children, choice, fields, parse_document, required
 
 
 async def get_retention(storage: Storage, request: S3Request) -> None:
@@ -35,7 +35,7 @@ async def get_retention(storage: Storage, request: S3Request) -> None:
 
 async def put_retention(storage: Storage, request: S3Request) -> None:
     """Set a retention period. An empty document removes it."""
-    body = await request.body.whole(XML_MAX_BYTES)
+    body = await request.body.whole()
     document, lock = parse_document(body, "Retention", "ObjectLockRetention"), ObjectLock()
     if children(document, "Mode", "RetainUntilDate"):
         mode, until = choice(required(document, "Mode"), MODES), required(document, "RetainUntilDate")
@@ -50,7 +50,7 @@ async def get_legal_hold(storage: Storage, request: S3Request) -> None:
 
 
 async def put_legal_hold(storage: Storage, request: S3Request) -> None:
-    document = parse_document(await request.body.whole(XML_MAX_BYTES), "LegalHold", "ObjectLockLegalHold")
+    document = parse_document(await request.body.whole(), "LegalHold", "ObjectLockLegalHold")
     children(document, "Status")
     is_on = choice(required(document, "Status"), HOLD_STATES)
     found = await _lockable(storage, request)

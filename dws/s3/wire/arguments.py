@@ -18,11 +18,15 @@ def parse_uint(name: str, text: str) -> int:
     return int(text)
 
 
+def parse_count(name: str, text: str, limit: int) -> int:
+    count = parse_uint(name, text)
+    if not 1 <= count <= limit:
+        raise S3Error("InvalidArgument", f"{name} must be from 1 to {limit:,}, got {count:,}")
+    return count
+
+
 def parse_part_number(text: str) -> int:
-    number = parse_uint("the part number", text)
-    if not 1 <= number <= PARTS_MAX:
-        raise S3Error("InvalidArgument", f"the part number must be from 1 to {PARTS_MAX:,}, got {number:,}")
-    return number
+    return parse_count("the part number", text, PARTS_MAX)
 
 
 def limit_of(query: Mapping[str, str], name: str) -> int:

@@ -9,12 +9,14 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from dws.errors import TryAgain
-from dws.httpd.bodies import BodyFailed, BodyLimits, BodyReader
+from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
+from dws.httpd.headers import HttpError
 from dws.protocol.limits import CHUNK_BYTES, KIB, MIB, PAGE_MAX_BYTES
 from dws.s3.wire.checksums import BodyCheck
 from dws.s3.wire.errors import S3Error
+from dws.s3.wire.xml import XML_MAX_BYTES
 from dws.sdk.sources import SizedStream
 
 #: Twice the maximum object size, to allow for aws-chunked framing.
@@ -46,7 +48,7 @@ class UploadLimits:
     def ending(self) -> None:
         """Interrupt all body reads at shutdown. The clients get a 503 response and can retry."""
         for reader in self.readers:
-            reader.interrupt(BodyFailed(503, "the S3 gateway is shutting down"))
+            reader.interrupt(HttpError(503, "the S3 gateway is shutting down"))
 
 
 class RawBody:
@@ -93,7 +95,7 @@ class RawBody:
     async def _up_to(self, size_bytes: int) -> list[bytes]:
         try:
             return await self._reader.up_to(size_bytes, self._count)
-        except BodyFailed as error:
+        except HttpError as error:
             raise S3Error(_CODES[error.status], error.text) from None
 
     def _count(self, size_bytes: int) -> None:
@@ -105,27 +107,13 @@ class Body:
     """A decoded and verified S3 request body, which is read once. Reads raise the errors of RawBody."""
 
     def __init__(self, raw: RawBody, check: BodyCheck) -> None:
-        self.size = check.size
-        """The body size without framing, or -1 if the client did not declare it."""
+        self.check = check
+        """The declared size and the digests. The digests are valid only after the whole body was read."""
         self._raw = raw
-        self._check = check
         self._has_ended = False
 
-    @property
-    def md5(self) -> bytes:
-        """The MD5 of the request body. It is valid only after the whole body has been read."""
-        return self._check.md5
-
-    @property
-    def checksums(self) -> dict[str, str]:
-        return self._check.checksums
-
-    def also_compute(self, checksum_name: str) -> None:
-        """Add a checksum to `checksums`, even if the client sent none. Call this before reading the body."""
-        self._check.also_compute(checksum_name)
-
-    async def whole(self, max_bytes: int) -> bytes:
-        if self.size > max_bytes or len(data := await self._collect(max_bytes)) > max_bytes:
+    async def whole(self, max_bytes: int = XML_MAX_BYTES) -> bytes:
+        if self.check.size > max_bytes or len(data := await self._collect(max_bytes)) > max_bytes:
             raise S3Error("MaxMessageLengthExceeded", f"request body too large (limit: {max_bytes:,} bytes)")
         return data
 
@@ -134,15 +122,15 @@ class Body:
         Bytes can be batched with other writes, and resent if a web server fails."""
         if not self._raw.has_length:
             raise S3Error("MissingContentLength", "the upload requires a Content-Length header")
-        first = await self._collect(CHUNK_BYTES) if self.size <= CHUNK_BYTES else b""
+        first = await self._collect(CHUNK_BYTES) if self.check.size <= CHUNK_BYTES else b""
         if self._has_ended and len(first) <= CHUNK_BYTES:
             return first
         await self._raw.start_streaming()
-        return SizedStream(self._stream(first), self.size)
+        return SizedStream(self._stream(first), self.check.size)
 
     async def _collect(self, size_bytes: int) -> bytes:
         pieces = []
-        while not self._has_ended and self._check.decoded_bytes <= size_bytes:
+        while not self._has_ended and self.check.decoded_bytes <= size_bytes:
             pieces += await self._block()
         return b"".join(pieces)
 
@@ -151,7 +139,7 @@ class Body:
         while not self._has_ended:
             block = await self._block()
             # A put may stop reading at the declared size, so verify the body before the last block.
-            while self._check.decoded_bytes == self.size and not self._raw.is_complete:
+            while self.check.decoded_bytes == self.check.size and not self._raw.is_complete:
                 await self._block()
             # The put joins the pieces into messages, so joining them here would copy them twice.
             for piece in block:
@@ -165,9 +153,9 @@ class Body:
         is_small = sum(map(len, pieces)) < _THREAD_BYTES
         block = self._decode(pieces) if is_small else await asyncio.to_thread(self._decode, pieces)
         if self._raw.is_complete:
-            self._check.end()
+            self.check.end()
             self._has_ended = True
         return block
 
     def _decode(self, pieces: list[bytes]) -> list[bytes]:
-        return [self._check.feed(piece) for piece in pieces]
+        return [self.check.feed(piece) for piece in pieces]

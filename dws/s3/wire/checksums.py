@@ -166,6 +166,7 @@ class BodyCheck:
         return {name: b64encode(each.digest()).decode() for name, each in self._checksums.items()}
 
     def also_compute(self, name: str) -> None:
+        """Add a checksum to `checksums`, even if the client sent none. Call this before reading the body."""
         self._checksums[name] = self._hash(name)
 
     def feed(self, data: bytes) -> bytes:

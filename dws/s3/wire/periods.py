@@ -6,23 +6,16 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from dws.protocol.limits import TIME_MAX
-from dws.s3.wire.arguments import parse_uint
+from dws.s3.wire.arguments import parse_count
 from dws.s3.wire.errors import S3Error
 from dws.tenancy.bucket_history import PERIOD_MAX_S
 
 DAY_S: Final = 86_400
 
 
-def parse_count(node: Element, limit: int) -> int:
-    count = parse_uint(node.tag, node.text or "")
-    if not 1 <= count <= limit:
-        raise S3Error("InvalidArgument", f"{node.tag} must be from 1 to {limit:,}, got {count:,}")
-    return count
-
-
 def parse_days(node: Element) -> int:
     """Return the seconds in an element that holds a number of days."""
-    return parse_count(node, PERIOD_MAX_S // DAY_S) * DAY_S
+    return parse_count(node.tag, node.text or "", PERIOD_MAX_S // DAY_S) * DAY_S
 
 
 def days_in(seconds: int) -> int:

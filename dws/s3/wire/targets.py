@@ -9,8 +9,6 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.headers import is_header
 from dws.s3.wire.errors import S3Error
 
-READS: Final = ("GET", "HEAD")
-
 _PARAMETERS_MAX: Final = 200
 #: The prefixes of the headers that can also be parameters of a presigned URL, or fields of a form.
 MOVABLE_HEADERS: Final = (*STORED_HEADERS, "content-type", "content-md5", "content-range", "x-amz-", "if-")

@@ -12,9 +12,10 @@ import pytest
 from dws.auth.keys import ClusterKeys, Secret
 from dws.auth.tokens import TOKEN_MAX_CHARS, BadToken, Grant, check, issue
 from dws.errors import ConfigError
-from dws.gateway.auth.access import Refusal, is_bearer
-from dws.gateway.auth.permission import HttpError, Permission
+from dws.gateway.auth.access import is_bearer
+from dws.gateway.auth.permission import Permission
 from dws.gateway.content.urls import names_read_by, normalize_path
+from dws.httpd.headers import HttpError
 from dws.httpd.request_fields import HeaderFields
 from dws.protocol.names import normalize_prefix
 from dws.tenancy.config import ClusterConfig
@@ -100,7 +101,7 @@ def test_a_token_that_would_be_too_long_is_not_made() -> None:
 def refusal(
     writes: bool, names: tuple[str, ...], fields: tuple[str, ...], secrets: list[Secret],
     private: tuple[str, ...], now: float,
-) -> Refusal | None:  # fmt: skip
+) -> HttpError | None:  # fmt: skip
     keyring = Mock(secrets=lambda: secrets)
     permission, request = Permission(keyring), Mock(headers=Mock(get_all=lambda _: list(fields)))
     permission.config = lambda: ClusterConfig(private=private)
@@ -108,7 +109,7 @@ def refusal(
         try:
             permission.check_write(request, *names) if writes else permission.check_read(request, names)
         except HttpError as error:
-            return Refusal(error.status, error.text, error.challenges)
+            return error
     return None
 
 
@@ -197,8 +198,8 @@ def test_a_browser_sends_it_as_a_password(pair: str) -> None:
 def challenges(writes: bool, *fields: str) -> list[str]:
     refused = refusal(writes, ("/internal/a",), fields, SECRETS, PRIVATE, NOW)
     assert refused is not None
-    assert {name for name, _ in refused.challenges} == {"www-authenticate"}
-    return [value for _, value in refused.challenges]
+    assert {name for name, _ in refused.headers} == {"www-authenticate"}
+    return [value for _, value in refused.headers]
 
 
 def test_challenges_are_those_of_rfc_6750_and_browsers_get_one_that_they_know() -> None:
