@@ -132,9 +132,9 @@ class ReleaseBlobs:
 
     async def _present(self, digests: Iterable[bytes]) -> set[File]:
         """Return the digest and size of each of these files that is stored with a readable copy."""
-        listed, present = list(digests), set[File]()
+        present = set[File]()
         # Query in groups to limit memory use.
-        for some in grouped(listed, LOCATE_MAX_NAMES):
+        for some in grouped(digests, LOCATE_MAX_NAMES):
             for digest, page in zip(some, await self._client.stat(map(self._name, some)), strict=True):
                 if page and _is_readable_with_digest(page, digest):
                     present.add(File(digest, page.record.size))
@@ -149,9 +149,7 @@ class ReleaseBlobs:
                 yield entry
 
     async def _read(self, digests: Iterable[bytes]) -> AsyncIterator[bytes]:
-        listed = list(digests)
-        for start in range(0, len(listed), _PARTS_AT_ONCE):
-            some = set(listed[start : start + _PARTS_AT_ONCE])
+        for some in map(set, grouped(digests, _PARTS_AT_ONCE)):
             fetched = await self._client.get_many([self._name(each) for each in some - self._known.keys()])
             for data in (*fetched.values(), *(self._known[each] for each in some & self._known.keys())):
                 yield data

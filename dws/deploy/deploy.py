@@ -39,10 +39,10 @@ from dws.errors import (
     TryAgain,
     Unreachable,
 )
-from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES, KIB
+from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, SiteState, check_count, pack_manifest
-from dws.sdk.calls import IsWanted
+from dws.sdk.calls import IsWanted, upload_batches
 from dws.sdk.client import Client, calls_of
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.results import Progress
@@ -258,22 +258,14 @@ def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[li
     The batch size adapts to the upload speed, because a gateway limits how long a request body may take, and
     an interrupted batch is resent in full.
     """
-    batch: list[bytes] = []
-    batch_bytes, limit_bytes = 0, _BATCH_MIN_BYTES
-    for digest, size in sizes.items():
-        if size > CHUNK_BYTES:
-            yield [digest]
-            continue
-        if batch and (len(batch) == BATCH_MAX_PAGES or batch_bytes + size > limit_bytes):
-            began = now()
-            yield batch
+    limit_bytes = _BATCH_MIN_BYTES
+    adaptive_batches = upload_batches(sizes, sizes.__getitem__, lambda: limit_bytes)
+    for batch in adaptive_batches:
+        began = now()
+        yield batch
+        if sizes[batch[0]] <= CHUNK_BYTES:
             limit_bytes = 2 * limit_bytes if now() - began < _BATCH_S else limit_bytes // 2
             limit_bytes = min(max(limit_bytes, _BATCH_MIN_BYTES), STORE_MAX_BYTES)
-            batch, batch_bytes = [], 0
-        batch.append(digest)
-        batch_bytes += size
-    if batch:
-        yield batch
 
 
 def _digest_of(path: Path) -> bytes:

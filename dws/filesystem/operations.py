@@ -143,7 +143,10 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         yield from super().walk(path, maxdepth, topdown, on_error, **hints)
 
     def modified(self, path: LocalPath) -> datetime:
-        return datetime.fromtimestamp(self._existing_record(path).modified, UTC)
+        name = self._strip_protocol(path)
+        if (record := self._record(name)) is None:
+            raise os_error(errno.ENOENT, name)
+        return datetime.fromtimestamp(record.modified, UTC)
 
     def ls(self, path: LocalPath, detail: bool = True, **_hints: object) -> list[Info] | list[str]:
         name = self._strip_protocol(path)
@@ -350,12 +353,6 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with os_errors(name):
             [stat] = self._client.stat([name])
         return None if stat is None else stat.record
-
-    def _existing_record(self, path: LocalPath) -> Record:
-        name = self._strip_protocol(path)
-        if (record := self._record(name)) is None:
-            raise os_error(errno.ENOENT, name)
-        return record
 
 
 def _is_exclusive(mode: str) -> bool:

@@ -48,6 +48,11 @@ def check_is_name(name: Any) -> None:
         raise TypeError(f"name: expected a page name (str), not {_kind(name)}")
 
 
+def check_page_name(name: str) -> None:
+    check_is_name(name)
+    check_name(name)
+
+
 def checked_names(names: Iterable[str]) -> list[str]:
     """Return the page names as a list. A single string is rejected, although it is iterable."""
     if isinstance(names, str | bytes) or not isinstance(names, Iterable):
@@ -87,8 +92,7 @@ def _check_spans(what: str, spans: Sequence[Any]) -> None:
     for span in spans:
         if not isinstance(span, Span):
             raise TypeError(f"{what}: expected a list of dws.Span, but it contains {_kind(span)}")
-        check_is_name(span.name)
-        check_name(span.name)
+        check_page_name(span.name)
         if any(type(number) is not int for number in (span.version, span.start, span.end)):
             raise TypeError(f"{what}: expected integers as version, start and end, not {span}")
         if not (0 < span.version < 1 << 64 and 0 <= span.start <= span.end <= PAGE_MAX_BYTES):

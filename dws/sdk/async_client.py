@@ -82,9 +82,8 @@ class AsyncClient(AllCalls):
     ) -> AsyncIterator[Record]:  # fmt: skip
         """Yield the metadata of the pages whose names start with `prefix`. See `dws.Client.list`."""
         pager = await self._start_list(self._call, prefix, at, kinds, on_skip)
-        while pager.more:
-            for record in await pager.next_records():
-                yield record
+        async for record in pager.records():
+            yield record
 
 
 class AsyncOpenPage:

@@ -98,6 +98,7 @@ _HEADERS_EXTRA_KEEP_S: Final = 1.0
 _EMPTY_REPLIES_MAX: Final = 1_000
 
 _Setting = TypeVar("_Setting", bound=records.Setting)
+_File = TypeVar("_File")
 _Calls = TypeVar("_Calls", bound="ClientCalls")
 IsWanted = Callable[[], bool] | None
 #: The content of small pages by name, and the locations of the pages that are too large to read at once.
@@ -157,9 +158,8 @@ class ClientCalls(ClientState):
         names = checked_names(names)
         pages: dict[str, bytes] = {}
         try:
-            for start in range(0, len(names), LOCATE_MAX_NAMES):
-                some = list(dict.fromkeys(names[start : start + LOCATE_MAX_NAMES]))
-                small, large = await self._read_small(some, on_progress)
+            for some in grouped(names, LOCATE_MAX_NAMES):
+                small, large = await self._read_small(list(dict.fromkeys(some)), on_progress)
                 pages |= small
                 for page in large:
                     pages[page.name] = await self._read_large(page)
@@ -386,7 +386,11 @@ class ClientCalls(ClientState):
         store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
 
         def on_stored(items: list[PutItem], stored: BatchResult) -> None:
-            _add_batch(result, items, stored)
+            result.pages += len(items)
+            result.bytes += sum(item.size for item in items)
+            result.skipped += len(stored.skipped)
+            result.copies = stored.copies
+            result.batches += 1
             total.text = items[-1].name
             if if_absent:
                 # The expiry of a `_headers` file is set by a second put, which must replace only this one.
@@ -399,7 +403,7 @@ class ClientCalls(ClientState):
                 on_progress(total)
 
         # A single batch is atomic, so it needs no order.
-        is_one_batch = len(list(_split_into_batches(planned))) == 1
+        is_one_batch = len(list(upload_batches(planned, itemgetter(2)))) == 1
         stages = ([], planned) if is_one_batch else storing_stages(lambda: planned, itemgetter(0))
         headers, others = map(list, stages)
         # `keep_s` counts from each batch. `_headers` files get their expiry last, so that they expire last.
@@ -426,7 +430,7 @@ class ClientCalls(ClientState):
             on_stored: called for each batch once it is visible.
             on_sent: called with the number of bytes sent for the batches that are not visible yet.
         """
-        waiting = deque(_split_into_batches(files))
+        waiting = deque(upload_batches(files, itemgetter(2)))
         runner = self._runner
         running: dict[BatchWriter, ExitStack] = {}
         try:
@@ -674,24 +678,19 @@ async def _read_range(reader: ChunkReader, select: SelectRange) -> bytes:
     return b"".join(chunks)[skipped : skipped + end - start]
 
 
-def _add_batch(result: UploadResult, items: list[PutItem], stored: BatchResult) -> None:
-    result.pages += len(items)
-    result.bytes += sum(item.size for item in items)
-    result.skipped += len(stored.skipped)
-    result.copies = stored.copies
-    result.batches += 1
-
-
-def _split_into_batches(files: Sequence[tuple[str, Path, int]]) -> Iterator["list[tuple[str, Path, int]]"]:
+def upload_batches(
+    files: Iterable[_File], size_of: Callable[[_File], int],
+    limit_bytes: Callable[[], int] = lambda: _UPLOAD_BATCH_BYTES,
+) -> Iterator[list[_File]]:  # fmt: skip
     """Split the files into batches. A file larger than one chunk gets a batch of its own."""
-    batch: list[tuple[str, Path, int]] = []
+    batch: list[_File] = []
     size_bytes = 0
     for file in files:
-        _, _, size = file
+        size = size_of(file)
         if size > CHUNK_BYTES:
             yield [file]
             continue
-        if batch and (len(batch) == BATCH_MAX_PAGES or size_bytes + size > _UPLOAD_BATCH_BYTES):
+        if batch and (len(batch) == BATCH_MAX_PAGES or size_bytes + size > limit_bytes()):
             yield batch
             batch, size_bytes = [], 0
         batch.append(file)

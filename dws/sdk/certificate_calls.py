@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -79,11 +80,9 @@ class CertificateCalls(ClientCalls):
         for_domain = domain is not None and not domain.removed_at and not host.startswith("*.")
         for _ in range(_WRITE_TRIES):
             [(_, version)] = await read_orders(self, [host])
-            try:
+            with suppress(Conflict):
                 order = Order(host, for_domain=for_domain)
                 return await install_certificate(self, order, version, pair, details, public_key, by=by)
-            except Conflict:
-                continue
         raise _contended(host)
 
     async def remove_certificate(self, host: str, *, by: str = "") -> None:
@@ -100,12 +99,10 @@ class CertificateCalls(ClientCalls):
             entry = AuditEntry(time.time(), by, "cert rm", host)
             # The next order must still honour the authority's Retry-After.
             order = order if order.blocked_until > entry.at else Order(host)
-            try:
+            with suppress(Conflict):
                 return await _store(
                     self, HostCertificate(host, removed_at=entry.at), b"", order, version, entry
                 )
-            except Conflict:
-                continue
         raise _contended(host)
 
     async def renew_certificate(self, host: str, *, by: str = "") -> None:

@@ -233,7 +233,9 @@ class HistoryCalls(ClientCalls):
                 f"another client is changing {target}; {done}; stop it and retry ({error})"
             ) from None
         for name, version in fences.items():
-            await self._remove_fence(name, version)
+            # If a deploy has rewritten the fence since the last change, the fence is now that deploy's.
+            with suppress(Conflict):
+                await self.remove([name], conditions={name: version})
         return UndoResult(changes, started_at, skipped, warnings)
 
     async def _undo_changes(
@@ -255,11 +257,6 @@ class HistoryCalls(ClientCalls):
         if expected is not None and changes != list(expected):
             raise Conflict(f"pages in {target} have changed since the dry run; nothing was brought back")
         return changes, now
-
-    async def _remove_fence(self, name: str, version: int) -> None:
-        # If a deploy has rewritten the fence since the last change, the fence is now that deploy's.
-        with suppress(Conflict):
-            await self.remove([name], conditions={name: version})
 
     async def restore_version(self, name: str, version: int) -> None:
         """Make a kept version of a page current again. Raises NotFound."""

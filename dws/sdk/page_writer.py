@@ -15,8 +15,7 @@ from pathlib import Path
 from types import TracebackType
 
 from dws.protocol.extras import pack_extra
-from dws.protocol.names import check_name
-from dws.sdk.arguments import check_copies, check_expiry, check_is_name, check_version
+from dws.sdk.arguments import check_copies, check_expiry, check_page_name, check_version
 from dws.sdk.results import PutResult
 
 
@@ -35,8 +34,7 @@ class PageWriter(io.BufferedRandom):
         if_version: int | None = None, timeout_s: float = 60.0,
     ) -> None:  # fmt: skip
         # Check the arguments now, so that a mistake does not surface only after all the data is written.
-        check_is_name(name)
-        check_name(name)
+        check_page_name(name)
         check_copies(copies)
         check_expiry(keep_s, {})
         pack_extra(extra or {})

@@ -19,8 +19,7 @@ from dws.protocol.messages import (
     Versions,
     View,
 )
-from dws.protocol.names import check_name
-from dws.sdk.arguments import check_is_name, check_version, checked_lock, checked_time
+from dws.sdk.arguments import check_page_name, check_version, checked_lock, checked_time
 from dws.sdk.calls import ClientCalls, IsWanted, IsWantedGuard
 from dws.sdk.paging import versions_of
 
@@ -52,8 +51,7 @@ class VersionCalls(ClientCalls):
 
     async def find_version(self, name: str, version: int = 0, view: View = View.ALL) -> PageVersion | None:
         """Return one version of a page with its times and its lock, or None. 0 selects the newest one."""
-        check_is_name(name)
-        check_name(name)
+        check_page_name(name)
         _check_version_or_null(version)
         reply = await versions_of(self, Versions(name, View(view), 1, exact=True, version=version)).next()
         return next(iter(reply.versions), None)
@@ -73,8 +71,7 @@ class VersionCalls(ClientCalls):
         if not 0 < len(steps) <= BATCH_MAX_PAGES:
             raise OverBound(f"a request must have 1 to {BATCH_MAX_PAGES:,} steps, got {len(steps):,}")
         for step in steps:
-            check_is_name(step.name)
-            check_name(step.name)
+            check_page_name(step.name)
             _check_version_or_null(step.version)
         operation = self._revision(list(steps), timeout_s, bool(bypass_governance))
         with IsWantedGuard(is_wanted) as guard:

@@ -12,11 +12,12 @@ from typing import Final
 from dws.client.lookup import Lookup
 from dws.errors import DwsError, Unreachable
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import List, Listing, Record
+from dws.protocol.messages import List, Listing
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.pager import Pager
 from dws.tenancy.config import ClusterConfig
 
 _log = logging.getLogger("dws.http.config")
@@ -105,14 +106,15 @@ class ConfigWatch:
             self._loading = self._calls.loop.create_task(self._read(self._loads_begun, may_skip))
         return self._loading
 
+    async def _ask_listing(self, request: List) -> Listing:
+        reply = await self._lookups.ask(request)
+        if not isinstance(reply, Listing):
+            raise Unreachable("the balancer sent an unexpected reply to a listing")
+        return reply
+
     async def _read(self, number: int, may_skip: bool) -> None:
-        records: list[Record] = []
-        listing = Listing([], not may_skip)
-        while listing.more:
-            reply = await self._lookups.ask(List(CONFIG_PREFIX, listing.last, LIST_MAX_ENTRIES))
-            if not isinstance(reply, Listing):
-                raise Unreachable("the balancer sent an unexpected reply to a listing")
-            records += (listing := reply).records
+        pager = Pager(self._ask_listing, List(CONFIG_PREFIX, "", LIST_MAX_ENTRIES))
+        records = [] if may_skip else [record async for record in pager.records()]
         config = ClusterConfig(records, self._calls.directory.private)
         if not self._is_known(config.checksum, config.private):
             self.config, self._confirmed = config, _UNCONFIRMED

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import zmq
+from msgspec import Struct
 
 from dws.client.balancers import PING_S, SILENT_S
 from dws.client.operation import Directory
@@ -27,22 +28,17 @@ BALANCER_WITHIN_S: Final = 2.0
 TAKEOVER_WITHIN_S: Final = 5.0
 
 
-class _BalancerRequest:
+class _BalancerRequest(Struct, eq=False):
     """A pending request to the balancer. It is called with its reply, and retries itself if needed."""
 
-    __slots__ = ("_calls", "endpoint", "ends_at", "message", "replied")
-
-    def __init__(
-        self, calls: "LeaderCalls", endpoint: str, message: Any, ends_at: float, replied: Replied
-    ) -> None:
-        self._calls = calls
-        self.endpoint = endpoint
-        self.message = message
-        self.ends_at = ends_at
-        self.replied = replied
+    calls: "LeaderCalls"
+    endpoint: str
+    message: object
+    ends_at: float
+    replied: Replied
 
     def __call__(self, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
-        calls = self._calls
+        calls = self.calls
         if body is not None:
             calls.is_heard = True
         if (body is None or body[1] == _MAYBE_ERROR) and calls.retry_if_needed(self, body):

@@ -12,6 +12,8 @@ from copy import copy
 from functools import partial
 from typing import Final
 
+from msgspec import Struct
+
 from dws.client.download import Page, replaced
 from dws.client.locations import LookupStart
 from dws.client.lookup import LocatedPage, Lookup, pages_of
@@ -28,14 +30,11 @@ _STATUS_AGE_S: Final = 1.0
 _UNEXPECTED: Final = "the balancer sent an unexpected reply to a page lookup"
 
 
-class _Batch:
+class _Batch(Struct):
     """The lookups that share one request to the balancer."""
 
-    __slots__ = ("beside", "waiting")
-
-    def __init__(self) -> None:
-        self.waiting: list[tuple[str, tuple[str, ...], asyncio.Future[Lookup]]] = []
-        self.beside: set[str] = set()
+    waiting: list[tuple[str, tuple[str, ...], asyncio.Future[Lookup]]] = []
+    beside: set[str] = set()
 
 
 class LookupBatcher:

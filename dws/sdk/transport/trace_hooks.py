@@ -44,7 +44,7 @@ class _ObservedRequester(Requester[Tag]):
         super().__init__(first_id, pending_max=pending_max, learn_realm=True)
         self.last_id = 0
         self.endpoint = ""
-        self._observer = observer
+        self.observer = observer
 
     def receive(self, frame: bytes) -> tuple[int, Tag, memoryview] | None:
         received = super().receive(frame)
@@ -52,7 +52,7 @@ class _ObservedRequester(Requester[Tag]):
             self.last_id = received[0]
         elif (request_id := request_id_of(frame)) is not None:
             body = memoryview(frame)[HEADER_BYTES:]
-            self._observer.late(time.monotonic(), request_id, self.endpoint, body)
+            self.observer.late(time.monotonic(), request_id, self.endpoint, body)
         return received
 
     def expire(
@@ -60,30 +60,14 @@ class _ObservedRequester(Requester[Tag]):
     ) -> list[tuple[int, Tag]]:
         expired = super().expire(now, hoped_until)
         for request_id, _ in expired:
-            self._observer.expired(now, request_id)
+            self.observer.expired(now, request_id)
         return expired
 
 
 class ObservedCalls(Calls[Tag]):
-    """A client's request/reply sockets, which report every request and reply to an observer."""
+    """A client's request/reply sockets, which report every request and reply to the requester's observer."""
 
-    def __init__(
-        self,
-        observer: Observer,
-        context: "zmq.Context[zmq.Socket[bytes]]",
-        first_id: int,
-        on_socket: Callable[["zmq.Socket[bytes]", bool], None],
-        *,
-        frame_max_bytes: int,
-        used: "Callable[[zmq.Socket[bytes]], None]" = nobody_to_tell,
-        secure: Secure | None = None,
-        pending_max: int = PENDING_MAX,
-    ) -> None:
-        self._observer = observer
-        self._awaited: _ObservedRequester[Tag] = _ObservedRequester(first_id, observer, pending_max)
-        super().__init__(
-            context, self._awaited, on_socket, frame_max_bytes=frame_max_bytes, used=used, secure=secure
-        )
+    requester: _ObservedRequester[Tag]
 
     def call(
         self, endpoint: str, body: bytes, tag: Tag, deadline: float, data: "bytes | memoryview | None" = None
@@ -92,18 +76,18 @@ class ObservedCalls(Calls[Tag]):
         request_id = super().call(endpoint, body, tag, deadline, data)
         is_on_the_way = self.counters["not-sent-full"] == not_sent
         data_bytes = 0 if data is None else len(data)
-        self._observer.sent(
+        self.requester.observer.sent(
             now, request_id, endpoint, body, data_bytes, deadline - now, is_on_the_way=is_on_the_way
         )
         return request_id
 
     def receive(self, socket: "zmq.Socket[bytes]") -> "tuple[Tag, memoryview, zmq.Frame | None] | None":
-        self._awaited.endpoint = next((name for name, link in self._links.items() if link is socket), "")
+        self.requester.endpoint = next((name for name, link in self._links.items() if link is socket), "")
         received = super().receive(socket)
         if received is not None:
             _, body, data = received
             data_bytes = 0 if data is None else len(data)
-            self._observer.received(time.monotonic(), self._awaited.last_id, body, data_bytes)
+            self.requester.observer.received(time.monotonic(), self.requester.last_id, body, data_bytes)
         return received
 
 
@@ -117,10 +101,9 @@ def make_calls(
     pending_max: int = PENDING_MAX,
 ) -> Calls[Tag]:
     """Create a client's request/reply layer, with tracing hooks only if there is an observer."""
-    if observer is not None:
-        return ObservedCalls(
-            observer, context, first_id, on_socket, frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=secure,
-            pending_max=pending_max,
-        )  # fmt: skip
-    requester: Requester[Tag] = Requester(first_id, pending_max=pending_max, learn_realm=True)
-    return Calls(context, requester, on_socket, frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=secure)
+    requester: Requester[Tag]
+    if observer is None:
+        kind, requester = Calls[Tag], Requester(first_id, pending_max=pending_max, learn_realm=True)
+    else:
+        kind, requester = ObservedCalls[Tag], _ObservedRequester(first_id, observer, pending_max)
+    return kind(context, requester, on_socket, frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=secure)

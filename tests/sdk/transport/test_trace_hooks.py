@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 import dws
-from dws.sdk.transport.trace_hooks import ObservedCalls
+from dws.sdk.transport.trace_hooks import make_calls
 from patterns.request_reply import HEADER_BYTES, Replier, Requester
 from patterns.zeromq.calls import Calls
 
@@ -51,9 +51,7 @@ class Bench:
         self.replier: Replier[bytes] = Replier()
         self.notes = Notes()
         self.links: list[Socket] = []
-        self.calls: ObservedCalls[str] = ObservedCalls(
-            self.notes, context, FIRST_ID, self.changed, frame_max_bytes=1 << 20
-        )
+        self.calls: Calls[str] = make_calls(context, FIRST_ID, self.changed, self.notes, None)
 
     def changed(self, socket: Socket, added: bool) -> None:
         (self.links.append if added else self.links.remove)(socket)
