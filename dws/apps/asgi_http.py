@@ -106,9 +106,6 @@ class HttpCall(AppResponseWriter):
         if self._ignored > _IGNORED_MAX:
             raise ClientDisconnected("the response has ended, but the app keeps sending body data")
 
-    def _has_room(self) -> bool | None:
-        return self.exchange.has_room() or None
-
     def _check_end(self) -> None:
         """Raise an exception if the app returned without completing its response."""
         if self.exchange.ended:

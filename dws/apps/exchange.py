@@ -34,8 +34,8 @@ class AppExchange:
     """
 
     __slots__ = (
-        "_body", "_body_bytes", "_body_ended", "_changed", "_gone", "_lock", "_parts", "_parts_bytes",
-        "_wake", "broken", "ended", "headers", "is_draining", "moved_at", "request", "status",
+        "_body", "_body_bytes", "_body_ended", "_changed", "_lock", "_parts", "_parts_bytes",
+        "_wake", "broken", "ended", "headers", "is_draining", "is_gone", "moved_at", "request", "status",
     )  # fmt: skip
 
     def __init__(self, request: AppRequest, body: bytes, changed: "Callable[[AppExchange], None]") -> None:
@@ -53,7 +53,7 @@ class AppExchange:
         """The monotonic time at which request or response data was last transferred, or 0 if never."""
         self._changed = changed
         self._lock = threading.Lock()
-        self._gone = False
+        self.is_gone = False
         self._wake: Callable[[], None] | None = None
         self._body: deque[bytes] = deque([body] if body else ())
         self._body_bytes = len(body)
@@ -66,10 +66,6 @@ class AppExchange:
         self.moved_at = monotonic()
 
     # -- the app's side ---------------------------------------------------------------------------
-
-    @property
-    def is_gone(self) -> bool:
-        return self._gone
 
     def receive(self) -> bytes | None:
         """Return the next part of the request body, b"" at its end, or None if it has not arrived yet."""
@@ -135,7 +131,7 @@ class AppExchange:
         self._wake = wake
 
     def _check(self) -> None:
-        if self._gone:
+        if self.is_gone:
             raise ClientDisconnected("the client has disconnected")
 
     # -- the loop's side --------------------------------------------------------------------------
@@ -181,7 +177,7 @@ class AppExchange:
     def leave(self) -> None:
         """Mark the client as disconnected, and drop all buffered data."""
         with self._lock:
-            self._gone = True
+            self.is_gone = True
             self._parts.clear()
             self._body.clear()
         self._notify()

@@ -17,7 +17,6 @@ import time
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Any, Final
@@ -34,6 +33,7 @@ from dws.auth.socket_security import SocketSecurity
 from dws.errors import BadRequest
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
+from dws.nodes.reactor_calls import reactor_calls
 from dws.protocol import messages
 from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
 from dws.protocol.messages import (
@@ -60,7 +60,6 @@ from patterns.address import Address
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM, Replier, Requester
 from patterns.zeromq import interrupts
-from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_socket
@@ -176,10 +175,9 @@ class AppNode:
         peer = secrets.token_bytes(16)
         self._beater = Beater(NO_REALM, peer, 1)
         requester: Requester[int] = Requester(random.getrandbits(63), learn_realm=True)
-        self._calls: Calls[int] = Calls(
-            self._context, requester, self._socket_changed, frame_max_bytes=FRAME_MAX_BYTES, used=used,
-            secure=guard.connecting,
-        )  # fmt: skip
+        self._calls = reactor_calls(
+            self._context, self._reactor, requester, guard.connecting, self._on_welcome, _ROUND
+        )
         key = guard.keyring.key if guard.keyring is not None else None
         self._balancers = len(balancers)
         self._links = BalancerLinks(
@@ -536,19 +534,12 @@ class AppNode:
         else:
             self._register(event.balancer, encode(self._hello), time.monotonic())
 
-    def _drain_calls(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
-        for _ in range(limit):
-            received = self._calls.receive(socket)
-            if received is None:
-                return
-            try:
-                welcome = messages.decode_server_reply(received[1])
-            except messages.MalformedMessage as error:
-                _log.warning("dropped a malformed reply: %s", error)
-                continue
-            self._on_welcome(welcome)
-
-    def _on_welcome(self, welcome: Any) -> None:
+    def _on_welcome(self, balancer: int, body: memoryview, data: "zmq.Frame | None") -> None:
+        try:
+            welcome = messages.decode_server_reply(body)
+        except messages.MalformedMessage as error:
+            _log.warning("dropped a malformed reply: %s", error)
+            return
         if isinstance(welcome, AppWelcome):
             text = "draining: this worker receives no new requests" if welcome.draining else welcome.text
             self._hello.draining = welcome.draining
@@ -559,9 +550,3 @@ class AppNode:
         if text != self._last_notice and self._ends_at is None:
             self._last_notice = text
             _log.warning("%s: %s", self._settings.name, text or "this worker receives requests again")
-
-    def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
-        if added:
-            self._reactor.add(socket, partial(self._drain_calls, socket), _ROUND, is_told=True)
-        else:
-            self._reactor.remove(socket)

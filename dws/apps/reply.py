@@ -8,7 +8,7 @@ Guarantees
 
 import logging
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -124,12 +124,9 @@ def as_bytes(part: Any) -> bytes:
 
 def cut(part: bytes) -> Iterable[bytes]:
     """Split a body part into pieces of at most PART_BYTES."""
-    return (part,) if len(part) <= PART_BYTES else _pieces(part)
-
-
-def _pieces(part: bytes) -> Iterator[bytes]:
-    for begin in range(0, len(part), PART_BYTES):
-        yield part[begin : begin + PART_BYTES]
+    if len(part) <= PART_BYTES:
+        return (part,)
+    return (part[begin : begin + PART_BYTES] for begin in range(0, len(part), PART_BYTES))
 
 
 class AppResponseWriter:
@@ -245,6 +242,9 @@ class AppResponseWriter:
             exchange.end()
         else:
             exchange.respond(self.status, self._headers, b"")
+
+    def _has_room(self) -> bool | None:
+        return self.exchange.has_room() or None
 
     def _too_short(self, size: int) -> InvalidResponse:
         return InvalidResponse(f"Content-Length is {self._length:,}, but the body has {size:,} bytes")

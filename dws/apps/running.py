@@ -6,9 +6,12 @@ import time
 import traceback
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from dws.apps.exchange import AppExchange
+
+if TYPE_CHECKING:
+    from dws.apps.asgi import Asgi
 
 
 class Executor(Protocol):
@@ -27,18 +30,11 @@ class Executor(Protocol):
         """Return the app's stack trace or wait reason for a timed-out request's log line; "" if unknown."""
 
 
-class RequestHandler(Protocol):
-    """Calls the app for one request, in one of the app's threads."""
-
-    def handle(self, exchange: AppExchange) -> None:
-        """Run the app and send its response. Never raises."""
-
-
 class Threads:
     """A thread pool for WSGI requests. It uses daemon threads, so that a hung app cannot block exit."""
 
-    def __init__(self, handler: RequestHandler, threads: int) -> None:
-        self._handler = handler
+    def __init__(self, handle: Callable[[AppExchange], None], threads: int) -> None:
+        self._handle = handle  # runs the app for one request, and never raises
         self._waiting: SimpleQueue[AppExchange] = SimpleQueue()
         self.begin = self._waiting.put
         self._busy: Final[dict[int, tuple[AppExchange, float]]] = {}
@@ -47,18 +43,13 @@ class Threads:
             threading.Thread(target=self._work, name=f"app-{number}", daemon=True).start()
 
     def _work(self) -> None:
-        me, busy, take, handle = (
-            threading.get_ident(),
-            self._busy,
-            self._waiting.get,
-            self._handler.handle,
-        )
+        me, busy = threading.get_ident(), self._busy
         while True:
-            exchange = take()
+            exchange = self._waiting.get()
             if exchange.is_gone:
                 continue
             busy[me] = exchange, time.monotonic()
-            handle(exchange)
+            self._handle(exchange)
             # Drop the references, so that an idle thread does not keep the last request in memory.
             del busy[me], exchange
 
@@ -79,19 +70,10 @@ class Threads:
         return "; current stack:\n" + "".join(traceback.format_stack(frame)).rstrip()
 
 
-class AppLoop(Protocol):
-    """The interface of an ASGI app runner, which handles each request as a task on its own event loop."""
-
-    def begin(self, exchange: AppExchange) -> None: ...
-
-    def soon(self, call: Callable[[], None]) -> None:
-        """Schedule `call` on the app's event loop."""
-
-
 class Tasks:
     """An executor for ASGI requests. The app counts as stuck while one task blocks the event loop."""
 
-    def __init__(self, loop: AppLoop) -> None:
+    def __init__(self, loop: "Asgi") -> None:
         self.begin = loop.begin
         self._soon = loop.soon
         self._pinged_at: float | None = None

@@ -2,6 +2,7 @@
 
 import logging
 import os
+from contextlib import closing
 from typing import Final
 
 import msgspec
@@ -25,11 +26,8 @@ def run_worker(settings: AppNodeSettings) -> int:
     set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
     loaded = load(settings.app)
     settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
-    node = AppNode(settings)
-    try:
+    with closing(AppNode(settings)) as node:
         code = _run(node, loaded, settings)
-    finally:
-        node.close()
     if code == STUCK:
         # Exit immediately, without waiting for the stuck app.
         logging.shutdown()
@@ -41,7 +39,8 @@ def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:
     address = Address.parse(node.endpoint)
     server = address.host, address.port
     if not loaded.is_asgi:
-        return node.run(Threads(Wsgi(loaded.call, settings.name, server, settings.room), settings.room))
+        wsgi = Wsgi(loaded.call, settings.name, server, settings.room)
+        return node.run(Threads(wsgi.handle, settings.room))
     loop = Asgi(loaded.call, settings.name, server, settings.room)
     loop.start()
     code = node.run(Tasks(loop))

@@ -222,7 +222,7 @@ class _Call(AppResponseWriter):
             if part:
                 self._check_begun()
                 if not self.send(part):
-                    self.wait(self._has_space)
+                    self.wait(self._has_room)
 
     def send_list(self, parts: "list[bytes] | tuple[bytes, ...]") -> None:
         if not self.status:
@@ -261,9 +261,6 @@ class _Call(AppResponseWriter):
     def _check_begun(self) -> None:
         if not self.status:
             raise InvalidResponse("the app did not call start_response before returning its body")
-
-    def _has_space(self) -> bool | None:
-        return self.exchange.has_room() or None
 
     def watch(self) -> Condition:
         """Return a new Condition that is notified when the app can read or write more, or the client left."""
@@ -313,11 +310,8 @@ class _Body(io.RawIOBase):
         return size
 
     def readall(self) -> bytes:
-        parts = [bytes(self._left)]
-        self._left = memoryview(b"")
-        while part := self._next():
-            parts.append(part)
-        return b"".join(parts)
+        left, self._left = self._left, memoryview(b"")
+        return b"".join([left, *iter(self._next, b"")])
 
     def _next(self) -> bytes:
         return self._call.wait(self._call.exchange.receive)

@@ -4,6 +4,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing
 
 from dws.balancer.rebuild import Rebuild
 from dws.nodes.balancer_node import (
@@ -44,10 +45,8 @@ def serve(settings: BalancerSettings) -> int:
                 return 0
             release_closed_node()
         store = LmdbCatalogStore(settings.data, leaves_peers=settings.peers == NO_PEERS)
-        try:
+        with closing(store):
             return _serve(settings, store, host)
-        finally:
-            store.close()
     finally:
         withdraw(settings.data)
 
@@ -70,10 +69,8 @@ def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
     machine.counted_elsewhere = node.counters
     pages = machine.catalog.page_count
     text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} pages"
-    try:
+    with closing(node):
         node.run(text)
-    finally:
-        node.close()
     return 0
 
 
@@ -88,10 +85,8 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
     node = BalancerNode(settings, machine, host, NO_REALM, local_log(lambda decisions: []))
     # After the rebuild, the balancer must listen on the port that was just announced.
     settings.port = Address.parse(node.endpoint).port
-    try:
+    with closing(node):
         node.run("waiting for web servers, to rebuild the catalog from their pages")
-    finally:
-        node.close()
     rebuilt = node.rebuilt
     if rebuilt is None:
         _log.warning("the rebuild was interrupted; the catalog was not changed")

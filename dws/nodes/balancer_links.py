@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final
 
 import zmq
@@ -131,48 +132,41 @@ class _HeartbeatLinks:
                 self.connect(endpoint)
 
 
+@dataclass(eq=False)
 class _Link:
     """The connection to one balancer. `came_up` is called after each connect or reconnect."""
 
-    def __init__(
-        self,
-        balancer: str,
-        calls: Calls[Any],
-        beats: _HeartbeatLinks,
-        reactor: Reactor,
-        secure: Secure | None,
-        refusals: KeyMismatchLog,
-        came_up: Callable[[], None],
-    ) -> None:
-        self.balancer = balancer
-        self.endpoint = with_offset(balancer, SERVERS_OFFSET)
-        self._beats_endpoint = with_offset(balancer, BEATS_OFFSET)
-        self._calls = calls
-        self._beats = beats
-        self._reactor = reactor
-        self._secure = secure
-        self._refusals = refusals
-        self._came_up = came_up
+    balancer: str
+    calls: Calls[Any]
+    beats: _HeartbeatLinks
+    reactor: Reactor
+    secure: Secure | None
+    refusals: KeyMismatchLog
+    came_up: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self.endpoint = with_offset(self.balancer, SERVERS_OFFSET)
+        self._beats_endpoint = with_offset(self.balancer, BEATS_OFFSET)
         self._is_up = self._is_lost = False
         self._connect()
 
     def _connect(self) -> None:
-        self._socket = self._calls.link(self.endpoint, self._prepare)
-        self._beats.connect(self._beats_endpoint)
+        self._socket = self.calls.link(self.endpoint, self._prepare)
+        self.beats.connect(self._beats_endpoint)
 
     def disconnect(self) -> None:
         self.unwatch()
-        self._calls.drop(self.endpoint)
-        self._beats.disconnect(self._beats_endpoint)
+        self.calls.drop(self.endpoint)
+        self.beats.disconnect(self._beats_endpoint)
 
     def _prepare(self, socket: "zmq.Socket[bytes]") -> None:
         # Do not queue while disconnected, or a balancer that returns would get thousands of stale hellos.
         socket.setsockopt(zmq.IMMEDIATE, 1)
-        self._monitor = RekeyingMonitor(socket, self._secure)
-        self._reactor.add(self._monitor.socket, self._drain, 1, is_told=True)
+        self._monitor = RekeyingMonitor(socket, self.secure)
+        self.reactor.add(self._monitor.socket, self._drain, 1, is_told=True)
 
     def unwatch(self) -> None:
-        self._reactor.remove(self._monitor.socket)
+        self.reactor.remove(self._monitor.socket)
         self._monitor.close()
 
     def silent(self) -> None:
@@ -180,8 +174,8 @@ class _Link:
         reconnect if needed. Do nothing if the connection is up: the balancer is just on standby or hung."""
         if self._is_up:
             return
-        self._refusals.silent(self.endpoint)
-        if self._refusals.given_up():
+        self.refusals.silent(self.endpoint)
+        if self.refusals.given_up():
             self.disconnect()
             self._connect()
 
@@ -197,7 +191,7 @@ class _Link:
             if came_up:
                 # Polling makes libzmq notice the new connection, which a send could briefly miss.
                 is_readable(self._socket)
-                self._came_up()
+                self.came_up()
         if self._monitor.rekey():
             self.disconnect()
             self._connect()

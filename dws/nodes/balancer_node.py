@@ -8,7 +8,6 @@ import logging
 import random
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +33,7 @@ from dws.nodes.bad_frames import refuse
 from dws.nodes.decision_log import DecisionLog, Handle, Used
 from dws.nodes.map_writer import MapWriter
 from dws.nodes.process_stats import ProcessStats
+from dws.nodes.reactor_calls import reactor_calls
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
@@ -50,7 +50,6 @@ from dws.stores.interface import CatalogStore
 from patterns.address import Address
 from patterns.request_reply import Replier, Requester
 from patterns.zeromq import endpoints, interrupts
-from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.rotation import RekeyingMonitor
 from patterns.zeromq.service import Service
@@ -62,7 +61,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("dws.balancer")
 
-_ROUND_REPLIES = 64
 
 #: A factory for the node's decision log. The last argument is the node's client endpoint.
 MakeLog = Callable[["zmq.Context[zmq.Socket[bytes]]", Handle, Used, str], DecisionLog]
@@ -190,10 +188,9 @@ class BalancerNode:
             Service(servers, repliers[SERVERS], self._server_request, self._refuse_server, used, to_req=b""),
         )  # fmt: skip
         requester: Requester[tuple[object, Any]] = Requester(random.getrandbits(63), cluster)
-        self._calls: Calls[tuple[object, Any]] = Calls(
-            self._context, requester, self._socket_changed, frame_max_bytes=FRAME_MAX_BYTES, used=used,
-            secure=security.connecting,
-        )  # fmt: skip
+        self._calls = reactor_calls(
+            self._context, self._reactor, requester, security.connecting, self._on_reply
+        )
         self.counters: dict[str, Mapping[str, int]] = {
             "clients": self._services[CLIENTS].counters,
             "servers": self._services[SERVERS].counters,
@@ -316,16 +313,13 @@ class BalancerNode:
             if event := self.front.beaten(frame, time.monotonic()):
                 self.handle(event)
 
-    def _drain_calls(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
-        for _ in range(limit):
-            received = self._calls.receive(socket)
-            if received is None:
-                return
-            (sender, tag), body, _ = received
-            if sender is self.front:
-                self._do_reply(self.front.relayed(tag, body))
-            elif sender is self.machine:
-                self.handle(self.front.answered(tag, body))
+    def _on_reply(self, request: tuple[object, Any], body: memoryview | None, data: object = None) -> None:
+        """Pass a reply, or None after a timeout, to the request's sender, unless that has been replaced."""
+        sender, tag = request
+        if sender is self.front:
+            self._do_reply(self.front.relayed(tag, body))
+        elif sender is self.machine:
+            self.handle(Unanswered(tag) if body is None else self.front.answered(tag, body))
 
     def _drain_monitor(self, number: int) -> None:
         link = self._links.get(number)
@@ -341,11 +335,8 @@ class BalancerNode:
 
     def _on_round(self, now: float) -> None:
         self._security.refresh()
-        for _, (sender, tag) in self._calls.requester.expire(now):
-            if sender is self.machine:
-                self.handle(Unanswered(tag))
-            elif sender is self.front:
-                self._do_reply(self.front.relayed(tag, None))
+        for _, request in self._calls.requester.expire(now):
+            self._on_reply(request, None)
         self._log.on_round()
         if now >= self.machine.wake_at():
             # Read the queued heartbeats first, so that no live server is marked as unresponsive.
@@ -427,10 +418,3 @@ class BalancerNode:
             link.monitor.close()
             link.push.close(0)
             self._calls.drop(link.pages_endpoint)
-
-    def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
-        if added:
-            drain = partial(self._drain_calls, socket)
-            self._reactor.add(socket, drain, _ROUND_REPLIES, is_told=True)
-        else:
-            self._reactor.remove(socket)

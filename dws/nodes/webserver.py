@@ -11,7 +11,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
@@ -26,6 +26,7 @@ from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
 from dws.nodes.process_stats import ProcessStats
+from dws.nodes.reactor_calls import reactor_calls
 from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
@@ -77,7 +78,6 @@ from patterns.errors import RemoteError
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM, Replier, Requester
 from patterns.zeromq import interrupts
-from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_context, make_socket
@@ -92,7 +92,6 @@ _log = logging.getLogger("dws.webserver")
 #: The maximum number of messages handled per loop iteration, which limits how long other work waits.
 _ROUND_PAGES = 128
 _ROUND_JOBS = 16
-_ROUND_REPLIES = 64
 #: CPU usage is not meaningful over a shorter interval than this.
 _CPU_INTERVAL_S = 0.2
 
@@ -172,10 +171,8 @@ def _serve(settings: WebServerSettings, host: str, lifecycle: StoreLifecycle) ->
     try:
         node = WebServerNode(settings, store, host, lifecycle)
         node.server.counters["stores set aside"] += bool(lifecycle.set_aside)
-        try:
+        with closing(node):
             node.run()
-        finally:
-            node.close()
     finally:
         withdraw(settings.data)
         store.close()
@@ -344,7 +341,14 @@ class _StateMachine:
     def __init__(
         self, settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints, balancers: int
     ) -> None:
-        self.server, self._recorder = _make_state_machine(settings, store, endpoints, balancers)
+        arguments = settings.name, store, endpoints, settings.config, time.monotonic(), balancers
+        recorded = None  # stays None without `--record`, or if too many recordings exist
+        if settings.record is not None:
+            from dws.nodes.recording import recorded_webserver
+
+            recorded = recorded_webserver(settings.record, *arguments)
+        self._recorder: Recorder | None
+        self.server, self._recorder = recorded or (WebServer(*arguments), None)
         self._handle = (self._recorder or self.server).handle
         self._wake_at: float | None = None
 
@@ -361,23 +365,6 @@ class _StateMachine:
     def end_recording(self) -> None:
         if self._recorder is not None:
             self._recorder.end("the node was stopped")
-
-
-def _make_state_machine(
-    settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints, balancers: int
-) -> "tuple[WebServer, Recorder | None]":
-    """Create the state machine and its event recorder (None without `--record`, or if too many files exist).
-    """
-    now = time.monotonic()
-    if settings.record is not None:
-        from dws.nodes.recording import recorded_webserver
-
-        recorded = recorded_webserver(
-            settings.record, settings.name, store, endpoints, settings.config, now, balancers
-        )
-        if recorded is not None:
-            return recorded
-    return WebServer(settings.name, store, endpoints, settings.config, now, balancers), None
 
 
 class WebServerNode:
@@ -410,10 +397,10 @@ class WebServerNode:
             knows_users=security.keyring is not None, to_req=b"",
         )  # fmt: skip
         self._beater = Beater(realm, identity.server, identity.incarnation)
-        self._calls: Calls[Report | AskPeer] = Calls(
-            self._context, Requester(random.getrandbits(63), realm), self._socket_changed,
-            frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=security.connecting,
-        )  # fmt: skip
+        requester: Requester[Report | AskPeer] = Requester(random.getrandbits(63), realm)
+        self._calls = reactor_calls(
+            self._context, self._reactor, requester, security.connecting, self._on_reply
+        )
         key = security.keyring.key if security.keyring is not None else None
         self._balancers = BalancerLinks(
             balancers, self._calls, self._sockets.beats, self._reactor, key, self._handle
@@ -446,8 +433,8 @@ class WebServerNode:
         for socket, handler, quantum in (
             (self._sockets.pages, self._drain_pages, _ROUND_PAGES),
             (self._sockets.jobs, self._drain_jobs, _ROUND_JOBS),
-            (self._disk.written_socket, self._drain_written, 1),
-            (self._disk.inspected_socket, self._drain_inspected, 1),
+            (self._disk.written_socket, partial(self._drain_disk, self._disk.written), 1),
+            (self._disk.inspected_socket, partial(self._drain_disk, self._disk.inspected), 1),
         ):
             self._reactor.add(socket, handler, quantum, is_told=True)
 
@@ -551,28 +538,18 @@ class WebServerNode:
                 self.server.counters["malformed jobs"] += 1
                 _log.warning("dropped a malformed job: %s", error)
 
-    def _drain_calls(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
-        for _ in range(limit):
-            received = self._calls.receive(socket)
-            if received is None:
-                return
-            self._handle(self._answered(*received))
-
-    def _answered(self, request: Report | AskPeer, body: memoryview, frame: "zmq.Frame | None") -> Event:
+    def _on_reply(self, request: Report | AskPeer, body: memoryview, frame: "zmq.Frame | None") -> None:
         data: Any = frame.buffer if frame is not None else memoryview(b"")
         try:
-            return answered(request, body, data)
+            event: Event = answered(request, body, data)
         except messages.MalformedMessage as error:
             self.server.counters["malformed replies"] += 1
             _log.warning("dropped a malformed reply: %s", error)
-            return unanswered(request)
+            event = unanswered(request)
+        self._handle(event)
 
-    def _drain_written(self, limit: int) -> None:
-        for event in self._disk.written():
-            self._handle(event)
-
-    def _drain_inspected(self, limit: int) -> None:
-        for event in self._disk.inspected():
+    def _drain_disk(self, results: Callable[[], Iterator[Event]], limit: int) -> None:
+        for event in results():
             self._handle(event)
 
     def _handle(self, event: Event) -> None:
@@ -633,10 +610,3 @@ class WebServerNode:
         if cluster and self._beater.realm != cluster:
             self._beater.realm = self._service.replier.realm = self._calls.requester.realm = cluster
         self._sockets.beats.send(self._beater.beat(encode(effect.beat)), zmq.NOBLOCK)
-
-    def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
-        if added:
-            drain = partial(self._drain_calls, socket)
-            self._reactor.add(socket, drain, _ROUND_REPLIES, is_told=True)
-        else:
-            self._reactor.remove(socket)

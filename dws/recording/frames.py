@@ -17,7 +17,7 @@ reports.
 
 from collections.abc import Callable, Iterable
 from struct import Struct as Layout
-from typing import Any, Final, Protocol, get_args, get_type_hints
+from typing import Any, Final, Protocol, Union, get_args, get_type_hints
 
 import msgspec
 from blake3 import blake3
@@ -137,11 +137,7 @@ class EventSchema(Struct):
 def _tagged() -> Any:
     """Return the union type of all protocol message classes, for decoding any recorded message."""
     found = [each for each in vars(messages).values() if isinstance(each, type) and issubclass(each, Struct)]
-    union: Any = None
-    for each in found:
-        if each.__struct_config__.tag is not None:
-            union = each if union is None else union | each
-    return union
+    return Union[tuple(each for each in found if each.__struct_config__.tag is not None)]  # noqa: UP007
 
 
 _decode_message = msgspec.msgpack.Decoder(_tagged()).decode

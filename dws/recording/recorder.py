@@ -1,13 +1,13 @@
 """Records every input of a node's state machine, by standing between it and the node's I/O layer."""
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 import msgspec
 from msgspec import Raw, Struct
 
 from dws.balancer.balancer import Balancer
+from dws.primitives.grouping import grouped
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Locate, Located, Record
 from dws.recording.frames import (
@@ -74,8 +74,7 @@ class Recorder:
 
     def records(self, entries: Iterable[CatalogEntry]) -> Iterator[CatalogEntry]:
         """Yield the catalog's entries unchanged, writing them to the recording as they pass."""
-        remaining = iter(entries)
-        while group := list(islice(remaining, _RECORDS_PER_FRAME)):
+        for group in grouped(entries, _RECORDS_PER_FRAME):
             records = [each for each in group if isinstance(each, Record)]
             self._write(Records(records, [each for each in group if not isinstance(each, Record)]))
             yield from group
@@ -93,8 +92,7 @@ class Recorder:
 
     def reading(self, store: PageStore) -> PageStore:
         """Wrap a page store so that its reads are recorded while an event is being handled."""
-        recorded: Any = _ReadStore(self, store)
-        return recorded  # type: ignore[no-any-return]
+        return cast(PageStore, _ReadStore(self, store))
 
     def note_steady(self, name: str, value: Any) -> None:
         if self._inside:
@@ -211,21 +209,14 @@ class _ReadStore:
     def __init__(self, recorder: Recorder, store: PageStore) -> None:
         self._recorder = recorder
         self._store = store
+        self.get_each = store.get_each
         for name in PAGE_STORE_NAMES:
             if name not in STABLE_PROPERTIES:
                 setattr(self, name, recorder.noting(name, getattr(store, name)))
 
-    @property
-    def identity(self) -> Any:
-        value = self._store.identity
-        self._recorder.note_steady("identity", value)
+    def __getattr__(self, name: str) -> object:
+        if name not in STABLE_PROPERTIES:
+            raise AttributeError(name)
+        value = getattr(self._store, name)
+        self._recorder.note_steady(name, value)
         return value
-
-    @property
-    def number(self) -> int:
-        value = self._store.number
-        self._recorder.note_steady("number", value)
-        return value
-
-    def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
-        return self._store.get_each(pages)
