@@ -59,12 +59,8 @@ def changed_pages(decision: Decision) -> dict[str, int]:
     return changed | {name: change.current for name, change in decision.page_changes() if change.restored_at}
 
 
-def current_after(truth: dict[str, int], decision: Decision) -> dict[str, int]:
-    """Return the current version of each page after a catalog change, given those before it."""
-    return _apply(dict(truth), decision)
-
-
-def _apply(truth: dict[str, int], decision: Decision) -> dict[str, int]:
+def apply_change(truth: dict[str, int], decision: Decision) -> dict[str, int]:
+    """Update the current version of each page in `truth` with a catalog change, and return `truth`."""
     for name, version in changed_pages(decision).items():
         if version:
             truth[name] = version
@@ -120,11 +116,9 @@ class Cluster:
             [SimBalancerNode(self)] if options.balancers == 1 else self._ha_balancers(options.balancers)
         )
         self.topology = Topology(seed, options)
-        self.servers: list[ServerNode] = []
         self.disks: list[PageDisk] = []
         """The disks of all servers, including the disks that were lost."""
-        for number in range(1, options.servers + 1):
-            self._add_server(number)
+        self.servers = [ServerNode(self, n, self._new_disk()) for n in range(1, options.servers + 1)]
         self.program = ProgramNode(self, "client-1", self.topology.first_place(1))
         """The first client: the only one that random crashes and pauses hit. Several callers may share it."""
         self.clients: list[ClientNode] = [self.program]
@@ -172,11 +166,6 @@ class Cluster:
         return [*self.balancers, *self.servers, *self.clients, *self.apps, *self.gateways]
 
     @property
-    def server_names(self) -> list[str]:
-        """The names under which the web servers register."""
-        return [server.server_name for server in self.servers]
-
-    @property
     def now(self) -> float:
         return self.clock.now
 
@@ -204,6 +193,11 @@ class Cluster:
         """Return True if the version is current or kept."""
         return self.truth.get(name) == version or (name, version) in self.kept
 
+    def good_copies(self, key: tuple[str, int], without: ServerNode | None = None) -> int:
+        """Return the number of uncorrupted replicas of a (page, version), except on the server `without`."""
+        disks = (server.disk for server in self.servers if server is not without)
+        return sum(key in disk.held and key not in disk.rotten for disk in disks)
+
     def start(self) -> None:
         for node in self.nodes:
             node.start()
@@ -230,10 +224,9 @@ class Cluster:
             largest[name] = max(len(data), largest.get(name, 0))
         return sum(largest.values()) / self.options.line_bytes_s
 
-    def _add_server(self, number: int) -> None:
-        disk = PageDisk(self.rng_disks, self.quota_bytes, self.options.log_max)
-        self.disks.append(disk)
-        self.servers.append(ServerNode(self, number, disk))
+    def _new_disk(self) -> PageDisk:
+        self.disks.append(PageDisk(self.rng_disks, self.quota_bytes, self.options.log_max))
+        return self.disks[-1]
 
     def touched(self, machine: Any) -> None:
         """Note that a state machine handled an event, and occasionally run its self-check.
@@ -293,7 +286,7 @@ class Cluster:
             self.note_decision(decision, "is durable")
             self.observer.decided([decision])
             truth = dict(self.truths[-1]) if self.remembers else self.truths.pop()
-            self.truths.append(_apply(truth, decision))
+            self.truths.append(apply_change(truth, decision))
             if self.options.history:
                 self.kept_states.append(self._kept_after(decision))
 
@@ -382,11 +375,8 @@ class Cluster:
 
     def lose_disk(self, server: ServerNode, away_s: float) -> None:
         """Replace a server's disk with an empty one. The server restarts with a new identity and name."""
-        if server.up:
-            server.crash()
-        disk = PageDisk(self.rng_disks, self.quota_bytes, self.options.log_max)
-        self.disks.append(disk)
-        server.disk = disk
+        server.crash()
+        server.disk = self._new_disk()
         server.server_name += "-again"
         self.clock.after(away_s, self.revive, server)
 

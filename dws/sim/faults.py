@@ -6,7 +6,7 @@ therefore limited to one server: only one disk is corrupted, and only one is los
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from dws.sim.cluster import Cluster
 from dws.sim.environment.disks import CatalogDisk
@@ -128,9 +128,6 @@ class Faults:
                 self.counts[name] = self.counts.get(name, 0) + 1
             self._next()
 
-    def _later(self, delay_s: float, action: Callable[..., None], *args: Any) -> None:
-        self._world.clock.after(delay_s, action, *args)
-
     def _note(self, text: str) -> None:
         self._world.note("fault", "", text)
 
@@ -157,7 +154,7 @@ class Faults:
         pause_s = self._rng.choice(_PAUSE_S)
         self._note(f"{node.name} is paused for {pause_s:g} s")
         node.host.pause()
-        self._later(pause_s, node.host.resume)
+        self._world.at(pause_s, node.host.resume)
         return True
 
     def _abandon(self) -> bool:
@@ -170,7 +167,7 @@ class Faults:
         self._note(f"{client.name} is killed, but the messages it already sent still arrive")
         client.abandon()
         self._workload.crashed(client)
-        self._later(self._rng.choice(_DOWNTIME_S), self._bury, client)
+        self._world.at(self._rng.choice(_DOWNTIME_S), self._bury, client)
         return True
 
     def _bury(self, client: ClientNode) -> None:
@@ -179,7 +176,7 @@ class Faults:
             self._world.kill(client, self._rng.choice(_DOWNTIME_S))
 
     def _next_trouble(self) -> None:
-        self._later(self._rng_holders.expovariate(1 / _GATEWAY_FAULT_S), self._trouble_holder)
+        self._world.at(self._rng_holders.expovariate(1 / _GATEWAY_FAULT_S), self._trouble_holder)
 
     def _trouble_holder(self) -> None:
         """Partition or pause a caching gateway, for a time that may be shorter or longer than its cache
@@ -192,11 +189,11 @@ class Faults:
             source, target = rng.sample([holder.name, world.balancer.name], 2)
             self._note(f"the network is blocked from {source} to {target} for {for_s:g} s")
             world.network.cut(source, target)
-            self._later(for_s, world.network.heal, source, target)
+            self._world.at(for_s, world.network.heal, source, target)
         elif holder.up and not holder.host.paused:
             self._note(f"{holder.name} is paused for {for_s:g} s")
             holder.host.pause()
-            self._later(for_s, holder.host.resume)
+            self._world.at(for_s, holder.host.resume)
         self._next_trouble()
 
     def _break(self) -> bool:
@@ -226,7 +223,7 @@ class Faults:
                    f"{'and' if both else 'to'} {other.name} for {cut_s:g} s")  # fmt: skip
         for pair in pairs:
             self._world.network.cut(*pair)
-            self._later(cut_s, self._world.network.heal, *pair)
+            self._world.at(cut_s, self._world.network.heal, *pair)
         return True
 
     def _pair(self) -> bool:
@@ -246,7 +243,7 @@ class Faults:
         server.disk.quota_bytes = server.disk.usage().bytes_stored + self._rng.choice([0, 1000, 1 << 20])
         duration_s = self._rng.choice(_DISK_FAULT_S)
         self._note(f"the disk of {server.name} is full for {duration_s:g} s")
-        self._later(duration_s, self._enough_room, server)
+        self._world.at(duration_s, self._enough_room, server)
         return True
 
     def _enough_room(self, server: ServerNode) -> None:
@@ -256,7 +253,7 @@ class Faults:
         self._catalog().full = True
         duration_s = self._rng.choice(_DISK_FAULT_S)
         self._note(f"the balancer's disk is full for {duration_s:g} s")
-        self._later(duration_s, self._catalog_has_room)
+        self._world.at(duration_s, self._catalog_has_room)
         return True
 
     def _catalog_has_room(self) -> None:
@@ -281,11 +278,11 @@ class Faults:
             self._note(f"{node.name} cannot reach etcd for {for_s:g} s")
             for pair in ((node.name, HOST), (HOST, node.name)):
                 world.network.cut(*pair)
-                self._later(for_s, world.network.heal, *pair)
+                self._world.at(for_s, world.network.heal, *pair)
             return True
         self._note(f"etcd has no {'quorum' if kind == 'away' else 'free space'} for {for_s:g} s")
         world.shared.is_away, world.shared.items.is_full = kind == "away", kind == "full"
-        self._later(for_s, self._etcd_is_well)
+        self._world.at(for_s, self._etcd_is_well)
         return True
 
     def _etcd_is_well(self) -> None:
@@ -302,7 +299,7 @@ class Faults:
         direction = "ahead" if error_s > 0 else "behind"
         self._note(f"the clock of {node.name} is a year {direction} for {for_s:g} s")
         node.wall_clock.error_s = error_s
-        self._later(for_s, self._correct_clock, node)
+        self._world.at(for_s, self._correct_clock, node)
         # The balancer with the wrong clock then starts anew, or may take over as the leader.
         if rng.random() < 0.3 and world.balancer.up and not self.is_catalog_old:
             self._note(f"{world.balancer.name} is killed")
@@ -318,7 +315,7 @@ class Faults:
         server.disk.fsync_factor = _SLOW_FACTOR
         slow_s = self._rng.choice(_DISK_FAULT_S)
         self._note(f"the disk of {server.name} is slow for {slow_s:g} s")
-        self._later(slow_s, self._fast, server)
+        self._world.at(slow_s, self._fast, server)
         return True
 
     def _fast(self, server: ServerNode) -> None:
@@ -364,7 +361,7 @@ class Faults:
         if self.active and not self.is_catalog_old:
             self._backups.append(self._world.catalog.backup())
         if self.active:
-            self._later(_BACKUP_S, self._back_up)
+            self._world.at(_BACKUP_S, self._back_up)
 
     def _old_catalog(self) -> bool:
         """Restart the balancer on a catalog backup that every web server can recognize as outdated.
@@ -398,7 +395,7 @@ class Faults:
         self._current_catalog = world.catalog
         self._install_catalog(self._rng.choice(old))
         world.balancer.start()
-        self._later(_OLD_CATALOG_S, self._put_right_back)
+        self._world.at(_OLD_CATALOG_S, self._put_right_back)
         return True
 
     def _old_catalog_in_ha_mode(self) -> bool:

@@ -210,7 +210,7 @@ def unrest(world: World) -> str:
         has_garbage = not all(_may_keep(world, known.id, version) for _, version in inventory.strays)
         if has_garbage or server.disk.staged or len(server.writer):
             return f"{server.name} still has obsolete pages, unfinished uploads or pending writes"
-    copies = count_good_copies(world)
+    copies = {label: world.good_copies(key) for label, key in world.stored.items()}
     few = [name for name, count in copies.items() if count < world.options.copies]
     if few:
         return f"{len(few)} pages have too few copies; for example, {few[0]} has {copies[few[0]]}"
@@ -261,14 +261,6 @@ def resume_drained(world: World) -> None:
         for server in machine.members.by_id.values():
             if server.draining:
                 world.workload.resume_drained(server.name, server.number)
-
-
-def count_good_copies(world: World) -> dict[str, int]:
-    """Return the number of uncorrupted replicas of each visible page and kept version."""
-    return {
-        label: sum(key in server.disk.held and key not in server.disk.rotten for server in world.servers)
-        for label, key in world.stored.items()
-    }
 
 
 def check_final_state(world: World) -> None:

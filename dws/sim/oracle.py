@@ -284,11 +284,7 @@ class Oracle(SimObserver):
             may_be_decided = epoch_of(version) == world.catalog.epoch
             require(not (may_be_decided and machine.batches.is_open(version)), "drop-open", text)
         if world.is_stored(name, version):
-            copies = sum(
-                (name, version) in each.disk.held and (name, version) not in each.disk.rotten
-                for each in world.servers
-                if each is not server
-            )
+            copies = world.good_copies((name, version), without=server)
             where = f"deleted from {server.server_name}"
             text = f"needed version {version} of {name} is {where}, leaving only {copies} other replicas"
             require(copies >= self._required_copies(), "last-copy", text)
@@ -479,7 +475,7 @@ class Oracle(SimObserver):
             return
         required = self._required_copies()
         for label, key in world.stored.items():
-            copies = sum(key in each.disk.held and key not in each.disk.rotten for each in world.servers)
+            copies = world.good_copies(key)
             text = f"{label} has {copies} uncorrupted replicas, expected at least {required}"
             require(copies >= required, "lost", text)
         self._metadata.check_catalog()

@@ -165,17 +165,14 @@ class RetentionModel:
         version.mode, version.retain_until = lock.mode, lock.retain_until
 
     def _drop(self, version: ModelVersion, timing: Timing, bypass_governance: bool) -> None:
-        self._check_unlocked(version, timing.at, bypass_governance)
+        require(not version.legal_hold, "locked", f"{version} was deleted despite its legal hold")
+        text = f"{version} was deleted {version.retain_until - timing.at:,.1f} s before its retention ends"
+        require(not version.is_retained(timing.at, bypass_governance), "locked", text)
         version.dropped_at = timing.counted_from
 
     def _forget(self, version: ModelVersion, timing: Timing) -> None:
         self._check_due(version, version.purge_at, timing.at, "purged")
         del self.versions[version.name, version.version]
-
-    def _check_unlocked(self, version: ModelVersion, at: float, bypass_governance: bool) -> None:
-        require(not version.legal_hold, "locked", f"{version} was deleted despite its legal hold")
-        text = f"{version} was deleted {version.retain_until - at:,.1f} s before its retention ends"
-        require(not version.is_retained(at, bypass_governance), "locked", text)
 
     def _check_due(self, version: ModelVersion, due_at: float, at: float, what: str) -> None:
         require(due_at <= at + _ROUNDING_S, "kept", f"{version} was {what} {due_at - at:,.1f} s too early")

@@ -13,7 +13,6 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.balancer.balancer import Balancer
 from dws.errors import ConfigError
 from dws.protocol.config import Config
 from dws.protocol.limits import RECORD_FORMAT
@@ -142,12 +141,8 @@ def _until(
     report(ScaleStage(name, world.now - began, world.clock.executed - events, text))
 
 
-def _balancer(world: World) -> Balancer:
-    return world.balancer.balancer
-
-
 def _in_sync(world: World) -> bool:
-    balancer = _balancer(world)
+    balancer = world.balancer.balancer
     return all(server.live for server in balancer.members.by_number.values()) and _has_copies(world)
 
 
@@ -163,7 +158,7 @@ def _is_spread(world: World) -> bool:
 def _has_copies(world: World) -> bool:
     """Return True if the balancer sees enough live replicas of every page, and check that view against the
     disks."""
-    balancer = _balancer(world)
+    balancer = world.balancer.balancer
     here = {server.disk.identity.server for server in world.servers}
     members = balancer.members.by_number.items()
     live = {number for number, server in members if server.live and server.id in here}
@@ -178,7 +173,7 @@ def _check_replica_map(world: World) -> None:
 
     A brief difference is normal, because replicas may still be moving, and their reports take time to arrive.
     """
-    balancer, until = _balancer(world), world.now + _REPORTED_S
+    balancer, until = world.balancer.balancer, world.now + _REPORTED_S
 
     def differs(server: ServerNode) -> bool:
         known = balancer.members.by_id[server.disk.identity.server]

@@ -8,7 +8,7 @@ from typing import Final
 from dws.balancer.balancer import Balancer
 from dws.balancer.rebuild import Rebuild
 from dws.protocol.names import format_version
-from dws.sim.cluster import current_after
+from dws.sim.cluster import apply_change
 from dws.sim.environment.buckets import bucket_of
 from dws.sim.environment.disks import CatalogDisk
 from dws.sim.environment.observer import DONE, LIST_VERSIONS, MISSING, REVISE, ClientCall
@@ -47,7 +47,7 @@ class VersionChecks:
             return
         assert timing is not None
         call, before = world.workload.calls.get(decision.batch), world.truth
-        after = current_after(before, decision)
+        after = apply_change(dict(before), decision)
         self._model.decided(decision, call, before, after, timing)
         if decision.batch == bytes(16) or (call is not None and call.kind == REVISE):
             self.revised |= {name for name, _ in before.items() ^ after.items()}

@@ -48,14 +48,14 @@ class VersionWorkload(Workload):
         call = self._new(client, PUT, [page_of(bucket) for bucket in buckets])
         call.pages = dict.fromkeys(call.names, b"")
         items = [_item(page_of(bucket), b"", extra=pack_extra(extra_of(bucket))) for bucket in buckets]
-        self._run(client, call, self._put_items(client, call, items), lambda _: None)
+        self._run(client, call, self._put_items(client, call, items))
         return call
 
     def read_version(self, name: str, version: int) -> ClientCall:
         """Make the first client read one version of a page."""
         client = self._world.clients[0]
         call = self._new(client, READ_VERSION, [name])
-        self._run(client, call, self._stream_version(client, call, version), lambda _: None)
+        self._run(client, call, self._stream_version(client, call, version))
         return call
 
     def _begin(self, client: ClientNode) -> None:

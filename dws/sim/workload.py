@@ -60,7 +60,7 @@ _CANCEL_DELAYS_S: Final = (0.003, 0.05, 1.0)
 
 
 #: A callback that runs after a client's call has finished.
-_Then = Callable[[ClientNode], None]
+_Then = Callable[[ClientNode], None] | None
 
 
 class SimulatedSource:
@@ -152,10 +152,10 @@ class Workload:
         # Reads overlap, so a partitioned gateway keeps serving from its cache while other reads wait.
         names = rng.sample(self.names, rng.randint(1, 2))
         call = ClientCall(holder.name, GET, names, world.now, world.revealed)
-        self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names), _do_nothing)
+        self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names))
         self.schedule_next(holder)
 
-    def _run(self, client: ClientNode, call: ClientCall, operation: Operation, then: _Then) -> None:
+    def _run(self, client: ClientNode, call: ClientCall, operation: Operation, then: _Then = None) -> None:
         self.open[call] = client
         self._world.observer.called(call)
         client.run(operation, lambda _: self._done(client, call, operation, then))
@@ -178,7 +178,8 @@ class Workload:
             self._end(call, MISSING, repr(error))
         else:
             self._end(call, FAILED, repr(error))
-        then(client)
+        if then is not None:
+            then(client)
 
     def _note_result(self, call: ClientCall, operation: Operation | Caller) -> None:
         if call.kind == PUT:
@@ -279,7 +280,8 @@ class Workload:
         return StreamPage(client.directory, self._world.clock.now, self._deadline_s(), call.names[0])
 
     def _ask(self, client: ClientNode, call: ClientCall) -> Operation:
-        server = self._rng.choice([*self._world.server_names, *(app.app_name for app in self._world.apps)])
+        names = [server.server_name for server in self._world.servers]
+        server = self._rng.choice([*names, *(app.app_name for app in self._world.apps)])
         spread = [Rebalance(), Rebalance(), Rebalance(stop=True)] if self._world.options.rebalance else []
         message = self._rng.choice([
             Status(), Stat(self.names[:_STAT_NAMES]), List("/", "", 100),
@@ -292,7 +294,7 @@ class Workload:
         client = self._world.clients[0]
         call = self._new(client, ASK, [])
         deadline = self._world.clock.now + _ASK_S
-        self._run(client, call, Request(client.directory, deadline, Resume(server, number)), _do_nothing)
+        self._run(client, call, Request(client.directory, deadline, Resume(server, number)))
 
     def _think(self, client: ClientNode) -> None:
         """Schedule the next call of a simulated program whose concurrent callers share one client. Most calls
@@ -340,13 +342,9 @@ class Workload:
         if names:
             call = self._new(client, GET, list(names))
             calls.append(call)
-            self._run(client, call, ReadPages(client.directory, now + 5, call.names), _do_nothing)
+            self._run(client, call, ReadPages(client.directory, now + 5, call.names))
         for name in names:
             call = self._new(client, STREAM, [name])
             calls.append(call)
-            self._run(client, call, StreamPage(client.directory, now, 5, name), _do_nothing)
+            self._run(client, call, StreamPage(client.directory, now, 5, name))
         return calls
-
-
-def _do_nothing(client: ClientNode) -> None:
-    """Do nothing. Used as the callback for calls that have no follow-up."""

@@ -23,7 +23,6 @@ from dws.sim.cluster import BEGIN_S
 from dws.sim.environment.disks import DiskPage
 from dws.sim.environment.observer import DONE, FAILED, PUT, REMOVE, ClientCall
 from dws.sim.environment.shared_store import HOST
-from dws.sim.processes.nodes import CLIENTS_ENDPOINT, SERVERS_ENDPOINT
 from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
 from dws.sim.world import World
@@ -78,7 +77,8 @@ def late(world: World) -> None:
         client = world.clients[-1]
         if reports and client.up and not client.host.paused:
             # As of an operation that has ended.
-            client.calls.call(SERVERS_ENDPOINT, rng.choice(reports), (world, None, ""), world.now + 1)
+            endpoint = world.balancer.servers_endpoint
+            client.calls.call(endpoint, rng.choice(reports), (world, None, ""), world.now + 1)
             client.arm()
 
     world.at(1.5, _often, world, rng, repeat)
@@ -109,7 +109,7 @@ def _remove(world: World, call: ClientCall, batch: bytes, epoch: int) -> None:
     if client.up and not client.host.paused:
         pages = [RemovePage(name, call.conditions.get(name, messages.ANY)) for name in call.names]
         body = encode(Remove(batch, epoch, pages, 5.0))
-        client.calls.call(CLIENTS_ENDPOINT, body, (None, None, ""), world.now + 5)
+        client.calls.call(world.balancer.clients_endpoint, body, (None, None, ""), world.now + 5)
         client.arm()
 
 
@@ -125,8 +125,9 @@ def never(world: World) -> None:
             batch = rng.randbytes(16)
             call.batches.append(batch)
             question = _Question(world, call, batch, rng.choice([0.1, 1.0, 2.0]))
+            endpoint = world.balancer.clients_endpoint
             client.calls.call(
-                CLIENTS_ENDPOINT, encode(Await(batch, 0, 1.0)), (question, None, ""), world.now + 1
+                endpoint, encode(Await(batch, 0, 1.0)), (question, None, ""), world.now + 1
             )
             client.running[question] = _nothing  # type: ignore[index]
             client.arm()
@@ -312,7 +313,8 @@ def added(world: World) -> None:
     def ask() -> None:
         client = world.clients[-1]
         if client.up and not client.host.paused:
-            client.calls.call(CLIENTS_ENDPOINT, encode(Rebalance()), (None, None, ""), world.now + 5)
+            endpoint = world.balancer.clients_endpoint
+            client.calls.call(endpoint, encode(Rebalance()), (None, None, ""), world.now + 5)
             client.arm()
 
     world.at(_ADDED_S, _often, world, rng, ask)

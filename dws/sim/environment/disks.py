@@ -71,7 +71,7 @@ class PageDisk:
         self._cursor = b""
         self.log: list[Change] = []
         self.staged: dict[int, bytearray | bytes] = {}
-        self._number = 0
+        self.number = 0
         self._bytes = 0
         self._sums = [0] * MANIFEST_BUCKETS
         self._buckets: dict[int, dict[bytes, tuple[str, int]]] = {}
@@ -87,17 +87,13 @@ class PageDisk:
 
     def crash(self) -> None:
         """Simulate a crash during a commit: its operations are kept only up to a random point."""
-        unsynced, self._unsynced = self._unsynced, []
-        if unsynced:
-            self._apply_all(unsynced[: self.rng.randint(0, len(unsynced))])
+        if self._unsynced:
+            del self._unsynced[self.rng.randint(0, len(self._unsynced)) :]
+            self.sync()
         self.staged.clear()
 
     def close(self) -> None:
         pass
-
-    @property
-    def number(self) -> int:
-        return self._number
 
     def get(self, name: str, version: int) -> bytes | None:
         return held.data if (held := self.held.get((name, version))) else None
@@ -116,7 +112,7 @@ class PageDisk:
         return held.digests if held else None
 
     def summary(self) -> tuple[int, list[int]]:
-        return self._number, list(self._sums)
+        return self.number, list(self._sums)
 
     def manifest(self, bucket: int, after: bytes, limit: int) -> tuple[list[Record], bytes]:
         held = self._buckets.get(bucket)
@@ -127,10 +123,10 @@ class PageDisk:
         return records, rest[limit - 1] if len(rest) > limit else b""
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
-        first = self._number - min(self.log_max, len(self.log))
-        if not first <= since <= self._number:
+        first = self.number - min(self.log_max, len(self.log))
+        if not first <= since <= self.number:
             return None
-        begin = len(self.log) - (self._number - since)
+        begin = len(self.log) - (self.number - since)
         return self.log[begin : begin + limit]
 
     def usage(self) -> StoreUsage:
@@ -171,10 +167,7 @@ class PageDisk:
     def sync(self) -> list[OpResult]:
         """Make the pending operations durable and return their results."""
         unsynced, self._unsynced = self._unsynced, []
-        return self._apply_all(unsynced)
-
-    def _apply_all(self, ops: list[PageStoreOp]) -> list[OpResult]:
-        return [self._apply(op) for op in ops]
+        return [self._apply(op) for op in unsynced]
 
     def _apply(self, op: PageStoreOp) -> OpResult:
         match op:
@@ -273,8 +266,8 @@ class PageDisk:
             self._hold(held)
         for each in dropped:
             self._release(each.name, each.version)
-        self._number += 1
-        self.log.append(Change(self._number, [held.record for held in added], dropped))
+        self.number += 1
+        self.log.append(Change(self.number, [held.record for held in added], dropped))
         del self.log[: -self.log_max]
         return OpResult(self.log[-1])
 
@@ -332,12 +325,15 @@ class CatalogDisk:
         self.decisions: list[Decision] = []
         """All changes that were committed to this catalog, oldest first."""
         self.head: CatalogHead
-        self._unsynced: tuple[list[Decision], int] = ([], 0)
+        self._unsynced: list[Decision] = []
 
     def open(self) -> CatalogHead:
         self.epoch += 1
         nonce = self.rng.getrandbits(63)
         self.starts.add((self.epoch, nonce))
+        return self._renew_head(nonce)
+
+    def _renew_head(self, nonce: int) -> CatalogHead:
         self.head = CatalogHead(
             self.cluster, self.epoch, nonce, self.decision, list(self.servers), self.rebuilt,
             self.last_number,
@@ -347,7 +343,7 @@ class CatalogDisk:
     def backup(self) -> "CatalogDisk":
         """Return a copy of the durable state, which can later be restored as a backup."""
         copied = copy(self)
-        copied._unsynced = ([], 0)
+        copied._unsynced = []
         copied.starts, copied.history = set(self.starts), dict(self.history)
         copied.pages, copied.batches = dict(self.pages), dict(self.batches)
         copied.servers, copied.decisions = list(self.servers), list(self.decisions)
@@ -392,11 +388,11 @@ class CatalogDisk:
             raise Stale(f"cannot write: the catalog was reopened (epoch {self.epoch}, not {epoch})")
         if self.full:
             raise Full("cannot write to the catalog: the disk is full")
-        self._unsynced = (list(decisions), epoch)
+        self._unsynced = list(decisions)
 
     def sync(self) -> None:
         """Complete the commit that `write` began, making its catalog changes durable."""
-        (decisions, _), self._unsynced = self._unsynced, ([], 0)
+        decisions, self._unsynced = self._unsynced, []
         for decision in decisions:
             self.decide(decision)
 
@@ -442,11 +438,11 @@ class CatalogDisk:
 
     def crash(self) -> list[Decision]:
         """Simulate a crash during a commit. Return the catalog changes that survived: either all or none."""
-        unsynced = self._unsynced[0]
+        unsynced = self._unsynced
         if self.rng.random() < 0.5:
             self.sync()
             return unsynced
-        self._unsynced = ([], 0)
+        self._unsynced = []
         return []
 
     def close(self) -> None:

@@ -1,12 +1,11 @@
 """The simulated disk of a high-availability balancer, which holds its copy of the page catalog."""
 
 from collections.abc import Callable, Sequence
-from copy import copy
 from random import Random
 
 from dws.errors import Full
 from dws.sim.environment.disks import CatalogDisk
-from dws.stores.interface import CatalogHead, Decision, LogStep, Position, RememberedBatch
+from dws.stores.interface import Decision, LogStep, Position, RememberedBatch
 
 
 class SharedCatalogDisk(CatalogDisk):
@@ -17,13 +16,7 @@ class SharedCatalogDisk(CatalogDisk):
         self.nonce = 0
         self._steps: list[LogStep] = []
         self._coming: dict[bytes, RememberedBatch] = {}
-        self._renew()
-
-    def _renew(self) -> None:
-        self.head = CatalogHead(
-            self.cluster, self.epoch, self.nonce, self.decision, list(self.servers), self.rebuilt,
-            self.last_number,
-        )  # fmt: skip
+        self._renew_head(self.nonce)
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         return self._coming.get(batch) or super().outcome(batch)
@@ -55,7 +48,7 @@ class SharedCatalogDisk(CatalogDisk):
                 self.decide(decision)
                 self._coming.pop(decision.batch, None)
             self.position = step.position
-        self._renew()
+        self._renew_head(self.nonce)
 
     def crash(self) -> list[Decision]:
         """Simulate a balancer crash during a disk write: all or none of its catalog changes survive."""
@@ -66,7 +59,6 @@ class SharedCatalogDisk(CatalogDisk):
 
     def take(self, other: "SharedCatalogDisk") -> None:
         """Overwrite this simulated disk's page catalog with a copy from another balancer's disk."""
-        copied = copy(other.backup())
         own = {"rng": self.rng, "clock": self.clock, "full": self.full}
-        self.__dict__.update(copied.__dict__ | own)
+        self.__dict__.update(other.backup().__dict__ | own)
         self._steps, self._coming = [], {}

@@ -186,7 +186,7 @@ class SharedStoreInMemory:
         size = sum(len(step.value) for step in transaction.then if isinstance(step, Put))
         sent_s = size / self.bytes_s
         node.after(sent_s + request.timeout_s, give_up)
-        if self._is_cut(node, "there"):
+        if self._network.is_cut(node, self.host):
             return
         delay_s = sent_s + self._network.draw_delay_s()
         if self.is_unreliable and rng.random() < _LATE:
@@ -194,25 +194,18 @@ class SharedStoreInMemory:
         self._clock.after(delay_s, self._arrive, node, transaction, node.life, answered)
 
     def _arrive(self, node: Host, transaction: Transaction, life: int, answered: OnReply) -> None:
-        may_lag = transaction.may_lag and not any(
-            not isinstance(each, ReadRange) for each in transaction.then
-        )
+        may_lag = transaction.may_lag and all(isinstance(each, ReadRange) for each in transaction.then)
         if self.is_away and not may_lag:
             return
         answer = self.items.transact(transaction, self._lagging_revision() if may_lag else None)
         if self.items.revision > len(self._times):
             self._times.append(self._clock.now)
-        if self._is_cut(node, "back") or (self.is_unreliable and self._rng.random() < _LOST):
+        if self._network.is_cut(self.host, node) or (self.is_unreliable and self._rng.random() < _LOST):
             return
         if node.life == life:
             commit_s = 0.0 if may_lag else self._rng.uniform(0.1, 1) * self._fsync_longest_s()
             delay_s = self._network.draw_delay_s() + commit_s + self.answers_s
             node.after(delay_s, answered, answer, answer is None)
-
-    def _is_cut(self, node: Host, direction: str) -> bool:
-        network = self._network
-        ends = (node, self.host) if direction == "there" else (self.host, node)
-        return network.is_cut(*ends)
 
     def _lagging_revision(self) -> int:
         """Return the revision that a randomly lagging etcd member has reached."""

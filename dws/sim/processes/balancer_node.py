@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
@@ -46,13 +46,12 @@ _BATCH_DECISIONS = 1_000
 _BEATS_HWM = 10_000
 
 
-class _Link:
+class _Link(NamedTuple):
     """The balancer's socket for sending jobs to one web server, together with that server's endpoints."""
 
-    def __init__(self, push: Socket, pages_endpoint: str, jobs_endpoint: str) -> None:
-        self.push = push
-        self.pages_endpoint = pages_endpoint
-        self.jobs_endpoint = jobs_endpoint
+    push: Socket
+    pages_endpoint: str
+    jobs_endpoint: str
 
 
 class SimBalancerNode(Node):
@@ -153,11 +152,8 @@ class SimBalancerNode(Node):
         return min(self.machine.wake_at(), self.calls.wake_at())
 
     def woken(self) -> None:
-        for owner, tag in self.calls.expire(self.now):
-            if owner is self.front:
-                self._do_reply(self.front.relayed(tag, None))
-            elif owner is self.machine:
-                self.handle(Unanswered(tag))
+        for asked in self.calls.expire(self.now):
+            self._answered(asked, None)
         if self.now >= self.machine.wake_at():
             for step in self.front.poll(self.now):
                 self._perform_by[type(step)](step)
@@ -202,12 +198,12 @@ class SimBalancerNode(Node):
             self.handle(event)
             self.arm()
 
-    def _answered(self, asked: Any, body: memoryview, data: Any) -> None:
+    def _answered(self, asked: Any, body: memoryview | None, data: object = None) -> None:
         owner, tag = asked
         if owner is self.front:
             self._do_reply(self.front.relayed(tag, body))
         elif owner is self.machine:
-            self.handle(self.front.answered(tag, body))
+            self.handle(Unanswered(tag) if body is None else self.front.answered(tag, body))
 
     def _persisted(self, decision: Decision, result: None) -> None:
         self.handle(Persisted(decision.number))

@@ -51,7 +51,8 @@ class ClientNode(Node):
 
     def woken(self) -> None:
         if self.running and self.now >= self._search_at:
-            self._look_for_leader()
+            self._search_at = self.now + PROBE_S
+            self._send_probes(self._balancers.probes())
         for operation, tag, endpoint in self.calls.expire(self.now, self._hoped_until):
             if operation in self.running:
                 if endpoint == self._balancers.asked:
@@ -68,10 +69,6 @@ class ClientNode(Node):
     def _reset_idle_timer(self) -> None:
         """Restart the timer that makes the client look for a new leader if its balancer stays silent."""
         self._search_at = self.now + SILENT_S if self._balancers.others else inf
-
-    def _look_for_leader(self) -> None:
-        self._search_at = self.now + PROBE_S
-        self._send_probes(self._balancers.probes())
 
     def _send_probes(self, looks: list[tuple[str, Ping | Relay]]) -> None:
         for endpoint, look in looks:

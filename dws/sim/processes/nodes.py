@@ -5,6 +5,7 @@ They mirror the I/O layer of real nodes, and run the production protocol code on
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from math import inf
 from random import Random
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -16,7 +17,6 @@ from dws.sim.environment.observer import SimObserver
 from dws.sim.environment.shared_store import SharedStoreInMemory
 from dws.sim.environment.topology import Topology
 from dws.stores.interface import Decision
-from patterns.address import Address
 from patterns.fair import FairQueue
 from patterns.request_reply import HEADER_BYTES, NO_REALM, Replier, Requester, request_id_of
 from patterns.sim.clock import Clock
@@ -25,8 +25,6 @@ from patterns.sim.network import DEALER, ROUTER, Frames, Host, Network, Socket, 
 BALANCER_HOST: Final = "balancer"
 CLIENTS_PORT, SERVERS_PORT, BEATS_PORT = 5600, 5601, 5602
 """The ports on which every simulated balancer listens."""
-CLIENTS_ENDPOINT: Final = Address(BALANCER_HOST, CLIENTS_PORT).endpoint
-SERVERS_ENDPOINT: Final = Address(BALANCER_HOST, SERVERS_PORT).endpoint
 
 Job = TypeVar("Job")
 Result = TypeVar("Result")
@@ -241,6 +239,7 @@ class SimService:
         self._node.arm()
 
 
+@dataclass(eq=False)
 class DiskWriter(Generic[Job, Result]):
     """A simulated writer thread that commits jobs in batches.
 
@@ -248,21 +247,15 @@ class DiskWriter(Generic[Job, Result]):
     each job and its result shortly after the job is durable, so a crash can happen in between.
     """
 
-    def __init__(
-        self,
-        node: Node,
-        classes: dict[str, tuple[int, int]],
-        batch: int,
-        write: Callable[[list[Job]], None],
-        sync: Callable[[list[Job]], list[Result]],
-        done: Callable[[Job, Result], None],
-    ) -> None:
-        self._node = node
-        self._queue: FairQueue[Job] = FairQueue(classes)
-        self._batch = batch
-        self._write = write
-        self._sync = sync
-        self._done = done
+    node: Node
+    classes: dict[str, tuple[int, int]]
+    batch: int
+    write: Callable[[list[Job]], None]
+    sync: Callable[[list[Job]], list[Result]]
+    done: Callable[[Job, Result], None]
+
+    def __post_init__(self) -> None:
+        self._queue: FairQueue[Job] = FairQueue(self.classes)
         self._busy = False
 
     def __len__(self) -> int:
@@ -274,26 +267,26 @@ class DiskWriter(Generic[Job, Result]):
         if accepted and not self._busy:
             self._busy = True
             # Jobs submitted at the same virtual time share a commit.
-            self._node.host.after(0.0, self._begin)
+            self.node.host.after(0.0, self._begin)
         return accepted
 
     def _begin(self) -> None:
         # Like a real thread, sometimes pick up only part of the queued jobs.
-        budget = 1 if self._node.world.rng_disks.random() < 0.3 else self._batch
+        budget = 1 if self.node.world.rng_disks.random() < 0.3 else self.batch
         jobs = self._queue.take(budget)
-        self._write(jobs)
-        self._node.host.after(self._node.world.fsync_s(self._node), self._synced, jobs)
+        self.write(jobs)
+        self.node.host.after(self.node.world.fsync_s(self.node), self._synced, jobs)
 
     def _synced(self, jobs: list[Job]) -> None:
-        if self._node.world.sync_fails(self._node):
+        if self.node.world.sync_fails(self.node):
             return
-        results = self._sync(jobs)
-        self._node.host.after(self._node.world.fsync_s(self._node) / 4, self._told, jobs, results)
+        results = self.sync(jobs)
+        self.node.host.after(self.node.world.fsync_s(self.node) / 4, self._told, jobs, results)
 
     def _told(self, jobs: list[Job], results: list[Result]) -> None:
         for job, result in zip(jobs, results, strict=True):
-            self._done(job, result)
+            self.done(job, result)
         self._busy = len(self._queue) > 0
         if self._busy:
             self._begin()
-        self._node.arm()
+        self.node.arm()

@@ -87,16 +87,14 @@ class ServerNode(Node):
             Log: lambda effect: self.world.note(self.server_name, effect.level, effect.text),
         }
 
-    @property
-    def store(self) -> PageDisk:
-        return self.disk
-
     def begin(self) -> None:
         world = self.world
         self._starts += 1
         if self._starts > 1:
             self.disk.restart()
-            self._move_to(world.topology.next_place(self.place))
+            if (place := world.topology.next_place(self.place)) != self.place:
+                world.note(self.name, "", f"moves to {place}")
+                self.place = place
         port = world.topology.port_offset(self._number, self._starts)
         pages, jobs = (Address(self.host_name, first + port).endpoint for first in (_PAGES_PORT, _JOBS_PORT))
         self.endpoints = Endpoints(pages, jobs, place=self.place)
@@ -127,11 +125,6 @@ class ServerNode(Node):
             self._sync,
             lambda write, result: self.handle(Written(write.tag, result)),
         )
-
-    def _move_to(self, place: str) -> None:
-        if place != self.place:
-            self.world.note(self.name, "", f"moves to {place}")
-            self.place = place
 
     def ended(self) -> None:
         self.disk.crash()

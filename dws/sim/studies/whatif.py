@@ -4,6 +4,7 @@ The policies and the load tracking are production code. Servers, placement, repa
 """
 
 from array import array
+from collections import Counter
 from collections.abc import Iterator
 from itertools import repeat
 from random import Random
@@ -13,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.balancer.members.load import LoadTracker
-from dws.balancer.members.policy import POLICIES, Policy
+from dws.balancer.members.policy import POLICIES
 from dws.errors import ConfigError
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES, SERVERS_MAX
@@ -184,7 +185,10 @@ class StudyResult(Struct):
 def run(study: Study, progress: Progress, recorded: RequestSchedule | None = None) -> StudyResult:
     """Run every policy on the same requests. `progress` periodically gets a stage name and the fraction done.
     """
-    demand = recorded or _demand(study, progress)
+    rng = Random(f"{study.seed}/demand")
+    demand = recorded or generate(
+        study.wanted_rate, study.wanted_requests, study.pages, study.skew, rng, progress
+    )
     study.check_demand(demand)
     if demand.page_count != study.pages:
         study = msgspec.structs.replace(study, pages=demand.page_count)
@@ -193,7 +197,10 @@ def run(study: Study, progress: Progress, recorded: RequestSchedule | None = Non
         study.servers, study.pages, study.batch, study.page_bytes, study.config, rng, progress
     )
     outcomes = [_outcome(study, policy, demand, placed, progress) for policy in study.policies]
-    share = _most_wanted(study, demand, recorded)
+    if recorded is None:
+        share = top_page_share(study.skew, study.pages)
+    else:
+        share = max(Counter(demand.pages).values()) / len(demand)
     return StudyResult(
         study=study,
         requests=len(demand),
@@ -206,20 +213,6 @@ def run(study: Study, progress: Progress, recorded: RequestSchedule | None = Non
     )
 
 
-def _demand(study: Study, progress: Progress) -> RequestSchedule:
-    rng = Random(f"{study.seed}/demand")
-    return generate(study.wanted_rate, study.wanted_requests, study.pages, study.skew, rng, progress)
-
-
-def _most_wanted(study: Study, demand: RequestSchedule, recorded: RequestSchedule | None) -> float:
-    if recorded is None:
-        return top_page_share(study.skew, study.pages)
-    counts = array("L", bytes(array("L").itemsize * demand.page_count))
-    for page in demand.pages:
-        counts[page] += 1
-    return max(counts) / len(demand)
-
-
 def _outcome(
     study: Study, policy: str, demand: RequestSchedule, placed: list[PlacedBatch], progress: Progress
 ) -> PolicyResult:
@@ -230,7 +223,7 @@ def _outcome(
     for each in placed:
         for number in each.holders:
             farm.holds(number, each.pages, each.pages * study.page_bytes)
-    waits, work = _read(study, demand, placed, farm, loads, POLICIES[policy](), rng, policy, progress)
+    waits, work = _read(study, demand, placed, farm, loads, rng, policy, progress)
     measured_s = demand.duration_s - _measured_from(demand)
     busy = [each / (measured_s * study.workers) if measured_s > 0 else 0.0 for each in work]
     mean = sum(busy) / len(busy)
@@ -265,13 +258,12 @@ def _read(
     placed: list[PlacedBatch],
     farm: ServerQueues,
     loads: LoadTracker,
-    policy: Policy,
     rng: Random,
     name: str,
     progress: Progress,
 ) -> "tuple[array[float], list[float]]":
     """Send each request to the server that the policy picks. Return the waits and each server's busy time."""
-    batch = study.batch
+    batch, policy = study.batch, POLICIES[name]()
     download, assign = loads.download, loads.assign
     clock, serve = farm.clock, farm.serve
     waits = array("d")
