@@ -100,15 +100,15 @@ def _check_grants(principal: Principal, action: Action, name: str, config: Clust
     if (f"{name}/" if is_url else name).startswith(prefixes):
         return None
     if key is not None:
-        scope = f"it may not {action.value} it, because its grants are {key.grants_text}"
+        text = f"the access key may not {action.value} {name}; its grants are {key.grants_text}"
         if name.startswith(key.objects) and action is not Action.DEPLOY:
-            scope += ". Settings, locks and a site's _headers and _redirects files need a --write grant"
+            text += ". Settings, locks and a site's _headers and _redirects files need a --write grant"
     elif f"{name}/" in prefixes and not _may_name_bucket(name, config):
         return None  # A stateless token can be for one file, as in `dws token --read /docs/a.pdf`.
     else:
-        scope = f"it may {action.value} " + (f"only below {', '.join(prefixes)}" if prefixes else "nothing")
-    subject = "access key" if key else "token"
-    return Denial(Reason.NOT_GRANTED, f"the {subject} does not grant access to {name}: {scope}")
+        scope = f"only below {', '.join(prefixes)}" if prefixes else "nothing"
+        text = f"the token does not grant access to {name}: it may {action.value} {scope}"
+    return Denial(Reason.NOT_GRANTED, text)
 
 
 def _may_name_bucket(name: str, config: ClusterConfig) -> bool:

@@ -20,7 +20,7 @@ class Action(Enum):
     DEPLOY = "deploy"
     LOCK = "lock"
     LOCK_FOR_COMPLIANCE = "use compliance mode for"
-    CONFIGURE = "create or configure"
+    CONFIGURE = "create, configure or delete"
     CHANGE_VISIBILITY = "change who can read"
     MAKE_PRIVATE = "end public access to"
     ENABLE_LOCK = "turn on Object Lock in"

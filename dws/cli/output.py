@@ -151,14 +151,6 @@ def folders_text(folders: Sequence[str], limit: int = 10) -> str:
     return ", ".join(names) + f" and {len(folders) - limit:,} more" * (len(folders) > limit)
 
 
-def period_text(seconds: float) -> str:
-    """Format a setting in whole seconds exactly, such as `7 days` or `90 minutes`."""
-    units = ((86_400, "day"), (3_600, "hour"), (60, "minute"))
-    unit_s, unit = next((each for each in units if not seconds % each[0]), (1, "second"))
-    count = int(seconds // unit_s)
-    return f"{count:,} {unit}{'s' * (count != 1)}"
-
-
 def time_text(seconds: float) -> str:
     """Format a Unix timestamp in UTC. Return `-` for 0, and `?` if it is out of range."""
     if not seconds:

@@ -108,3 +108,11 @@ def parse_size(text: str) -> int:
     if (size_bytes := parse_number(match[1], unit_bytes)) == inf:
         raise ValueError(f"{text[:40]!r} is too large for a size")
     return int(size_bytes)
+
+
+def period_text(seconds: float) -> str:
+    """Format a setting in whole seconds exactly, such as `7 days` or `90 minutes`."""
+    units = ((86_400, "day"), (3_600, "hour"), (60, "minute"))
+    unit_s, unit = next((each for each in units if not seconds % each[0]), (1, "second"))
+    count = int(seconds // unit_s)
+    return f"{count:,} {unit}{'s' * (count != 1)}"

@@ -4,6 +4,7 @@ Each change is one conditional write together with its audit entry. In a cluster
 admin role. When a method returns, its change is in force at every gateway.
 """
 
+import shlex
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -17,7 +18,14 @@ from dws.client.download import ReadPages
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, Versions, View
-from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX, S3_BUCKETS, checked_site
+from dws.protocol.names import (
+    AUDIT_PREFIX,
+    KEY_USE_PREFIX,
+    MULTIPART_PARTS,
+    MULTIPART_UPLOADS,
+    S3_BUCKETS,
+    checked_site,
+)
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, put_audited
 from dws.sdk.calls import ClientCalls
@@ -209,6 +217,9 @@ class ConfigCalls(ClientCalls):
         if size_bytes or await self._has_pages(name):
             held = f"{info.pages:,} pages and {size_bytes:,} bytes, counting any unfinished uploads"
             advice = "`dws rm -r --releases` removes pages and releases"
+            if not info.pages and size_bytes:
+                folders = (f"{it}{name}/" for it in (MULTIPART_UPLOADS, MULTIPART_PARTS))
+                advice = f"`dws rm -r {shlex.join(folders)}` aborts its unfinished uploads"
             raise Refused(f"the bucket {name!r} is not empty: it holds {held}; {advice}")
         versions = self._sibling(VersionCalls)
         if info.history.versioning and await versions.has_versions(f"/{name}/", View.LISTED):

@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Refused
+from dws.primitives.units import period_text
 from dws.primitives.years import YEARS_MAX, longest_years_s
 from dws.protocol.limits import NAME_MAX_BYTES, TIME_MAX
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
@@ -101,11 +102,14 @@ def _with_lock_limits(bucket: Bucket, change: HistoryChange) -> Bucket:
         limits = replace(limits or LockLimits(), retention_max_s=change.retention_max_s)
     if limits and 0 < limits.retention_max_s < default.retain_s:
         raise Refused(
-            f"a default retention of {default.retain_s:,} s exceeds the bucket's longest retention of"
-            f" {limits.retention_max_s:,} s; change --retention or --max-retention with `dws bucket set`"
+            f"a default retention of {period_text(default.retain_s)} exceeds the bucket's limit of"
+            f" {period_text(limits.retention_max_s)}; an admin can change --retention or --max-retention"
         )
     if limits and limits.allows_compliance is False and default.mode == COMPLIANCE:
-        raise Refused("a default retention in compliance mode needs `dws bucket set --allow-compliance`")
+        raise Refused(
+            "a bucket cannot have both --no-allow-compliance and a default retention in compliance mode;"
+            " add `--retention off` or a governance retention, or else pass --allow-compliance"
+        )
     return replace(bucket, lock_limits=limits)
 
 

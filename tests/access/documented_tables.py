@@ -37,7 +37,7 @@ ROWS = [
     ("Read or list private files over HTTP or S3", HTTP, Action.READ, "f", PRIVATE),
     ("List a public bucket over S3, or read it with a signature", S3, Action.LIST, "", PUBLIC),
     ("Read and share files and their history in the console", CONSOLE, Action.READ, "f", PRIVATE),
-    ("Store and remove files", HTTP, Action.WRITE, "f", PUBLIC),
+    ("Store and remove files and unlocked S3 versions", HTTP, Action.WRITE, "f", PUBLIC),
     ("… in a private bucket, over S3", S3, Action.WRITE, "f", PRIVATE),
     ("… a site's `_headers` and `_redirects`", HTTP, Action.WRITE, "_headers", PUBLIC),
     ("Deploy, release and roll back a site", HTTP, Action.DEPLOY, "", PUBLIC),

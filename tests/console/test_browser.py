@@ -115,8 +115,18 @@ def test_a_customer_sees_nothing_of_another(console, customer, bucket):
         ("history", {"path": "/rival/"}), ("sites", {"site": "/rival/"}),
     ]:  # fmt: skip
         console.go(page, **parameters)
-        console.sees("does not grant access", "Try again")
+        console.sees("access key may not", "Try again")
         assert "secret plans" not in console.text and "rival.test" not in console.text
+
+
+def test_private_bucket_with_a_long_domain_is_shown_as_published(console, client, customer, bucket, tmp_path):
+    host = client.add_domain(f"{'campaign' * 7}.example.org", to=bucket).host
+    console.sign_in(customer)
+    console.sees(f"published at {host}")
+    for width in (1280, 380):
+        console.window(width)
+        console.driver.save_screenshot(tmp_path / f"published-{width}.png")
+        assert console.script("return document.documentElement.scrollWidth") <= width
 
 
 def test_a_revoked_key_is_refused_at_its_next_action(console, client, customer, bucket):

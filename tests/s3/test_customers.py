@@ -1,5 +1,7 @@
 """Named access keys, prefix grants, private buckets and quotas, through an S3 gateway with two workers."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
@@ -7,6 +9,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+import dws
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.namespace import ALL_KINDS
 from dws.s3.operations.unsupported import UNSUPPORTED
@@ -264,3 +267,13 @@ def test_a_full_bucket_does_not_fail_the_concurrent_writes_of_others(cluster: Ke
     with ThreadPoolExecutor(16) as pool:
         codes = [it.code for it in pool.map(lambda line: sender(line, b"a"), lines)]
     assert (sorted(codes[::2]), codes[1::2]) == ([""] * 5 + ["QuotaExceeded"] * 11, [""] * 16)
+
+
+def test_error_of_bucket_rm_names_a_command_that_aborts_unfinished_uploads(cluster):
+    bucket, sender = cluster.bucket(), cluster.named(admin=True)
+    assert sender(f"PUT {sender.start_upload(f'/{bucket}/film')}&partNumber=1", b"part").status == 200
+    with pytest.raises(dws.Refused) as refused:
+        cluster.admin.remove_bucket(bucket)
+    where = ["-b", cluster.nodes.endpoint, "--keys", cluster.nodes.options.keys, "--yes"]
+    subprocess.run([sys.executable, "-m", *str(refused.value).split("`")[1].split(), *where], check=True)
+    cluster.admin.remove_bucket(bucket)

@@ -12,6 +12,7 @@ from dws.cli.history_text import undo_command
 from dws.cli.session import Session
 from dws.errors import DwsError, NotAllowed
 from dws.primitives.grouping import grouped
+from dws.primitives.units import period_text
 from dws.protocol.names import is_below
 from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
 from dws.tenancy.records import ENABLED
@@ -84,7 +85,7 @@ def prepare_note(
     commands = [undo_command(session, target, now) for target in _undo_targets(targets, undoable)]
     keep_s = min(map(_keep_s, kept.values()))
     if keep_s < inf:
-        when = f"within {output.period_text(keep_s)}"
+        when = f"within {period_text(keep_s)}"
     else:
         when = (
             "while its S3 versions exist" if any(it.keep_s < inf for it in kept.values()) else "at any time"

@@ -14,7 +14,7 @@ from dws.cli.moments import moment_text
 from dws.cli.session import stacked
 from dws.cli.times import retention_seconds
 from dws.errors import BadRequest, Refused
-from dws.primitives.units import MONTHS_ADVICE, years_in
+from dws.primitives.units import MONTHS_ADVICE, period_text, years_in
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history
 from dws.tenancy.bucket_history import HistoryChange
@@ -34,7 +34,7 @@ def _period(text: str) -> int:
     """Parse a period into whole seconds, with a warning if its minutes may have been meant as months."""
     period_s = ceil(retention_seconds(text))
     if re.fullmatch(r"[\d.]+\s*m", text.strip()):
-        output.warn(f"{text.strip()} means {output.period_text(period_s)}; {MONTHS_ADVICE}")
+        output.warn(f"{text.strip()} means {period_text(period_s)}; {MONTHS_ADVICE}")
     return period_s
 
 
@@ -197,7 +197,7 @@ def confirm_purge(client: "Client", name: str, history_s: float | None, *, yes: 
     if not versions:
         return True
     amount = f"up to {output.counted(versions, 'kept version')} ({output.bytes_text(size_bytes)})"
-    age = f": those that have been kept for over {output.period_text(history_s)}" if history_s else ""
+    age = f": those that have been kept for over {period_text(history_s)}" if history_s else ""
     output.warn(f"this deletes {amount} for good{age}")
     if not yes:
         prompts.require_terminal("shortening a history")
@@ -235,17 +235,17 @@ def _lasting_effects(flags: RetentionFlags, info: "BucketInfo") -> Iterator[str]
         period = _retention_text(flags.retention)
         yield f"compliance mode cannot be overridden: not even an admin can delete a new version for {period}"
     if flags.expire_s:
-        yield f"existing pages expire too, as soon as they are {output.period_text(flags.expire_s)} old"
+        yield f"existing pages expire too, as soon as they are {period_text(flags.expire_s)} old"
 
 
 def _retention_text(lock: LockSettings) -> str:
     years = lock.calendar_years
-    return output.counted(years, "year") if years else output.period_text(lock.retain_s)
+    return output.counted(years, "year") if years else period_text(lock.retain_s)
 
 
 def history_text(info: "BucketInfo") -> str:
     keep_s = info.history.keep_s
-    return "forever" if keep_s == inf else output.period_text(keep_s) if keep_s else "off"
+    return "forever" if keep_s == inf else period_text(keep_s) if keep_s else "off"
 
 
 def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
@@ -256,9 +256,11 @@ def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
         default = f"new versions are locked in {lock.mode} mode for {_retention_text(lock)}"
         yield "Object Lock", default if lock.mode else "on, with no default retention"
     if info.settings and (lock or info.settings.lock_limits):
+        if lock is None:
+            yield "Object Lock", "off, so no version can be locked yet"
         max_s = (info.settings.lock_limits or LockLimits()).retention_max_s
         users = "keys with a --write grant" if info.settings.allows_compliance else "only admin keys"
-        longest = output.period_text(max_s) if max_s else "unlimited"
+        longest = period_text(max_s) if max_s else "unlimited"
         yield "lock limits", f"{users} may use compliance mode; the longest retention is {longest}"
     for rule in settings_of(info).lifecycle:
         notes = "".join([f" (rule {rule.id})"] * bool(rule.id) + [" (disabled)"] * (not rule.is_enabled))
@@ -276,7 +278,7 @@ def _actions(rule: LifecycleRule) -> list[str]:
         ("expire pages", rule.expire_s), ("expire noncurrent versions", rule.noncurrent_s),
         ("abort incomplete uploads", rule.abort_s),
     )  # fmt: skip
-    actions = [f"{action} after {output.period_text(age_s)}" for action, age_s in ages if age_s]
+    actions = [f"{action} after {period_text(age_s)}" for action, age_s in ages if age_s]
     if rule.expire_at:
         actions.append(f"expire all pages from {moment_text(rule.expire_at)}")
     return actions + ["remove expired delete markers"] * rule.expire_markers

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dws.access.principal import Action
+from dws.primitives.units import period_text
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES, ObjectLock
 from dws.s3.context.request import S3Request
 from dws.s3.wire.errors import S3Error
@@ -49,8 +50,8 @@ def check_lock(request: S3Request, lock: ObjectLock) -> None:
     request.permissions.check(action, request.bucket, request.key)
     limits = request.settings.lock_limits
     if limits and limits.is_exceeded_by(lock.retain_until - time.time()):
-        latest = format_time(time.time() + limits.retention_max_s)
-        raise S3Error("AccessDenied", f"the bucket's --max-retention allows a retention only until {latest}")
+        text = f"the bucket allows a retention of at most {period_text(limits.retention_max_s)}"
+        raise S3Error("AccessDenied", f"{text}; an admin can raise it with `dws bucket set --max-retention`")
 
 
 def lock_headers(lock: ObjectLock | None) -> dict[str, str]:

@@ -35,7 +35,7 @@ function row(bucket, session) {
 
 export function visibility({public: isPublic, published_at: hosts, public_prefixes: prefixes}) {
   if (isPublic) return pill("public", "warn");
-  if (hosts.length) return pill(`published at ${hosts[0]}${hosts.length > 1 ? ` and ${hosts.length - 1} more` : ""}`, "warn");
+  if (hosts.length) return pill(`published at ${hosts[0]}${hosts.length > 1 ? ` and ${hosts.length - 1} more` : ""}`, "warn wrapping");
   return prefixes.length ? pill("partly public", "warn") : pill("private", "good");
 }
 

@@ -10,7 +10,7 @@ import {DAY_S, date, period} from "../wording.js";
 
 const COLUMNS = ["Key", "State", "Grants", ["Expires", DATE], ["Last used", DATE], BUTTONS];
 const GRANTS = {read: "May read", objects: "May read, upload and delete", write: "May also change settings and locks", deploy: "May deploy and roll back"};
-const HINTS = {objects: "Recommended for applications.", write: "Includes reading, uploading, deleting, and making a bucket public."};
+const HINTS = {objects: "--objects: recommended for applications.", write: "--write: includes reading, uploading, deleting, and making a bucket public."};
 const LIFETIMES = [1, 30, 90, 365].map(days => days * DAY_S);
 
 export const grantsText = key =>
