@@ -52,9 +52,11 @@ class Permission:
 
     def check_read(self, request: Exchange, names: Sequence[str], host: str = "") -> None:
         """Require the right to look up the first name, which is a URL, and to read the pages that follow."""
-        config = self.config()
-        if protected := [name for name in names if not visibility(config, name, host).is_open]:
-            actions = {name: Action.READ if name in names[1:] else Action.LIST for name in protected}
+        config, actions = self.config(), {}
+        for index, name in enumerate(names):
+            if name in actions or not visibility(config, name, host).is_open:
+                actions[name] = Action.READ if index else Action.LIST
+        if actions:
             self._check(request, actions, writes=False)
 
     def check_write(self, request: Exchange, name: str) -> AccessKey | None:
