@@ -4,12 +4,15 @@ The tables in docs/operations/security.md are generated from `decide`.
 """
 
 from enum import Enum, auto
+from math import inf
 from typing import Final, NamedTuple
 
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import Visibility, stored_visibility, visibility
 from dws.protocol.names import RESERVED_PREFIX
+from dws.protocol.releases import DEPLOY
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
+from dws.tenancy.history import folder_of
 from dws.tenancy.records import Bucket
 
 _READS: Final = (Action.READ, Action.LIST)
@@ -64,6 +67,28 @@ def decide_for_any(principal: Principal, action: Action, bucket: str, config: Cl
     return decide(principal, action, folder, config)
 
 
+def may_see_version(principal: Principal, name: str, version: int, config: ClusterConfig) -> bool:
+    """Return False if a reader of a page must not see a kept version, which a removed bucket left."""
+    bucket = config.buckets.get(folder_of(name), DEFAULTS)
+    if principal.is_admin:
+        return True
+    if 0 < bucket.removed_at <= principal.issued_at:
+        return version > config.bucket_versions[bucket.name]
+    return version > bucket.identity.inherited_version
+
+
+def is_owner(principal: Principal, bucket: Bucket) -> bool:
+    """Return True if a credential was issued for this very bucket, and its grant has not ended."""
+    is_in_time = bucket.grants_since <= principal.issued_at < (bucket.removed_at or inf)
+    return is_in_time and principal.has_grant_in(bucket.name, Action.READ, Action.DEPLOY)
+
+
+def has_ended(principal: Principal, prefix: str, config: ClusterConfig) -> bool:
+    """Return True if the grant of a prefix was meant for a bucket that has been removed since."""
+    bucket = config.buckets.get(top_folder(prefix.removeprefix(DEPLOY)), DEFAULTS)
+    return bucket.lineage is not None and principal.issued_at < bucket.grants_since
+
+
 def _is_open(principal: Principal, action: Action, name: str, config: ClusterConfig) -> bool:
     if principal.front_end is FrontEnd.HTTP:
         return visibility(config, name).is_open
@@ -97,7 +122,13 @@ def _check_grants(principal: Principal, action: Action, name: str, config: Clust
     prefixes, key = principal.prefixes(Action.CONFIGURE if is_setting else action), principal.key
     # Over HTTP, the URL of a folder may lack its slash.
     is_url = action is Action.LIST and principal.front_end is FrontEnd.HTTP
-    if (f"{name}/" if is_url else name).startswith(prefixes):
+    path = f"{name}/" if is_url else name
+    if has_ended(principal, name, config):
+        granted, prefixes = prefixes, tuple(it for it in prefixes if not has_ended(principal, it, config))
+        if f"{name}/".startswith(granted) and not path.startswith(prefixes):
+            text = f"this credential may not {action.value} {name}: it was issued for a removed bucket"
+            return Denial(Reason.NOT_GRANTED, f"{text}; create a new one with `dws access-key create`")
+    if path.startswith(prefixes):
         return None
     if key is not None:
         text = f"the access key may not {action.value} {name}; its grants are {key.grants_text}"

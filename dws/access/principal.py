@@ -54,7 +54,8 @@ class Principal(Struct, frozen=True):
     @classmethod
     def of_key(cls, front_end: FrontEnd, key: AccessKey) -> Self:
         write = (ROOT,) if key.admin else (*key.write, *(DEPLOY + prefix for prefix in key.deploy))
-        return cls(front_end, Grant(write, key.read, key.expires_at or inf), key, author=key.author)
+        grant = Grant(write, key.read, key.expires_at or inf, key.created_at)
+        return cls(front_end, grant, key, author=key.author)
 
     @property
     def is_anonymous(self) -> bool:
@@ -67,6 +68,10 @@ class Principal(Struct, frozen=True):
     @property
     def expires_at(self) -> float:
         return self.grant.until if self.grant else inf
+
+    @property
+    def issued_at(self) -> float:
+        return self.grant.issued_at if self.grant else inf
 
     def prefixes(self, action: Action) -> tuple[str, ...]:
         """Return the prefixes that were granted for an action. The policy has further conditions."""

@@ -1,8 +1,8 @@
 """Access tokens, which grant read or write access to page prefixes over HTTP until they expire.
 
 A token is a JSON Web Token (RFC 7519), signed with a key derived from a cluster secret. `kid` identifies the
-secret, the `write` and `read` claims are lists of prefixes such as `/site/`, and `exp` is required. Error
-messages never contain any part of a token.
+secret, the `write` and `read` claims are lists of prefixes such as `/site/`, and `exp` is required. A token
+without `iat` counts as older than any bucket. Error messages never contain any part of a token.
 """
 
 from collections.abc import Iterable
@@ -27,13 +27,14 @@ _Time = Annotated[float, Meta(ge=0, lt=253_402_300_800)]
 class _Claims(Struct, frozen=True):
     exp: _Time
     nbf: _Time = 0.0
+    iat: _Time = 0.0
     write: tuple[str, ...] = ()
     read: tuple[str, ...] = ()
 
 
 def issue(grant: Grant, secret: Secret) -> str:
     """Return a signed token for `grant`. Raise ConfigError if the token would be too long."""
-    claims = {"write": grant.write, "read": grant.read, "exp": int(grant.until)}
+    claims = {"write": grant.write, "read": grant.read, "exp": int(grant.until), "iat": grant.issued_at}
     nonempty = {name: value for name, value in claims.items() if value}
     token = jwt.encode(nonempty, secret.signing(), algorithm=_ALGORITHM, headers={"kid": secret.key_id()})
     if len(token) > TOKEN_MAX_CHARS:
@@ -62,7 +63,7 @@ def check(token: str, secrets: Iterable[Secret], now: float) -> Grant:
         raise BadToken("is not valid yet")
     if now >= claims.exp:
         raise BadToken("has expired")
-    return Grant(claims.write, claims.read, claims.exp)
+    return Grant(claims.write, claims.read, claims.exp, claims.iat)
 
 
 def _claims(token: str, key: bytes) -> _Claims:

@@ -174,6 +174,7 @@ class Client(ClientState, ReconnectsAfterFork):
     create_bucket = _blocking(ConfigCalls.create_bucket)
     set_bucket = _blocking(ConfigCalls.set_bucket)
     remove_bucket = _blocking(ConfigCalls.remove_bucket)
+    reopen_bucket = _blocking(ConfigCalls.reopen_bucket)
     buckets = _blocking(ConfigCalls.buckets)
     bucket = _blocking(ConfigCalls.bucket)
     private_prefixes = _blocking(ConfigCalls.private_prefixes)

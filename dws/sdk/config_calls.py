@@ -28,6 +28,7 @@ from dws.protocol.names import (
 )
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, put_audited
+from dws.sdk.bucket_reuse import back_in_use
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.version_calls import VersionCalls
@@ -105,19 +106,22 @@ class ConfigCalls(ClientCalls):
     async def create_bucket(
         self, name: str, *, public: bool | None = None, quota_bytes: int = 0, history_s: float | None = None,
         object_lock: LockSettings | None = None, is_site: bool | None = None, by: str = "",
-        creator: str = records.BY_ADMIN,
+        creator: str = records.BY_ADMIN, by_owner: bool = False,
     ) -> Bucket:  # fmt: skip
         """Create a bucket. A new one is private by default, and an existing folder keeps its visibility.
 
         By default it keeps seven days of history, or more if its folder already does. A new one is not a site
-        until it has a domain. See `set_bucket`. Only the S3 gateway passes a `creator`.
+        until it has a domain. See `set_bucket`. It gets neither the keys nor the history of a removed bucket
+        of its name; see `reopen_bucket`. Only the S3 gateway passes `creator` and `by_owner`.
         """
         name, now = validation.checked_bucket(name), time.time()
         before, version = await self._bucket_settings(name)
         existing = before.get(name)
         if (existing is not None and not existing.removed_at) or name == ROOT:
             raise Refused(f"the bucket {name!r} already exists; change it with `dws bucket set`")
-        bucket = existing or Bucket(name)
+        # A key must not take over an administrator's bucket by deleting and recreating it.
+        owner = records.BY_ADMIN if existing and existing.belongs_to_admin else creator
+        bucket = await back_in_use(self, existing or Bucket(name), version, by_owner=by_owner)
         if not await self._is_folder(name):
             if not validation.is_dns_bucket(name):
                 raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")
@@ -128,9 +132,7 @@ class ConfigCalls(ClientCalls):
             public = bucket.public
         bucket = replace(
             _with_site(bucket, is_site), public=_checked_flag("public", public),
-            quota_bytes=_checked_quota(quota_bytes), created_at=now, removed_at=0.0,
-            # A key must not take over an administrator's bucket by deleting and recreating it.
-            creator=records.BY_ADMIN if bucket.belongs_to_admin else creator,
+            quota_bytes=_checked_quota(quota_bytes), created_at=now, creator=owner,
         )  # fmt: skip
         asked = HistoryChange(history_s, object_lock=object_lock)
         change = bucket_history.with_default_history(asked, before, name)
@@ -144,7 +146,7 @@ class ConfigCalls(ClientCalls):
         history_s: float | None = None, versioning: str | None = None,
         object_lock: LockSettings | None = None, lifecycle: Sequence[LifecycleRule] | None = None,
         is_site: bool | None = None, expected: Bucket | None = None, by: str = "",
-        allows_compliance: bool | None = None, retention_max_s: int | None = None,
+        allows_compliance: bool | None = None, retention_max_s: int | None = None, by_owner: bool = False,
     ) -> Bucket:  # fmt: skip
         """Change the given settings of a bucket or an existing folder.
 
@@ -163,6 +165,7 @@ class ConfigCalls(ClientCalls):
             expected: Raise Conflict unless these are still its settings. `Bucket(name)` stands for none.
             allows_compliance: True if keys other than admin keys may lock versions in compliance mode.
             retention_max_s: The longest retention that an S3 client can give a version. 0 removes the limit.
+            by_owner: As for `remove_bucket`.
         """
         name, now = validation.checked_bucket(name), time.time()
         compliance = _checked_flag("allows_compliance", allows_compliance)
@@ -176,7 +179,7 @@ class ConfigCalls(ClientCalls):
             raise Conflict(f"the settings of the bucket {name!r} were changed by another client")
         # The S3 gateway, which also acts for other keys than an admin's, always passes `expected`.
         first = Bucket(name, created_at=now, creator="" if expected else records.BY_ADMIN)
-        bucket = _with_site(replace(stored or first, removed_at=0.0), is_site)
+        bucket = _with_site(await back_in_use(self, stored or first, version, by_owner=by_owner), is_site)
         if public is not None:
             bucket = bucket.with_visibility(_checked_flag("public", public))
         if quota_bytes is not None:
@@ -186,11 +189,16 @@ class ConfigCalls(ClientCalls):
         await self._change(bucket, version, by, "bucket set", name, detail)
         return bucket
 
-    async def remove_bucket(self, name: str, *, by: str = "") -> BucketInfo:
+    async def remove_bucket(self, name: str, *, by: str = "", by_owner: bool = False) -> BucketInfo:
         """Remove a bucket that has no pages, S3 versions, unfinished uploads or domains.
 
         The folder of a private bucket stays private, with its quota, so that a late upload is never public.
-        It also keeps its history. `/` loses only its visibility and its quota.
+        It also keeps its history. The grants that access keys and tokens have for it end. `/` loses only its
+        visibility and its quota.
+
+        Args:
+            by_owner: True if the S3 gateway acts for a credential of this very bucket. The grants then last
+                until somebody else creates a bucket of this name.
         """
         info = await self.bucket(name)
         name, now = info.name, time.time()
@@ -201,16 +209,25 @@ class ConfigCalls(ClientCalls):
             root = replace(before.get(ROOT) or Bucket(ROOT), public=None, quota_bytes=0)
             await self._change(root, version, by, "bucket rm", name)
             return info
-        if (bucket := before.get(name)) is None:
-            await put_audited(self, {}, AuditEntry(now, by, "bucket rm", name))
-        else:
-            removed = replace(
-                bucket.with_visibility(False if bucket.public is False else None), removed_at=now
-            )
-            removed = bucket_history.after_removal(removed, before, now)
-            await self._change(removed, version, by, "bucket rm", name)
+        bucket = before.get(name) or Bucket(name)
+        removed = replace(bucket.with_visibility(False if bucket.public is False else None), removed_at=now)
+        removed = bucket_history.after_removal(removed, before, now)
+        await self._change(removed if by_owner else removed.retired(), version, by, "bucket rm", name)
         await self.remove([S3_BUCKETS + name])
         return info
+
+    async def reopen_bucket(self, name: str, *, by: str = "") -> Bucket:
+        """Bring back the last removed bucket of a name, with its history and the grants of its credentials.
+
+        If a new bucket has the name, the two become one, and the credentials of each can read both. Raises
+        Refused if there is no removed bucket.
+        """
+        name = validation.checked_bucket(name)
+        stored, version = await self._setting(records.bucket_page(name), Bucket)
+        if stored is None or (bucket := stored.reopened()) == stored:
+            raise Refused(f"there is no removed bucket {name!r} to reopen")
+        await self._change(bucket, version, by, "bucket reopen", name)
+        return bucket
 
     async def _check_removable(self, info: BucketInfo) -> None:
         name, size_bytes = info.name, info.size_bytes - info.kept_bytes
@@ -256,9 +273,7 @@ class ConfigCalls(ClientCalls):
         names = list(dict.fromkeys([name, ROOT]))
         stats = await self.stat(map(records.bucket_page, names))
         found = {
-            each: records.bucket_in(each, it.record.extra)
-            for each, it in zip(names, stats, strict=True)
-            if it
+            each: records.stored_bucket(each, it.record) for each, it in zip(names, stats, strict=True) if it
         }
         return found, stats[0].record.version if stats[0] else ABSENT
 

@@ -42,6 +42,8 @@ class ClusterConfig:
         self.private = tuple(private)
         self.checksum = 0
         self.buckets: dict[str, Bucket] = {}
+        self.bucket_versions: dict[str, int] = {}
+        """The versions of the pages that store `buckets`."""
         self.keys: dict[str, AccessKey] = {}
         """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
         self.domains: dict[str, Domain] = {}
@@ -50,7 +52,7 @@ class ClusterConfig:
             self.checksum ^= checksum_of(record.name, record.version)
             setting = setting_of(record)
             if isinstance(setting, Bucket):
-                self.buckets[setting.name] = setting
+                self.buckets[setting.name], self.bucket_versions[setting.name] = setting, record.version
             elif isinstance(setting, AccessKey) and not (setting.revoked_at and setting.id in self.keys):
                 self.keys[setting.id] = setting
             elif isinstance(setting, Domain) and not setting.removed_at:

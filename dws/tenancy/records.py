@@ -53,11 +53,17 @@ class BadToken(Exception):
 
 
 class Grant(Struct, frozen=True):
-    """A credential's permissions and expiry (`until`, a Unix timestamp). Write access implies read access."""
+    """A credential's permissions. Write access implies read access.
+
+    Attributes:
+        until: The Unix time at which it expires.
+        issued_at: The Unix time at which it was created, or 0 if the credential does not say.
+    """
 
     write: tuple[str, ...]
     read: tuple[str, ...]
     until: float
+    issued_at: float = 0.0
 
 
 class LockSettings(Struct, frozen=True, omit_defaults=True):
@@ -147,6 +153,31 @@ class CorsRule(Struct, frozen=True, omit_defaults=True):
     id: str = ""
 
 
+class Identity(Struct, frozen=True, array_like=True):
+    """What separates a bucket from earlier ones of the same name. The first bucket of a name has zeros.
+
+    Attributes:
+        name_reused_at: The Unix time at which its predecessor was removed. Older grants do not apply to it.
+        inherited_version: The versions in its folder up to this number belong to its predecessors. Unlike a
+            time, this survives a rebuild of the catalog and a wrong clock.
+    """
+
+    name_reused_at: float = 0.0
+    inherited_version: Annotated[int, Meta(ge=0)] = 0
+
+
+class Lineage(Struct, frozen=True, array_like=True):
+    """The identities of a bucket and of its predecessor.
+
+    Attributes:
+        is_retired: True if the bucket is removed, and not by its owner, whose grants have therefore ended.
+    """
+
+    identity: Identity = Identity()
+    previous: Identity = Identity()
+    is_retired: bool = False
+
+
 class Bucket(Struct, frozen=True, omit_defaults=True):
     """The settings of a top-level folder.
 
@@ -165,6 +196,7 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
             even if `public` is not True.
         policy: The S3 bucket policy that set `public` or `public_prefixes`, as JSON. It is only displayed.
         creator: BY_ADMIN or BY_KEY. It is empty for a plain folder, and in the records of version 0.2.0.
+        lineage: None unless a bucket of this name has been retired or succeeded by another.
     """
 
     name: str
@@ -184,6 +216,20 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     tags: tuple[tuple[str, str], ...] = ()
     creator: str = ""
     lock_limits: LockLimits | None = None
+    lineage: Lineage | None = None
+
+    @property
+    def identity(self) -> Identity:
+        return self.lineage.identity if self.lineage else Identity()
+
+    @property
+    def name_reused_at(self) -> float:
+        return self.identity.name_reused_at
+
+    @property
+    def grants_since(self) -> float:
+        """The Unix time before which a grant for this name was meant for another bucket, or 0."""
+        return self.removed_at if self.lineage and self.lineage.is_retired else self.name_reused_at
 
     @property
     def belongs_to_admin(self) -> bool:
@@ -208,6 +254,24 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     def with_visibility(self, public: bool | None) -> "Bucket":
         """Return these settings with one visibility for the whole bucket, which replaces any policy."""
         return replace(self, public=public, public_prefixes=(), policy="")
+
+    def retired(self) -> "Bucket":
+        """Return a removed bucket with all its grants ended."""
+        return replace(self, lineage=replace(self.lineage or Lineage(), is_retired=True))
+
+    def reopened(self) -> "Bucket":
+        """Return a removed bucket in use again, or a bucket in use with the identity of its predecessor."""
+        lineage = self.lineage
+        if lineage is not None:
+            lineage = Lineage(lineage.identity if self.removed_at else lineage.previous, lineage.previous)
+        return replace(self, removed_at=0.0, lineage=lineage)
+
+    def for_another_cluster(self) -> "Bucket":
+        """Return these settings without their version numbers, which mean nothing in another cluster."""
+        if self.lineage is None:
+            return self
+        identity, previous = Identity(self.name_reused_at), Identity(self.lineage.previous.name_reused_at)
+        return replace(self, lineage=replace(self.lineage, identity=identity, previous=previous))
 
 
 class AccessKey(Struct, frozen=True, omit_defaults=True):
@@ -381,11 +445,18 @@ def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
     return _decoded(bucket_page(name), extra, Bucket) or Bucket(name, public=False, history_s=FOREVER)
 
 
+def stored_bucket(name: str, record: Record) -> Bucket:
+    """Decode the page in which this cluster stores the settings of the bucket `name`."""
+    bucket = bucket_in(name, record.extra)
+    # Only a page that was copied from another cluster can name a version newer than its own.
+    return bucket.for_another_cluster() if bucket.identity.inherited_version > record.version else bucket
+
+
 def setting_of(record: Record) -> Setting | None:
     """Decode a page below CONFIG_PREFIX, or return None if it is unreadable or of an unknown kind."""
     page = record.name
     if (bucket := bucket_named_by(page)) is not None:
-        return bucket_in(bucket, record.extra)
+        return stored_bucket(bucket, record)
     if page.startswith(KEYS):
         return _decoded(page, record.extra, AccessKey)
     if page.startswith(CERTIFICATES):

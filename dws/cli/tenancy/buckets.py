@@ -5,11 +5,13 @@ from typing import TYPE_CHECKING, Final
 import click
 from msgspec.structs import asdict, replace
 
+from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output, prompts
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
+from dws.errors import NotConfigured
 from dws.primitives.units import parse_size
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.records import ROOT
@@ -18,7 +20,7 @@ from dws.tenancy.validation import checked_bucket
 if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.sdk.config_calls import BucketInfo
-    from dws.tenancy.records import AccessKey
+    from dws.tenancy.records import AccessKey, Bucket
 
 _SITE_TEXTS: Final = {
     True: "yes: passwords in _headers apply everywhere, and other rules on its domains",
@@ -94,7 +96,12 @@ def create(
             name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site
         )
         _print_settings(session, client, made.name, shows_site=is_site is not None)
-        if holders := _keys_granted(client, made.name):
+        if made.name_reused_at:
+            output.say(
+                "it gets neither the history nor the keys of the removed bucket of this name;"
+                " `dws bucket reopen` would bring those back"
+            )
+        if holders := _keys_granted(client, made):
             output.warn(f"these existing access keys already have access to it: {holders}")
     return exits.OK
 
@@ -193,7 +200,7 @@ def show(session: Session, /, name: str) -> None:
     if session.json:
         output.emit_json(_document(info, keys))
         return
-    holders = [key for key in keys if _has_grant(key, info.name, Action.READ, Action.DEPLOY)]
+    holders = [key for key in keys if _has_grant(key, info, Action.READ, Action.DEPLOY)]
     lines = [
         ("bucket", info.name),
         ("created", output.time_text(info.settings.created_at if info.settings else 0.0)),
@@ -218,23 +225,57 @@ def show(session: Session, /, name: str) -> None:
 @client_options
 @pass_session
 def rm(session: Session, /, name: str) -> None:
-    """Remove a bucket that is empty and has no domains."""
+    """Remove a bucket that is empty and has no domains.
+
+    Its access keys and tokens lose their access, and a later bucket of the same name does not get its
+    history. `dws bucket reopen` brings it back.
+    """
     with session.client() as client:
         removed = client.remove_bucket(name)
         output.say(f"removed the bucket {output.printable(removed.name)}")
         if removed.kept_versions:
             kept = output.bytes_text(removed.kept_bytes)
             output.say(f"its history still keeps {kept}, which `dws history --purge` deletes")
-        if holders := _keys_granted(client, removed.name):
-            output.warn(f"these access keys still have access there: {holders}; revoke them")
+        if holders := _keys_granted(client, settings_of(removed)):
+            output.say(f"these access keys no longer have access there: {holders}")
 
 
-def _keys_granted(client: "Client", bucket: str) -> str:
+@bucket.command(epilog="\b\nExamples:\n  dws bucket reopen shop && dws undo /shop/ --to 1h\n")
+@click.argument("name")
+@prompts.yes_option
+@client_command
+def reopen(session: Session, /, name: str, yes: bool) -> int:
+    """Bring back a removed bucket, with its history and its keys.
+
+    `dws undo` or `dws restore` then brings back its pages. If a new bucket has taken the name, the two become
+    one, so the command asks first.
+    """
+    name = checked_bucket(name)
+    with session.client() as client:
+        if not yes and _has_successor(client, name):
+            prompts.require_terminal(f"merging the new bucket {name!r} with the removed one")
+            if not prompts.confirm(f"{name} is in use again; let the keys of each bucket read the other?"):
+                return exits.FAILED
+        reopened = client.reopen_bucket(name)
+        _print_settings(session, client, name, shows_site=False)
+        if holders := _keys_granted(client, reopened):
+            output.say(f"these access keys have access to it: {holders}")
+    return exits.OK
+
+
+def _has_successor(client: "Client", name: str) -> bool:
+    """Return True if a new bucket, or a folder with pages, has the name of a removed bucket."""
+    try:
+        settings = settings_of(client.bucket(name))
+    except NotConfigured:
+        return False
+    return settings.reopened() != settings
+
+
+def _keys_granted(client: "Client", bucket: "Bucket") -> str:
     """Return the names of the valid keys that have a grant for this bucket in particular."""
-    return ", ".join(
-        key.name for key in _valid_keys(client)
-        if Principal.of_key(FrontEnd.S3, key).has_grant_in(bucket, Action.READ, Action.DEPLOY)
-    )  # fmt: skip
+    keys = _valid_keys(client)
+    return ", ".join(key.name for key in keys if is_owner(Principal.of_key(FrontEnd.S3, key), bucket))
 
 
 def _visibility(public: bool, private: bool) -> bool | None:
@@ -276,13 +317,14 @@ def _valid_keys(client: "Client") -> "list[AccessKey]":
     return [info.key for info in client.access_keys() if info.is_valid]
 
 
-def _has_grant(key: "AccessKey", bucket: str, *actions: Action) -> bool:
+def _has_grant(key: "AccessKey", info: "BucketInfo", *actions: Action) -> bool:
     owner = Principal.of_key(FrontEnd.S3, key)
-    return owner.has_grant_in(bucket, *actions) or owner.folders(*actions) == [ROOT]
+    is_in_force = owner.issued_at >= settings_of(info).grants_since
+    return (is_in_force and owner.has_grant_in(info.name, *actions)) or owner.folders(*actions) == [ROOT]
 
 
 def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
-    return [key.name for key in keys if _has_grant(key, info.name, Action.READ)]
+    return [key.name for key in keys if _has_grant(key, info, Action.READ)]
 
 
 def _is_removed(info: "BucketInfo") -> bool:

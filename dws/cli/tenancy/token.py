@@ -94,7 +94,8 @@ def token(
     until = now + timedelta(seconds=for_s)
     # Sign with the key that expires last, which is also the one that clients get.
     secret = ClusterKeys.load(session.keys).valid(now)[0]
-    made = (_access_key if is_for_s3 else _token)(write, read, until.timestamp(), secret)
+    grant = Grant(write, read, until.timestamp(), now.timestamp())
+    made = (_access_key if is_for_s3 else _token)(grant, secret)
     if session.json:
         fields = {
             **made,
@@ -121,18 +122,18 @@ def token(
         output.say("this key creates buckets that are public over HTTP; `dws bucket create` does not")
 
 
-def _token(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:
+def _token(grant: Grant, secret: "Secret") -> dict[str, str]:
     from dws.runtime.optional_dependencies import how_to_install
 
     try:
         from dws.auth.tokens import issue
     except ImportError:
         raise ConfigError(how_to_install()) from None
-    return {"token": issue(Grant(write, read, until), secret)}
+    return {"token": issue(grant, secret)}
 
 
-def _access_key(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:
+def _access_key(grant: Grant, secret: "Secret") -> dict[str, str]:
     from dws.s3.auth.access_keys import issue
 
-    access_key, secret_key = issue(Grant(write, read, until), secret)
+    access_key, secret_key = issue(grant, secret)
     return {"access_key": access_key, "secret_key": secret_key}

@@ -43,8 +43,8 @@ async def session(call: Call) -> Document:
     return {
         "key": caller.principal.key and caller.principal.key.document,
         "is_admin": caller.may(Action.ADMINISTER),
-        "folders": caller.principal.folders(Action.READ),
-        "deploy_folders": caller.principal.folders(Action.DEPLOY),
+        "folders": caller.folders(Action.READ),
+        "deploy_folders": caller.folders(Action.DEPLOY),
         "gateway_url": call.services.gateway_url,
     }
 

@@ -32,7 +32,7 @@ class _Settings(Parameters):
 async def list_buckets(call: Call) -> Document:
     """Return the buckets that the caller may read, and the folders that it may read in other buckets."""
     call.query(Parameters)
-    folders = call.caller.principal.folders(Action.READ)
+    folders = call.caller.folders(Action.READ)
     if folders == [ROOT]:
         infos = [info for info in await call.client.buckets() if info.name != ROOT]
         found = [_bucket_document(call, info) for info in infos]

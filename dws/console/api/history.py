@@ -13,7 +13,7 @@ from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
 from dws.console.api.files import Folder, file_document
 from dws.console.requests.parameters import Parameters, version_in
-from dws.errors import BadRequest, Conflict
+from dws.errors import BadRequest, Conflict, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
 from dws.protocol.messages import PageVersion, Versions, View
 from dws.protocol.names import format_version, site_of
@@ -64,7 +64,7 @@ async def list_versions(call: Call) -> Document:
     versions = [it for it in listing.versions if it.name == query.name]
     has_more = listing.more and versions and listing.after == query.name and listing.after_version
     cursor = format_version(versions[-1].version) if has_more else None
-    documents = list(map(_version_document, versions))
+    documents = [_version_document(it) for it in versions if call.caller.may_see_version(it.name, it.version)]
     return {"folder": folder_document(call, query.name), "versions": documents, "cursor": cursor}
 
 
@@ -73,6 +73,7 @@ async def restore_version(call: Call) -> Document:
     call.caller.check_file(wanted.name, Action.WRITE)
     if not (version := version_in(wanted.version)):
         raise BadRequest("the version must not be empty")
+    call.caller.check_version(wanted.name, version)
     await call.client.restore_version(wanted.name, version)
     return {"name": wanted.name, "version": wanted.version}
 
@@ -86,7 +87,7 @@ async def list_deleted(call: Call) -> Document:
     for _ in range(_LISTINGS_MAX):
         listing = await pager.next()
         newest = (next(versions) for _, versions in groupby(listing.versions, lambda it: it.name))
-        found += (it for it in newest if not it.current)
+        found += (it for it in newest if not it.current and call.caller.may_see_version(it.name, it.version))
         after = pager.request.after if pager.more else ""
         pager.skip_to(after)  # Only the newest version of each file is needed.
         if len(found) > _PAGE_ENTRIES:
@@ -123,7 +124,10 @@ async def undo(call: Call) -> Document:
 
 
 async def _plan(call: Call, moment: _Moment) -> UndoResult:
-    return await call.client.undo(moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES)
+    plan = await call.client.undo(moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES)
+    if not all(call.caller.may_see_version(it.name, it.version) for it in plan.changes):
+        raise Refused(f"at that time, {moment.path} held files of a removed bucket; choose a later time")
+    return plan
 
 
 def _version_document(page: PageVersion) -> Document:

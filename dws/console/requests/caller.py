@@ -2,11 +2,11 @@
 
 from msgspec import Struct
 
-from dws.access.policy import decide
+from dws.access.policy import decide, has_ended, may_see_version
 from dws.access.principal import Action, Principal
-from dws.errors import BadName
+from dws.errors import BadName, NotFound
 from dws.httpd.headers import HttpError
-from dws.protocol.names import check_path, checked_site
+from dws.protocol.names import check_path, checked_site, format_version
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT
 
@@ -26,6 +26,19 @@ class Caller(Struct, frozen=True):
 
     def may(self, action: Action, name: str = ROOT) -> bool:
         return not decide(self.principal, action, name, self.config)
+
+    def folders(self, *actions: Action) -> list[str]:
+        """Return the outermost folders in which the caller may do any of the actions."""
+        granted = self.principal.folders(*actions)
+        return [it for it in granted if not has_ended(self.principal, it, self.config)]
+
+    def may_see_version(self, name: str, version: int) -> bool:
+        """Return False for a version that a removed bucket left. 0 stands for no kept version."""
+        return not version or may_see_version(self.principal, name, version, self.config)
+
+    def check_version(self, name: str, version: int) -> None:
+        if not self.may_see_version(name, version):
+            raise NotFound(f"no such version of {name}: {format_version(version)}")
 
     def check(self, action: Action, name: str = ROOT) -> None:
         if denial := decide(self.principal, action, name, self.config):

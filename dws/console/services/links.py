@@ -26,6 +26,8 @@ from dws.gateway.link import ClusterLink
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import HttpError
 from dws.sdk.content_types import content_type
+from dws.tenancy.config import DEFAULTS
+from dws.tenancy.history import folder_of
 from dws.tenancy.records import AccessKey, BadToken
 
 LINKS: Final = "/share"
@@ -102,5 +104,8 @@ class Links:
             raise BadToken("is unknown")
         else:
             secret = self._checker.secret_of(key, time.time())
-        signed = msgspec.json.encode([_PURPOSE, name, version, expires])
-        return hmac.new(secret.encode(), signed, "sha256").hexdigest()
+        signed = [_PURPOSE, name, version, expires]
+        # Even an admin's link must not open the file of the same name in a later bucket.
+        if since := self._cluster.watch.config.buckets.get(folder_of(name), DEFAULTS).grants_since:
+            signed.append(since)
+        return hmac.new(secret.encode(), msgspec.json.encode(signed), "sha256").hexdigest()

@@ -25,6 +25,9 @@ _SECRET_CHARS: Final = 40
 _KEY_PREFIX: Final = "DWS"
 #: The first bytes of the secret's id, and the expiry time. Lines of writable and readable buckets follow.
 _HEADER: Final = struct.Struct(">4sI")
+#: Precedes the time of issue, in hexadecimal milliseconds. Older gateways read it as one more readable
+#: bucket, whose name no page can have.
+_ISSUED: Final = "/\0"
 
 
 def _encoded(prefixes: tuple[str, ...]) -> str:
@@ -50,13 +53,20 @@ def issue(grant: Grant, secret: Secret) -> tuple[str, str]:
     whose names fit in the key."""
     buckets = f"{_encoded(grant.write)}\n{_encoded(grant.read)}"
     payload = _HEADER.pack(bytes.fromhex(secret.key_id()), int(grant.until)) + buckets.encode()
-    access_key = _KEY_PREFIX + b32encode(payload).decode().rstrip("=")
+    access_key = _key_of(payload + f"{_ISSUED}{int(grant.issued_at * 1000):x}".encode())
+    if len(access_key) > _KEY_MAX_CHARS:
+        # Without its time of issue, the key is valid only for buckets whose names were never reused.
+        access_key = _key_of(payload)
     if len(access_key) > _KEY_MAX_CHARS:
         raise ConfigError(
             f"the access key for these buckets would have {len(access_key)} characters (limit:"
             f" {_KEY_MAX_CHARS}): create several keys, or use / for all buckets"
         )
     return access_key, _secret_key(access_key, secret)
+
+
+def _key_of(payload: bytes) -> str:
+    return _KEY_PREFIX + b32encode(payload).decode().rstrip("=")
 
 
 def check(access_key: str, secrets: tuple[Secret, ...], now: float) -> tuple[Grant, str]:
@@ -76,12 +86,14 @@ def _read(access_key: str, secrets: tuple[Secret, ...]) -> tuple[Grant, str]:
     try:
         payload = b32decode(encoded + "=" * (-len(encoded) % 8))
         key_id, until = _HEADER.unpack_from(payload)
-        write, read = map(_decoded, payload[_HEADER.size :].decode().split("\n"))
+        buckets, _, issued_ms = payload[_HEADER.size :].decode().partition(_ISSUED)
+        write, read = map(_decoded, buckets.split("\n"))
+        issued_at = int(issued_ms or "0", 16) / 1000
     except (ValueError, struct.error):
         raise invalid_key("is truncated or mistyped") from None
     for secret in secrets:
         if secret.key_id().startswith(key_id.hex()):
-            return Grant(write, read, until), _secret_key(access_key, secret)
+            return Grant(write, read, until, issued_at), _secret_key(access_key, secret)
     raise invalid_key("belongs to another cluster, or the cluster keys that issued it are no longer valid")
 
 

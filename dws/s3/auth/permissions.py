@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.policy import Denial, Reason, decide, decide_for_any
+from dws.access.policy import Denial, Reason, decide, decide_for_any, is_owner
 from dws.access.principal import Action, Principal
 from dws.access.visibility import Visibility, visibility
 from dws.s3.wire.errors import S3Error
@@ -30,6 +30,10 @@ class Permissions(Struct, frozen=True):
 
     def visibility(self, bucket: str, key: str = "") -> Visibility:
         return visibility(self.config, f"/{bucket}/{key}")
+
+    def owns(self, bucket: str) -> bool:
+        """Return True if the sender's credential was issued for this very bucket, which may be removed."""
+        return is_owner(self.principal, self.config.buckets.get(bucket) or Bucket(bucket))
 
     def allows(self, action: Action, bucket: str) -> bool:
         return not decide(self.principal, action, f"/{bucket}/", self.config)

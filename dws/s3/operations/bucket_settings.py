@@ -9,18 +9,17 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from msgspec.structs import replace
-
 from dws.errors import BadRequest, Conflict, NotAllowed, NotFound, Refused
 from dws.protocol.messages import ABSENT
 from dws.s3.context.request import S3Request
 from dws.s3.context.storage import Storage, no_such_bucket
 from dws.s3.wire.errors import S3Error
 from dws.sdk.audited import put_audited
+from dws.sdk.bucket_reuse import back_in_use
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Bucket, bucket_in, bucket_page, check_bucket_size, extra_of
+from dws.tenancy.records import Bucket, bucket_page, check_bucket_size, extra_of, stored_bucket
 
 _RETRY_S: Final = 30.0
 _PAUSE_MAX_S: Final = 0.1
@@ -44,6 +43,7 @@ async def change_settings(
             await storage.client.set_bucket(
                 request.bucket, versioning=change.versioning, object_lock=change.object_lock,
                 lifecycle=change.lifecycle, expected=settings, by=request.sender.author,
+                by_owner=request.permissions.owns(request.bucket),
             )  # fmt: skip
 
     await retry_conflicts(storage, request.bucket, attempt)
@@ -61,15 +61,16 @@ async def store_settings(
     async def attempt(_: ClusterConfig) -> None:
         await storage.require_bucket(name)
         record, now = await storage.record(page), time.time()
-        stored = Bucket(name, created_at=now) if record is None else bucket_in(name, record.extra)
+        stored = Bucket(name, created_at=now) if record is None else stored_bucket(name, record)
         if (wanted := plan(stored)) == stored:
             return
         check_bucket_size(wanted, "the settings are too large")
+        version, by_owner = record.version if record else ABSENT, request.permissions.owns(name)
+        wanted = await back_in_use(storage.client, wanted, version, by_owner=by_owner)
         entry = AuditEntry(now, request.sender.author, "bucket set", name, detail)
         await put_audited(
-            storage.client, {page: b""}, entry, conditions={page: record.version if record else ABSENT},
-            extras={page: extra_of(replace(wanted, removed_at=0.0))},
-        )  # fmt: skip
+            storage.client, {page: b""}, entry, conditions={page: version}, extras={page: extra_of(wanted)}
+        )
 
     await retry_conflicts(storage, name, attempt)
 

@@ -114,8 +114,9 @@ async def _create_private(storage: Storage, request: S3Request, lock: LockSettin
     creator = BY_ADMIN if request.permissions.allows(Action.ADMINISTER, bucket) else BY_KEY
     try:
         await storage.client.create_bucket(
-            bucket, object_lock=lock, creator=creator, by=request.sender.author
-        )
+            bucket, object_lock=lock, creator=creator, by=request.sender.author,
+            by_owner=request.permissions.owns(bucket),
+        )  # fmt: skip
     except (Conflict, Refused):
         # Parallel uploads of one client may all try to create the bucket.
         if (await storage.current_config()).bucket(bucket) is None:
@@ -147,7 +148,8 @@ async def delete_bucket(storage: Storage, request: S3Request) -> None:
         await storage.remove_below(f"{UPLOADS}{bucket}/")
         await storage.remove_below(f"{PARTS}{bucket}/")
         if settings is not None:
-            await storage.client.remove_bucket(bucket, by=request.sender.author)
+            by_owner = request.permissions.owns(bucket)
+            await storage.client.remove_bucket(bucket, by=request.sender.author, by_owner=by_owner)
 
     await retry_conflicts(storage, bucket, attempt)
     await storage.unmark(bucket)
