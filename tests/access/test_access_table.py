@@ -25,7 +25,8 @@ pytestmark = pytest.mark.slow
 #: plain: a folder without settings. domain: private, with a domain. policy: a policy opens `a/`.
 #: setting: public, but in the balancer's `private` setting. locked: private, with Object Lock.
 #: own: created through S3 by a key that is not an admin key.
-STATES = ("plain", "public", "private", "domain", "policy", "setting", "locked", "own")
+#: reused: removed and created again since the credential was made.
+STATES = ("plain", "public", "private", "domain", "policy", "setting", "locked", "own", "reused")
 #: The named access keys, each with its grant and prefix. BUCKET stands for the bucket's name.
 GRANTS = {
     "other": ("write", "/BUCKET-b/"),
@@ -172,6 +173,8 @@ def user_for(cluster, admin, credential, bucket):
 
 
 def create_bucket(admin, owner, state, bucket):
+    if state == "reused":
+        admin.remove_bucket(admin.create_bucket(bucket).name)
     if state == "own":
         assert owner.send("s3 PUT /BUCKET", "", bucket) == 200
     elif state != "plain":

@@ -241,8 +241,8 @@ def test_sixteen_writers_fill_a_quota_but_never_exceed_it(urls: list[str], clien
 
 def test_a_removed_private_bucket_does_not_come_back_public(urls: list[str], client: dws.Client) -> None:
     client.create_bucket("removed")
-    token = client.create_access_key("late", write=["/removed/"]).token
     client.remove_bucket("removed")
+    token = client.create_access_key("late", write=["/removed/"]).token
     assert "removed" not in [it.name for it in client.buckets()]
     assert send(urls[0], "/removed/x", "", token, "PUT", b"x").status == 201
     assert statuses(urls, "/removed/x") == {401}
