@@ -14,12 +14,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.access.basic_auth import headers_files_for
 from dws.access.visibility import stored_visibility
 from dws.backup.archive import BackupEntry
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
-from dws.gateway.auth.basic_auth import headers_files_for
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.extras import pack_extra

@@ -20,15 +20,6 @@ import msgspec
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
-from dws.gateway.content.urls import (
-    HEALTH,
-    HEALTH_PATHS,
-    TLS_ASK,
-    VERSIONS,
-    is_content,
-    is_reserved,
-    normalize_path,
-)
 from dws.gateway.link import ClusterLink
 from dws.gateway.process import FrontEndApp
 from dws.gateway.settings import ProcessSettings
@@ -45,6 +36,15 @@ from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
 from dws.https.plain_http import CHALLENGES, answer_challenge
 from dws.protocol.releases import DEPLOY
+from dws.protocol.urls import (
+    HEALTH,
+    HEALTH_PATHS,
+    TLS_ASK,
+    VERSIONS,
+    is_content,
+    is_reserved,
+    normalize_path,
+)
 from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import could_be_domain
 

@@ -21,7 +21,6 @@ import msgspec
 from dws.errors import DwsError
 from dws.gateway.auth.csrf import own_hosts
 from dws.gateway.content.builtin_pages import JSON_HEADERS
-from dws.gateway.content.urls import INDEX, TLS_ASK, WHY, name_error_status, page_name_error
 from dws.gateway.link import ClusterLink
 from dws.gateway.process import Process
 from dws.gateway.settings import ProcessSettings
@@ -43,6 +42,7 @@ from dws.protocol.config import REDIRECT
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Because, Ping, Why, to_plain
 from dws.protocol.names import format_version
+from dws.protocol.urls import INDEX, TLS_ASK, WHY, name_error_status, page_name_error
 from dws.stores.memory_file import memory_file
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dws import errors
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.gateway.sites import checks as site_checks
-from dws.gateway.sites.rules import FILE_MAX_BYTES
 from tests.cli.fake_client import FakeClient, Run
 
 PASSWORD = "/*\r\n  basic-auth: ann:secret\r\n"

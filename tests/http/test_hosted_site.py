@@ -16,8 +16,8 @@ from urllib.parse import urljoin, urlsplit
 import brotli
 import pytest
 
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.gateway.content.bodies import TEXT_MAX
-from dws.gateway.sites.rules import FILE_MAX_BYTES
 from dws.protocol.config import MODES
 from dws.protocol.names import format_version
 from tests.gateway.auth.test_basic_auth import basic

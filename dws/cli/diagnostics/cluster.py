@@ -15,7 +15,6 @@ from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor import is_emptied
 from dws.diagnostics.doctor_balancers import relay_text
 from dws.errors import ConfigError, DwsError, NotFound
-from dws.gateway.content.urls import candidates
 from dws.protocol.messages import (
     AWAY,
     DEAD,
@@ -31,6 +30,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import check_name, format_version
 from dws.protocol.places import is_configured
+from dws.protocol.urls import candidates
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -7,11 +7,11 @@ This module finds the pages that must be replaced or removed even earlier, while
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Final
 
+from dws.access.basic_auth import AuthFiles, AuthRule, Passwords, auth_rule_for, headers_files_for
+from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.cli import output
 from dws.cli.session import Session
 from dws.errors import IntegrityError, NotFound, Unavailable
-from dws.gateway.auth.basic_auth import AuthFiles, AuthRule, Passwords, auth_rule_for, headers_files_for
-from dws.gateway.sites.rules import FILE_MAX_BYTES, Rules
 from dws.sdk.batching import grouped_by_size
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.write_order import is_headers_file

@@ -7,12 +7,12 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from dws.access.basic_auth import states_above
 from dws.access.principal import Action
 from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
 from dws.console.requests.parameters import Parameters, version_in
 from dws.errors import IntegrityError, NotFound, Refused
-from dws.gateway.auth.basic_auth import states_above
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version, site_of

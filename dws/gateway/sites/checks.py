@@ -10,10 +10,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dws.access.basic_auth import DEPTH_MAX
+from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.diagnostics.doctor import Finding
 from dws.errors import DwsError, NotFound
-from dws.gateway.auth.basic_auth import DEPTH_MAX
-from dws.gateway.sites.rules import FILE_MAX_BYTES, Rules
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
 from dws.sdk.file_scan import PlannedFile

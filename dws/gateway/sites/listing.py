@@ -7,14 +7,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.gateway.auth.basic_auth import AuthFiles, auth_rule_for
+from dws.access.basic_auth import AuthFiles, auth_rule_for
 from dws.gateway.content import builtin_pages
-from dws.gateway.content.urls import INDEX, is_rules_file
 from dws.httpd.headers import url_path
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Record
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import File
+from dws.protocol.urls import INDEX, is_rules_file
 from dws.sdk.paging import Ask, Pager
 
 #: The maximum number of entries in a listing. A longer listing is truncated and says so.

@@ -8,11 +8,10 @@ import logging
 from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final, TypeVar
 
+from dws.access.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, headers_files_for
+from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
 from dws.client.lookup import LocatedPage
 from dws.errors import OverBound, Unavailable
-from dws.gateway.auth.basic_auth import NO_PASSWORDS, AuthFiles, Passwords, headers_files_for
-from dws.gateway.content.urls import HEADERS
-from dws.gateway.sites.rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.releases import (
@@ -25,6 +24,7 @@ from dws.protocol.releases import (
     read_part,
     read_state,
 )
+from dws.protocol.urls import HEADERS
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher

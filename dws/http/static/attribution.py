@@ -6,8 +6,8 @@ A site is named by its prefix with a trailing slash, such as `/shop/`. The empty
 from collections.abc import Mapping
 from functools import lru_cache
 
+from dws.access.basic_auth import states_above
 from dws.access.visibility import visibility
-from dws.gateway.auth.basic_auth import states_above
 from dws.http.static.routes import PageTarget, Route, RouteKey
 from dws.protocol.names import site_of
 from dws.tenancy.config import ClusterConfig

@@ -31,7 +31,6 @@ from dws.gateway.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.gateway.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.gateway.content.encodings import accepted_encodings
 from dws.gateway.content.release_affinity import visitor_of
-from dws.gateway.content.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
 from dws.gateway.link import ClusterLink
 from dws.gateway.sites.domains import redirect_domain
 from dws.http.app_proxy.router import AppRoute, AppRouter
@@ -48,6 +47,7 @@ from dws.httpd.trusted_proxies import TrustedProxies, says_https
 from dws.httpd.writer import ClientGone
 from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
+from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
 from dws.tenancy.records import Domain
 
 _log = logging.getLogger("dws.http.site")
@@ -233,7 +233,7 @@ class Pipeline:
             self._permission.check_read(request, route.names, host)
         for rule in route.passwords:
             if refusal := rule.refusal(authorization(request)):
-                raise refusal
+                raise HttpError(*refusal)
         if request.known.upgrade and is_websocket_upgrade(request):
             # Browsers let any site open a WebSocket and read from it, and they send the cached password.
             if route.is_private or any(map(self.resolver.is_private, route.names)):

@@ -7,15 +7,24 @@ credentials, so its result holds for every client. The query string has no speci
 from functools import partial
 from typing import Final
 
+from dws.access.basic_auth import AuthFiles, auth_rule_for
+from dws.access.site_rules import NO_RULES, Redirect, Rules
 from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
-from dws.gateway.auth.basic_auth import AuthFiles, auth_rule_for
 from dws.gateway.content import builtin_pages
 from dws.gateway.content.builtin_pages import PAGE_HEADERS
 from dws.gateway.content.conditional import private_headers
 from dws.gateway.content.release_affinity import NEW_VISITOR, Visitor
-from dws.gateway.content.urls import (
+from dws.gateway.link import ClusterLink
+from dws.gateway.sites.listing import hide_protected, list_folder, render_listing
+from dws.gateway.sites.site_view import Found, SiteView
+from dws.http.app_proxy.router import AppRouter
+from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
+from dws.httpd.headers import ANY_ORIGIN, NO_STORE, HttpError, url_path
+from dws.primitives.cache import Section
+from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.urls import (
     INDEX,
     VERSIONS,
     WHY,
@@ -28,15 +37,6 @@ from dws.gateway.content.urls import (
     page_name_error,
     parse_version_path,
 )
-from dws.gateway.link import ClusterLink
-from dws.gateway.sites.listing import hide_protected, list_folder, render_listing
-from dws.gateway.sites.rules import NO_RULES, Redirect, Rules
-from dws.gateway.sites.site_view import Found, SiteView
-from dws.http.app_proxy.router import AppRouter
-from dws.http.static.routes import PageTarget, Reply, Route, RouteKey
-from dws.httpd.headers import ANY_ORIGIN, NO_STORE, HttpError, url_path
-from dws.primitives.cache import Section
-from dws.protocol.namespace import Kind, kind_of
 from dws.tenancy.history import folder_of, history_of
 
 #: The expiry time of a route that depends on more than its lookups, and so cannot be reused.

@@ -7,11 +7,11 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.access.basic_auth import AuthFiles, AuthRule
+from dws.access.site_rules import Rules
 from dws.client.lookup import LocatedPage, Lookup
-from dws.gateway.auth.basic_auth import AuthFiles, AuthRule
 from dws.gateway.content.conditional import ConditionResult, Representation
 from dws.gateway.content.release_affinity import Visitor
-from dws.gateway.sites.rules import Rules
 from dws.gateway.sites.site_view import ReleasedFile
 from dws.http.app_proxy.router import AppRoute
 from dws.httpd.headers import Headers, ResponseHead

@@ -8,10 +8,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.access.basic_auth import auth_rule_for, names_above
+from dws.access.site_rules import NO_RULES
 from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
-from dws.gateway.auth.basic_auth import auth_rule_for, names_above
 from dws.gateway.content.bodies import PAGE_MAX, TEXT_MAX
 from dws.gateway.content.conditional import (
     ConditionResult,
@@ -26,13 +27,12 @@ from dws.gateway.content.conditional import (
 )
 from dws.gateway.content.encodings import is_compressible
 from dws.gateway.content.stored_headers import stored_headers
-from dws.gateway.content.urls import SUFFIXES, page_name_error, uncompressed
 from dws.gateway.link import ClusterLink
-from dws.gateway.sites.rules import NO_RULES
 from dws.gateway.sites.site_view import Pages, ReleasedFile
 from dws.http.static.routes import PageTarget, Route, RouteKey, Variant
 from dws.httpd.headers import Headers
 from dws.protocol.messages import Record
+from dws.protocol.urls import SUFFIXES, page_name_error, uncompressed
 from dws.sdk.content_types import bare_type, content_type
 from dws.tenancy.config import is_in_site
 

@@ -6,15 +6,15 @@ These are the `_headers` and `_redirects` files, the pages that have a password,
 from sys import getsizeof
 from typing import Final, NamedTuple
 
+from dws.access.basic_auth import auth_rule_for
 from dws.client.lookup import Lookup
-from dws.gateway.auth.basic_auth import auth_rule_for
 from dws.gateway.content.release_affinity import NEW_VISITOR
-from dws.gateway.content.urls import is_rules_file
 from dws.gateway.link import ClusterLink
 from dws.gateway.sites.site_view import SiteView
 from dws.primitives.cache import Section
 from dws.protocol.limits import KIB
 from dws.protocol.names import name_error, reservation_name
+from dws.protocol.urls import is_rules_file
 from dws.s3.wire.errors import S3Error
 from dws.tenancy.config import ClusterConfig
 

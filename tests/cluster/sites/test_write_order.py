@@ -13,9 +13,9 @@ from blake3 import blake3
 from click.testing import CliRunner
 
 import dws
+from dws.access.basic_auth import auth_rule_for
+from dws.access.site_rules import Rules
 from dws.cli.program import program
-from dws.gateway.auth.basic_auth import auth_rule_for
-from dws.gateway.sites.rules import Rules
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk import calls
 from dws.sdk.transport.thread_runner import Runner

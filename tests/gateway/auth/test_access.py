@@ -14,10 +14,10 @@ from dws.auth.tokens import TOKEN_MAX_CHARS, BadToken, Grant, check, issue
 from dws.errors import ConfigError
 from dws.gateway.auth.access import is_bearer
 from dws.gateway.auth.permission import Permission
-from dws.gateway.content.urls import names_read_by, normalize_path
 from dws.httpd.headers import HttpError
 from dws.httpd.request_fields import HeaderFields
 from dws.protocol.names import normalize_prefix
+from dws.protocol.urls import names_read_by, normalize_path
 from dws.tenancy.config import ClusterConfig
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC)

@@ -4,8 +4,8 @@ from base64 import b64encode
 
 import pytest
 
-from dws.gateway.auth.basic_auth import auth_rule_for
-from dws.gateway.sites.rules import FILE_MAX_BYTES, LINE_MAX, LINES_MAX, RULES_MAX, Rules
+from dws.access.basic_auth import auth_rule_for
+from dws.access.site_rules import FILE_MAX_BYTES, LINE_MAX, LINES_MAX, RULES_MAX, Rules
 
 LINE = "\n  Basic-Auth: ann:secret\n"
 

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.gateway.auth.path_patterns import Pattern, RuleIndex
-from dws.gateway.sites import rules
-from dws.gateway.sites.rules import NO_RULES, Redirect, Rewrite, Rules
+from dws.access import site_rules as rules
+from dws.access.path_patterns import Pattern, RuleIndex
+from dws.access.site_rules import NO_RULES, Redirect, Rewrite, Rules
 
 SITE_REDIRECTS = """\
 # old addresses, and an app with routes of its own

@@ -14,16 +14,23 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from dws.gateway.auth.path_patterns import Pattern, RuleIndex
-from dws.gateway.content.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
-from dws.httpd.headers import HttpError
+from dws.access.path_patterns import Pattern, RuleIndex
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.names import SITE_DEPTH_MAX, name_error
+from dws.protocol.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
 
 #: The maximum folder depth at which `_headers` files are looked up.
 DEPTH_MAX: Final = 16
 
 _CHALLENGE: Final = ("www-authenticate", 'Basic realm="site", charset="UTF-8"')
+
+
+class Refusal(NamedTuple):
+    """The HTTP response for a visitor who may not read a page."""
+
+    status: int
+    text: str
+    headers: tuple[tuple[str, str], ...] = ()
 
 
 class AuthRule(NamedTuple):
@@ -32,21 +39,23 @@ class AuthRule(NamedTuple):
     digests: frozenset[bytes] = frozenset()
     error: str = ""
 
-    def refusal(self, authorization: Sequence[str]) -> HttpError | None:
+    def refusal(self, authorization: Sequence[str]) -> Refusal | None:
         """Check the values of a request's Authorization headers. Return None if access is allowed."""
         if self.error:
             text = f"this page is blocked until the site's _headers file is fixed: {self.error}"
-            return HttpError(403, text)
+            return Refusal(403, text)
         given = _digest(_credentials(authorization))
         if any(hmac.compare_digest(given, digest) for digest in self.digests):
             return None
-        return HttpError(401, "this page requires a user name and password", (_CHALLENGE,))
+        return Refusal(401, "this page requires a user name and password", (_CHALLENGE,))
 
 
 class Passwords:
     """The Basic-Auth rules of one `_headers` file, in file order. A None rule means no password."""
 
     def __init__(self, rules: Sequence[tuple[Pattern, AuthRule | None]] = ()) -> None:
+        #: The literal start of each path that has a password.
+        self.folders = {pattern.folder: rule for pattern, rule in rules if rule}
         self._rules = RuleIndex(
             (pattern, (len(pattern.folder), index, rule)) for index, (pattern, rule) in enumerate(rules)
         )

@@ -24,8 +24,8 @@ from itertools import takewhile
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
-from dws.gateway.auth.basic_auth import NO_PASSWORDS, AuthRule, Passwords, digests_of
-from dws.gateway.auth.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
+from dws.access.basic_auth import NO_PASSWORDS, AuthRule, Passwords, digests_of
+from dws.access.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.names import RESERVED_PREFIX
 from dws.protocol.namespace import is_reserved_name
