@@ -44,14 +44,15 @@ if TYPE_CHECKING:
     from dws.sdk.config_calls import AccessKeyInfo as AccessKeyInfo
     from dws.sdk.config_calls import BucketInfo as BucketInfo
     from dws.sdk.config_calls import Credentials as Credentials
+    from dws.sdk.erase_calls import EraseResult as EraseResult
     from dws.sdk.history_calls import HistoryEvent as HistoryEvent
     from dws.sdk.history_calls import PurgeResult as PurgeResult
-    from dws.sdk.history_calls import UndoResult as UndoResult
     from dws.sdk.site_calls import SiteInfo as SiteInfo
     from dws.sdk.site_calls import SiteListing as SiteListing
     from dws.sdk.transport.trace_hooks import Observer as Observer
-    from dws.sdk.undo_plan import UndoChange as UndoChange
-    from dws.sdk.undo_plan import UndoKind as UndoKind
+    from dws.sdk.undo.plan import UndoChange as UndoChange
+    from dws.sdk.undo.plan import UndoKind as UndoKind
+    from dws.sdk.undo.survey import UndoResult as UndoResult
     from dws.tenancy.audit import AuditEntry as AuditEntry
     from dws.tenancy.certificates import CertificateInfo as CertificateInfo
     from dws.tenancy.certificates import CertificateState as CertificateState
@@ -77,10 +78,12 @@ _EXPORTS = {
     "dws.sdk.async_client": "AsyncClient connect_async",
     "dws.sdk.client": "Client OpenPage PageWriter Progress PutResult RemoveResult UploadResult connect",
     "dws.sdk.config_calls": "AccessKeyInfo BucketInfo Credentials",
-    "dws.sdk.history_calls": "HistoryEvent PurgeResult UndoResult",
+    "dws.sdk.erase_calls": "EraseResult",
+    "dws.sdk.history_calls": "HistoryEvent PurgeResult",
     "dws.sdk.site_calls": "SiteInfo SiteListing",
     "dws.sdk.transport.trace_hooks": "Observer",
-    "dws.sdk.undo_plan": "UndoChange UndoKind",
+    "dws.sdk.undo.plan": "UndoChange UndoKind",
+    "dws.sdk.undo.survey": "UndoResult",
     "dws.tenancy.audit": "AuditEntry",
     "dws.tenancy.certificates": "CertificateInfo CertificateState",
     "dws.tenancy.history": "HistoryPolicy",

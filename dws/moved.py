@@ -30,7 +30,7 @@ _REGROUPED = {
     ("dws.cli", "dws.cli.deploys"): "certificate_wait releases site_urls sites",
     ("dws.cli", "dws.cli.diagnostics"): """
         app_findings cluster doctor release_findings tenancy_findings trace trace_text""",
-    ("dws.cli", "dws.cli.files"): "downloads mirror pages password_changes removal undo_notes uploads",
+    ("dws.cli", "dws.cli.files"): "downloads mirror pages removal undo_notes uploads",
     ("dws.cli", "dws.cli.nodes"): """
         https_settings keys maintenance node_settings rebalance serve whole_cluster""",
     ("dws.cli", "dws.cli.simulation"): "fuzz incident replay scale sim whatif",
@@ -120,6 +120,8 @@ _RENAMED = {
     "dws.choices": "dws.balancer.requests.lookup",
     "dws.cli.backup_locks": "dws.backup.locked_versions dws.cli.backups.backup",
     "dws.cli.front": "dws.settings.parsers",
+    "dws.cli.files.password_changes": "dws.sdk.stored_guards",
+    "dws.cli.password_changes": "dws.sdk.stored_guards",
     "dws.cli.groups": "dws.sdk.batching",
     "dws.cli.site_checks": "dws.gateway.sites.checks",
     "dws.client.apps": "dws.diagnostics.app_summary",
@@ -219,6 +221,9 @@ _RENAMED = {
     "dws.s3.known": "dws.s3.context.object_cache",
     "dws.scrubbing": "dws.webserver.readback",
     "dws.shortage": "dws.balancer.replication.under_replicated",
+    "dws.sdk.undo_checks": "dws.sdk.undo.checks",
+    "dws.sdk.undo_plan": "dws.sdk.undo.plan",
+    "dws.sdk.write_order": "dws.access.exposure",
     "dws.sim.belief": "dws.sim.metadata_checks",
     "dws.sim.farm": "dws.sim.studies.queue_model",
     "dws.sim.recording": "dws.recording.frames",

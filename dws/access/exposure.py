@@ -2,16 +2,21 @@
 
 A *guard* is a page that keeps visitors from other pages: a `_headers` file can set passwords, an app's marker
 hides the app's data, and a site's release state hides the site's plain files. A bulk change takes many
-batches and may be interrupted, so it follows the order of `Stage`.
+batches and may be interrupted, so it follows the order of `Stage`. That needs only names. With the content of
+the guards, a `Transition` also tells which pages lose their protection.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
+from dws.access.basic_auth import AuthRule, Passwords, auth_rule_for, headers_files_for, states_above
+from dws.access.site_rules import Rules
+from dws.errors import IntegrityError, Refused
 from dws.protocol.names import RESERVATIONS_PREFIX, is_below, is_in_releases, reserved_app_prefix, site_of
 from dws.protocol.namespace import Kind, kind_of
-from dws.protocol.releases import is_state
+from dws.protocol.releases import is_state, read_state
+from dws.protocol.urls import is_rules_file
 
 _Page = TypeVar("_Page")
 
@@ -58,12 +63,16 @@ def may_protect(guard: str, name: str) -> bool:
     if is_state(name):
         # A release has its own `_headers` file, which takes the place of the plain one beside it.
         return not is_state(guard) and guard != f"{site_of(name)}/_headers"
-    return kind_of(name) is Kind.FILE and not name.endswith(("/_headers", "/_redirects"))
+    return _is_served(name)
+
+
+def _is_served(name: str) -> bool:
+    return kind_of(name) is Kind.FILE and not is_rules_file(name)
 
 
 def stage_of(name: str, *, is_removal: bool) -> Stage:
     """Return the stage in which a page is stored or removed."""
-    if is_in_releases(name):
+    if "/_" in name and is_in_releases(name):
         if is_state(name):
             return Stage.RELEASE_STATES
         return Stage.OLD_RELEASE_FILES if is_removal else Stage.NEW_RELEASE_FILES
@@ -89,3 +98,81 @@ def storing_stages(
 def removal_order(names: Iterable[str]) -> list[str]:
     """Return the names sorted by the stage of their removal, and otherwise in the given order."""
     return sorted(names, key=lambda name: stage_of(name, is_removal=True))
+
+
+class Guards:
+    """The protection that some `_headers` files and release states give.
+
+    Args:
+        contents: The content of each guard by name. None stands for one that cannot be read, and so blocks
+            all its pages, as it does at a gateway.
+    """
+
+    def __init__(self, contents: Mapping[str, bytes | None]) -> None:
+        self._passwords = {
+            name: Passwords.closed("unreadable") if data is None else Rules.parse(headers=data).passwords
+            for name, data in contents.items()
+            if is_headers_file(name)
+        }
+        self._hiding = {name for name, data in contents.items() if is_state(name) and _hides_pages(data)}
+
+    def rule_for(self, name: str) -> AuthRule | None:
+        """Return the password of a page. For a release state, return one that its site gets from above."""
+        if not is_state(name):
+            return auth_rule_for(name, self._passwords) if self._passwords and _is_served(name) else None
+        site = f"{site_of(name)}/"
+        files = (it for it in headers_files_for(site) if it in self._passwords and may_protect(it, name))
+        outer = {file: self._passwords[file] for file in files}
+        within = (
+            rule
+            for file, passwords in outer.items()
+            for folder, rule in passwords.folders.items()
+            if is_below(guarded_prefix(file) + folder[1:], site)
+        )
+        return auth_rule_for(site, outer) or next(within, None)
+
+    def password_file(self, name: str) -> str:
+        """Return the nearest `_headers` file that has passwords and can apply to a page, or ""."""
+        files = (it for it in headers_files_for(name) if it in self._passwords and may_protect(it, name))
+        return next((it for it in files if self._passwords[it].folders), "")
+
+    def hiding_state(self, name: str) -> str:
+        """Return the state of the site whose active release hides a plain file, or ""."""
+        states = states_above(name) if self._hiding and _is_served(name) else ()
+        return next(filter(self._hiding.__contains__, states), "")
+
+
+def _hides_pages(state: bytes | None) -> bool:
+    try:
+        return state is None or read_state(state).hides_pages
+    except (IntegrityError, Refused):
+        return True
+
+
+class Transition(NamedTuple):
+    """What happens to content that was stored under the guards `before`, if it is served under `after`."""
+
+    before: Guards
+    after: Guards
+
+    def lost_guard(self, name: str) -> str:
+        """Return the guard whose protection a page loses without getting a password instead, or ""."""
+        if self.after.rule_for(name) is not None:
+            return ""
+        # A release is no substitute for a password, because a rollback ends it.
+        if self.before.rule_for(name) is not None:
+            return self.before.password_file(name)
+        return "" if self.after.hiding_state(name) else self.before.hiding_state(name)
+
+    def exposes(self, name: str) -> bool:
+        """Return True if a protected page loses its protection."""
+        return bool(self.lost_guard(name))
+
+    def widens(self, name: str) -> bool:
+        """Return True if anyone gains access to a page, even if that still takes a password."""
+        if self.before.hiding_state(name) and not self.after.hiding_state(name):
+            return True
+        if (old := self.before.rule_for(name)) is None:
+            return False
+        new = self.after.rule_for(name)
+        return new is None or (not new.error and bool(old.error or new.digests - old.digests))

@@ -29,6 +29,7 @@ class LocatedPage(Page, gc=False):
         located_at: The monotonic time at which the balancer reported `holders`.
         reads: The number of times that a replica was chosen since then.
         was_read: True once the page's content has been read from the local disk.
+        restored_at: The Unix time at which this version became current again, or 0.
     """
 
     record: Record | None = None
@@ -36,6 +37,7 @@ class LocatedPage(Page, gc=False):
     located_at: float = 0.0
     reads: int = 0
     was_read: bool = False
+    restored_at: float = 0.0
 
     def check_available(self) -> None:
         """Raise Unavailable if no live server stores the page, or NotInSync if one may do so soon."""
@@ -78,4 +80,6 @@ def pages_of(names: Sequence[str], located: Located, now: float) -> list[Located
     for later in located.later:
         if later.index < len(pages) and (page := pages[later.index]) is not None:
             page.later = later
+    for page in filter(None, pages) if located.restored else ():
+        page.restored_at = located.restored.get(page.name, 0.0)
     return pages

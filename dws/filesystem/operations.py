@@ -12,6 +12,7 @@ from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
 
+from dws.access.exposure import stage_of
 from dws.apps.cluster import shared_client
 from dws.errors import BadName
 from dws.filesystem import urls
@@ -40,6 +41,7 @@ from dws.sdk.transfers import Source
 #: Arguments with which fsspec and dask tune buffered files. Open pages adapt their read-ahead by themselves.
 _BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options", "default_cache")
 _TEXT_OPTIONS: Final = ("encoding", "errors", "newline")
+_Paths = LocalPath | list[LocalPath]
 
 
 class Info(TypedDict):
@@ -247,6 +249,28 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with self.open(path, "xb" if _is_exclusive(mode) else "wb", **options) as file:
             file.write(value)
 
+    def pipe(self, path: str | dict[str, bytes], value: bytes | None = None, **options: Any) -> None:
+        if isinstance(path, dict):
+            path = {name: path[name] for name in sorted(path, key=self._stage)}
+        super().pipe(path, value, **options)
+
+    def put(
+        self, lpath: _Paths, rpath: _Paths, recursive: bool = False, callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None, **options: Any,
+    ) -> None:  # fmt: skip
+        AbstractFileSystem.put(plan := _TransferPlan(self), lpath, rpath, recursive, maxdepth=maxdepth)
+        super().put(*plan.in_safe_order(), callback=callback, **options)
+
+    def copy(
+        self, path1: _Paths, path2: _Paths, recursive: bool = False, maxdepth: int | None = None,
+        on_error: str | None = None, **options: Any,
+    ) -> None:  # fmt: skip
+        AbstractFileSystem.copy(plan := _TransferPlan(self), path1, path2, recursive, maxdepth)
+        super().copy(*plan.in_safe_order(), recursive=recursive, on_error=on_error, **options)
+
+    def _stage(self, path: LocalPath) -> int:
+        return stage_of(self._strip_protocol(path), is_removal=False)
+
     def put_file(
         self, lpath: LocalPath, rpath: LocalPath, callback: Callback = DEFAULT_CALLBACK,
         mode: str = "overwrite", **options: Any,
@@ -353,6 +377,27 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with os_errors(name):
             [stat] = self._client.stat([name])
         return None if stat is None else stat.record
+
+
+class _TransferPlan:
+    """A stand-in for a file system, which notes the transfers that fsspec's `put` or `copy` would make."""
+
+    def __init__(self, fs: AbstractFileSystem) -> None:
+        self._fs = fs
+        self._pairs: list[tuple[LocalPath, LocalPath]] = []
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._fs, name)
+
+    def put_file(self, source: LocalPath, target: LocalPath, **_options: object) -> None:
+        self._pairs.append((source, target))
+
+    cp_file = put_file
+
+    def in_safe_order(self) -> tuple[list[LocalPath], list[LocalPath]]:
+        """Return the sources and the targets, with `_headers` files before the pages that they protect."""
+        pairs = sorted(self._pairs, key=lambda pair: self._fs._stage(pair[1]))
+        return [source for source, _ in pairs], [target for _, target in pairs]
 
 
 def _is_exclusive(mode: str) -> bool:

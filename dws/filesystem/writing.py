@@ -12,6 +12,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 from fsspec.compression import compr
 from fsspec.transaction import Transaction
 
+from dws.access.exposure import stage_of
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import Record
 from dws.sdk.page_writer import PageWriter
@@ -174,6 +175,10 @@ class _Sink:
         """Do nothing, because the writer is flushed when it is closed."""
 
 
+def _stage(file: FileWriter) -> int:
+    return stage_of(file.path, is_removal=False)
+
+
 class PageTransaction(Transaction):  # type: ignore[misc]
     """An fsspec transaction, which stores its files one after another when it ends without an error."""
 
@@ -192,7 +197,7 @@ class PageTransaction(Transaction):  # type: ignore[misc]
     def complete(self, commit: bool = True) -> None:
         # After a failed commit, older versions of fsspec stay in the transaction and store no later write.
         try:
-            for file in self.files if commit else ():
+            for file in sorted(self.files, key=_stage) if commit else ():
                 file.commit()
         finally:
             super().complete(commit=False)

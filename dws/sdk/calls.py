@@ -15,6 +15,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
+from dws.access.exposure import removal_order, storing_stages
 from dws.client.batching.coalescer import can_share
 from dws.client.download import Page, ReadPages
 from dws.client.operation import SimpleRequest
@@ -75,6 +76,7 @@ from dws.sdk.content_types import content_type
 from dws.sdk.file_scan import scan_tree
 from dws.sdk.paging import Pager, pages_of
 from dws.sdk.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
+from dws.sdk.stored_guards import local_guards, pages_before_guards
 from dws.sdk.transfers import (
     BatchWriter,
     ChunkReader,
@@ -86,7 +88,6 @@ from dws.sdk.transfers import (
     write_all,
 )
 from dws.sdk.transport.dispatcher import Dispatcher
-from dws.sdk.write_order import removal_order, storing_stages
 from dws.tenancy import records
 
 #: 0 selects the cluster's configured number of copies.
@@ -346,7 +347,8 @@ class ClientCalls(ClientState):
         """Store every file below `directory` as a page under the prefix `to`.
 
         Each batch of files is atomic, but the whole tree is not. Unchanged files are skipped. `_headers`
-        files, which can set passwords, are stored first and expire last. See `put` for the other arguments.
+        files, which can set passwords, are stored before the pages that they protect, and expire after them.
+        See `put` for the other arguments.
 
         Args:
             follow_links: Store the targets of symbolic links. By default, a link is an error.
@@ -402,16 +404,26 @@ class ClientCalls(ClientState):
                 total.pages_done, total.bytes_done = result.pages, done
                 on_progress(total)
 
-        # A single batch is atomic, so it needs no order.
-        is_one_batch = len(list(upload_batches(planned, itemgetter(2)))) == 1
-        stages = ([], planned) if is_one_batch else storing_stages(lambda: planned, itemgetter(0))
-        headers, others = map(list, stages)
+        earlier, headers, *later = await self._upload_stages(planned, timeout_s)
         # `keep_s` counts from each batch. `_headers` files get their expiry last, so that they expire last.
-        await store(headers, keep_s=0.0, on_stored=on_stored, on_sent=on_sent)
-        await store(others, keep_s=keep_s or 0.0, on_stored=on_stored, on_sent=on_sent)
+        for stage in (earlier, headers, *later):
+            stage_keep_s = 0.0 if stage is headers else keep_s or 0.0
+            await store(stage, keep_s=stage_keep_s, on_stored=on_stored, on_sent=on_sent)
         if keep_s:
             await store(headers, keep_s=min(keep_s + _HEADERS_EXTRA_KEEP_S, KEEP_MAX_S))
         return result
+
+    async def _upload_stages(
+        self, files: list[tuple[str, Path, int]], timeout_s: float
+    ) -> list[list[tuple[str, Path, int]]]:
+        """Split an upload into the files that precede its `_headers` files, those files, and later stages."""
+        if len(list(upload_batches(files, itemgetter(2)))) == 1:
+            return [files, []]  # A single batch is atomic, so it needs no order.
+        guards = await self._runner.offload(local_guards, files)
+        reader = ClientCalls(self._runner, timeout_s=timeout_s)
+        early = await pages_before_guards(reader, guards, [name for name, _, _ in files])
+        first, *others = storing_stages(lambda: (it for it in files if it[0] not in early), itemgetter(0))
+        return [[*first, *(it for it in files if it[0] in early)], *map(list, others)]
 
     async def _store_files(
         self,

@@ -8,15 +8,15 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
-from functools import partial
+from datetime import datetime
 from itertools import groupby, islice
 from math import ceil
 from typing import Final
 
 from msgspec import Struct
 
-from dws.errors import BadRequest, Conflict, Full, NotFound, OverBound, Refused, TooFewServers
+from dws.access.exposure import Transition
+from dws.errors import BadRequest, Conflict, Full, NotFound, Refused, TooFewServers
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import (
     Action,
@@ -37,8 +37,9 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import Ask, OnSkip, Pager, VersionPager, versions_of
 from dws.sdk.results import OnProgress, Progress
-from dws.sdk.undo_checks import check_lifecycle, check_releases
-from dws.sdk.undo_plan import UndoChange, change_for, fences_for, stages_of
+from dws.sdk.undo.audit import PURGE_ACTION, time_text
+from dws.sdk.undo.plan import UndoChange, fences_for, stages_of
+from dws.sdk.undo.survey import UndoResult, UndoSurvey, check_version_restore
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.history import folder_of, history_of
@@ -69,21 +70,6 @@ class HistoryEvent(Struct, frozen=True):
         return revision.is_current and self.at == revision.since and self.action != "remove"
 
 
-class UndoResult(Struct, frozen=True):
-    """What `undo` changed or, in a dry run, would change.
-
-    Attributes:
-        started_at: The time on the balancer's clock before the first change. An undo to it reverses this one.
-        skipped: The top-level folders that were left alone, because their history does not reach that time.
-            `/` stands for the top-level files. It is empty unless the target is `/`.
-    """
-
-    changes: list[UndoChange]
-    started_at: float
-    skipped: list[str]
-    warnings: list[str]
-
-
 class PurgeResult(Struct, frozen=True):
     """The versions that `purge` deleted or, in a dry run, would delete, and those that a lock protects."""
 
@@ -101,7 +87,7 @@ class _Coverage:
         self._now = time.time()
         self._known: dict[str, bool] = {}
         if at > self._now + _SKEW_S:
-            raise BadRequest(f"{_time_text(at)} is in the future")
+            raise BadRequest(f"{time_text(at)} is in the future")
 
     def covers(self, folder: str) -> bool:
         if folder not in self._known:
@@ -122,8 +108,8 @@ class _Coverage:
             return f"{what} keeps no history; turn it on with `dws bucket set NAME --history 30d`"
         if self._at >= since:
             return ""
-        start = _time_text(ceil(since))  # rounded up, so that the printed time is inside the history
-        return f"the history of {what} reaches back to {start}, and not to {_time_text(self._at)}"
+        start = time_text(ceil(since))  # rounded up, so that the printed time is inside the history
+        return f"the history of {what} reaches back to {start}, and not to {time_text(self._at)}"
 
 
 class HistoryCalls(ClientCalls):
@@ -139,7 +125,7 @@ class HistoryCalls(ClientCalls):
             raise BadRequest(f"per_page must be a number of changes, or 0 for all, got {per_page!r}")
         events: list[HistoryEvent] = []
         await self._each_version(
-            target, View.ALL, 0.0, lambda page: events.extend(_events_of(page)), per_page=per_page
+            target, lambda page: events.extend(_events_of(page)), per_page=per_page
         )
         events.sort(key=lambda event: (event.page.name, -event.at))
         pages = groupby(events, key=lambda event: event.page.name)
@@ -153,7 +139,7 @@ class HistoryCalls(ClientCalls):
         (await self._coverage(at)).require(name)
         reply = await versions_of(self, Versions(name, View.AT, 1, at=at, exact=True)).next()
         if not reply.versions or (record := reply.versions[0].record) is None:
-            raise NotFound(f"no such page at {_time_text(at)}: {name}")
+            raise NotFound(f"no such page at {time_text(at)}: {name}")
         return record
 
     async def folders_without_history(self, at: float | datetime) -> list[str]:
@@ -186,46 +172,62 @@ class HistoryCalls(ClientCalls):
     async def undo(
         self, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
         on_progress: OnProgress = None, expected: Sequence[UndoChange] | None = None,
-        max_changes: int | None = None,
+        max_changes: int | None = None, allow_public: bool = False,
     ) -> UndoResult:  # fmt: skip
         """Bring a page or folder back to a time: restore what it had, and remove what was added since.
 
         No content is transferred or copied. The changes are made in atomic batches. After an interruption,
         call it again with the same time. Raises Conflict if another client changes one of the pages, and
-        Refused if a lifecycle rule would remove the pages at once, or if a site would lack purged files.
+        Refused if a lifecycle rule would remove the pages at once, if a site would lack files, or if none of
+        the changed pages can be brought back.
 
         Args:
             expected: The changes from a dry run. Raise Conflict, and change no page, if they differ now.
             max_changes: Raise OverBound, and change no page, if there are more changes.
+            allow_public: Do not raise Refused if a page would lose its password, or a release that hid it.
         """
         to = checked_time("to", to)
         coverage = await self._coverage(to)
-        coverage.require(_folder_in(target))
+        coverage.require(folder_in(target))
         skipped = await self.folders_without_history(to) if target == ROOT else []
-        plan = partial(self._undo_changes, target, to, coverage, expected, max_changes)
-        changes, started_at = await plan()
-        warnings = check_lifecycle(changes, coverage.settings, started_at)
-        await check_releases(self, changes, to)
-        if dry_run or not changes:
-            return UndoResult(changes, started_at, skipped, warnings)
+        survey = UndoSurvey(self, target, to, coverage.settings, coverage.covers, max_changes)
+
+        async def plan() -> UndoResult:
+            found = await survey.run(skipped, allow_public=allow_public)
+            if expected is not None and found.changes != list(expected):
+                raise Conflict(f"pages in {target} have changed since the dry run; nothing was brought back")
+            return found
+
+        result = await plan()
+        if dry_run or not result.changes:
+            return result
         fences: dict[str, int] = {}
         # A deploy may have changed a site before its fence was rewritten, so the plan is made again.
-        while unfenced := fences_for(changes) - fences.keys():
+        while unfenced := fences_for(result.changes) - fences.keys():
             for name in sorted(unfenced):
                 fences[name] = (await self.put({name: secrets.token_bytes(16)})).version
-            changes, started_at = await plan()
-        detail = f"to {_time_text(to)}, {len(changes):,} pages"
-        warnings += await self._log(AuditEntry(time.time(), by, "undo", target, detail))
+            result = await plan()
+        detail = f"to {time_text(to)}, {len(result.changes):,} pages"
+        result.warnings.extend(await self._log(AuditEntry(time.time(), by, "undo", target, detail)))
+        await self._make_changes(target, result.changes, fences, survey.transition, on_progress)
+        return result
+
+    async def _make_changes(
+        self, target: str, changes: list[UndoChange], fences: dict[str, int], guards: Transition | None,
+        on_progress: OnProgress,
+    ) -> None:  # fmt: skip
         progress = Progress(0, len(changes), 0, None, 0, 0, "")
+        # Other pages are removed only for as long as their password changes.
+        removed = {change.name for change in changes if not change.version}
 
         def count(steps: list[Step]) -> None:
-            progress.pages_done += sum(step.action is not Action.CHECK for step in steps)
+            progress.pages_done += sum(bool(step.version) or step.name in removed for step in steps)
             progress.text = steps[-1].name
             if on_progress is not None:
                 on_progress(progress)
 
         try:
-            for batches in stages_of(changes, fences):
+            for batches in stages_of(changes, fences, guards):
                 await self._sibling(VersionCalls)._revise_all(batches, count)
         except Conflict as error:
             done = f"{progress.pages_done:,} of {len(changes):,} pages were brought back"
@@ -236,32 +238,21 @@ class HistoryCalls(ClientCalls):
             # If a deploy has rewritten the fence since the last change, the fence is now that deploy's.
             with suppress(Conflict):
                 await self.remove([name], conditions={name: version})
-        return UndoResult(changes, started_at, skipped, warnings)
 
-    async def _undo_changes(
-        self, target: str, to: float, coverage: _Coverage, expected: Sequence[UndoChange] | None,
-        max_changes: int | None,
-    ) -> tuple[list[UndoChange], float]:  # fmt: skip
-        changes: list[UndoChange] = []
+    async def restore_version(
+        self, name: str, version: int, *, dry_run: bool = False, allow_public: bool = False
+    ) -> None:
+        """Make a kept version of a page current again. `dry_run` only checks that this is possible.
 
-        def add(page: PageVersion) -> None:
-            if coverage.covers(folder_of(page.name)):
-                changes.append(change_for(page))
-            if max_changes is not None and len(changes) > max_changes:
-                raise OverBound(
-                    f"too many pages in {target} have changed since then (limit: {max_changes:,});"
-                    " choose a folder inside it, or use `dws undo`"
-                )
-
-        now = await self._each_version(target, View.CHANGED, to, add)
-        if expected is not None and changes != list(expected):
-            raise Conflict(f"pages in {target} have changed since the dry run; nothing was brought back")
-        return changes, now
-
-    async def restore_version(self, name: str, version: int) -> None:
-        """Make a kept version of a page current again. Raises NotFound."""
+        Raises NotFound for an unknown version. Raises Refused if no live server has a copy of it, or, without
+        `allow_public`, if it would lack the protection that it had when it was last current.
+        """
         check_version(version)
-        await self._sibling(VersionCalls).revise([Step(Action.RESTORE, name, version)])
+        found = await self._sibling(VersionCalls).find_version(name, version) if version else None
+        if found is not None and not found.revision.is_current:
+            await check_version_restore(self, found, allow_public=allow_public)
+        if not dry_run:
+            await self._sibling(VersionCalls).revise([Step(Action.RESTORE, name, version)])
 
     async def purge(
         self, target: str, *, version: int = 0, dry_run: bool = False, bypass_governance: bool = False,
@@ -274,7 +265,7 @@ class HistoryCalls(ClientCalls):
         """
         check_version(version)
         kept: list[PageVersion] = []
-        now = await self._each_version(target, View.ALL, 0.0, kept.append, version)
+        now = await self._each_version(target, kept.append, version)
         if version and not kept:
             raise NotFound(f"no such version of {target}: {format_version(version)}")
         if version and kept[0].revision.is_current:
@@ -294,7 +285,7 @@ class HistoryCalls(ClientCalls):
             if not start:
                 # Only now is it certain that this client may purge.
                 entry = AuditEntry(
-                    time.time(), by, "history purge", target, f"{len(result.purged):,} versions"
+                    time.time(), by, PURGE_ACTION, target, f"{len(result.purged):,} versions"
                 )
                 result.warnings.extend(await self._log(entry))
             if on_progress is not None:
@@ -313,18 +304,17 @@ class HistoryCalls(ClientCalls):
         return _Coverage(await self._sibling(ConfigCalls)._all_bucket_settings(), at)
 
     async def _each_version(
-        self, target: str, view: View, at: float, take: Callable[[PageVersion], None], version: int = 0,
-        per_page: int = 0,
-    ) -> float:  # fmt: skip
+        self, target: str, take: Callable[[PageVersion], None], version: int = 0, per_page: int = 0
+    ) -> float:
         """Pass a target's versions to `take`, or only `version`, and return the balancer's time.
 
         With `per_page`, no more of a page's versions are fetched once that many have arrived.
         """
         seen: Counter[str] = Counter()
-        folder, now = _folder_in(target), 0.0
-        requests = [] if version else [Versions(folder, view, LIST_MAX_ENTRIES, at=at)]
+        folder, now = folder_in(target), 0.0
+        requests = [] if version else [Versions(folder, View.ALL, LIST_MAX_ENTRIES)]
         if target != folder:
-            requests.insert(0, Versions(target, view, LIST_MAX_ENTRIES, at=at, exact=True, version=version))
+            requests.insert(0, Versions(target, View.ALL, LIST_MAX_ENTRIES, exact=True, version=version))
         elif version:
             raise BadRequest(f"a version belongs to one page, but {target} is a folder")
         for request in requests:
@@ -342,7 +332,7 @@ class HistoryCalls(ClientCalls):
         return now
 
 
-def _folder_in(target: str) -> str:
+def folder_in(target: str) -> str:
     """Validate a target, and return it as a folder."""
     check_is_name(target)
     if target != ROOT:
@@ -357,7 +347,3 @@ def _events_of(page: PageVersion) -> Iterable[HistoryEvent]:
         if period.was_removed:
             yield HistoryEvent(period.until, "remove", page)
         yield HistoryEvent(period.since, "restore" if index else "put", page)
-
-
-def _time_text(at: float) -> str:
-    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -28,13 +28,13 @@ from typing import IO, TYPE_CHECKING, Any, Final, Self
 import msgspec
 from msgspec import Struct
 
+from dws.access.exposure import storing_stages
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
 from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, restart_text
 from dws.sdk.file_scan import PlannedFile, scan_tree
-from dws.sdk.write_order import storing_stages
 from dws.stores.atomic_files import write_atomic
 from dws.stores.etcd import NO_PEERS
 from dws.stores.store_directory import CATALOG_NAME
@@ -574,8 +574,8 @@ def _failure(node: NodeProcess, what: str) -> str:
 
 def site_parts(files: Sequence[PlannedFile], count: int) -> list[list[PlannedFile]]:
     """Split a site into parts to upload in order: any password files, then up to `count` other parts."""
-    protecting, others = map(list, storing_stages(lambda: files, itemgetter(0)))
-    parts = [protecting, *(others[first::count] for first in range(count))]
+    *protecting, others = map(list, storing_stages(lambda: files, itemgetter(0)))
+    parts = [*protecting, *(others[first::count] for first in range(count))]
     return [part for part in parts if part] or [[]]
 
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.errors import Refused
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.namespace import kind_of
 from dws.tenancy.records import ENABLED, FOREVER, ROOT, Bucket, LifecycleRule, LockSettings
@@ -25,6 +26,7 @@ class HistoryPolicy(Struct, frozen=True):
         versioning: The state of S3 versioning: "", "enabled" or "suspended".
         object_lock: None unless versions can be locked.
         lifecycle: The lifecycle rules that are enabled.
+        inherited_version: The versions up to this number belong to a removed bucket of the same name.
     """
 
     keep_s: float = 0.0
@@ -32,6 +34,7 @@ class HistoryPolicy(Struct, frozen=True):
     versioning: str = ""
     object_lock: LockSettings | None = None
     lifecycle: tuple[LifecycleRule, ...] = ()
+    inherited_version: int = 0
 
     @property
     def keeps_versions(self) -> bool:
@@ -48,6 +51,21 @@ class HistoryPolicy(Struct, frozen=True):
         if self.versioning == ENABLED:
             return self.since
         return max(self.since, now - self.keep_s) if self.keep_s else None
+
+    def noncurrent_s(self, name: str) -> float:
+        """Return the age at which a lifecycle rule deletes a page's noncurrent versions, or infinity."""
+        key = name[1:].partition("/")[2]
+        rules = (it for it in self.lifecycle if it.noncurrent_s and key.startswith(it.prefix))
+        return min((rule.noncurrent_s for rule in rules), default=inf) if self.versioning else inf
+
+    def is_inherited(self, version: int) -> bool:
+        return 0 < version <= self.inherited_version
+
+    def check_own(self, version: int, what: str) -> None:
+        """Raise Refused, with `what` as the subject, if a version is that of the bucket's predecessor."""
+        if self.is_inherited(version):
+            advice = "an admin can download it with `dws get`, or run `dws bucket reopen NAME`"
+            raise Refused(f"{what} belongs to a removed bucket of this name; {advice}")
 
 
 NO_HISTORY: Final = HistoryPolicy()
@@ -71,4 +89,5 @@ def history_of(buckets: Mapping[str, Bucket], folder: str) -> HistoryPolicy:
     keep_s = inf if source.history_s == FOREVER else float(source.history_s or 0)
     since = own.history_since if own.versioning == ENABLED else source.history_since
     rules = tuple(rule for rule in own.lifecycle if rule.is_enabled)
-    return HistoryPolicy(keep_s, since, own.versioning, own.object_lock, rules)
+    inherited_version = own.identity.inherited_version
+    return HistoryPolicy(keep_s, since, own.versioning, own.object_lock, rules, inherited_version)

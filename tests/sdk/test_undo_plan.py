@@ -1,7 +1,13 @@
 """The order in which an undo makes its changes."""
 
+from itertools import product
+
+import pytest
+
+from dws.access.exposure import Guards, Transition
 from dws.protocol.messages import Action
-from dws.sdk.undo_plan import UndoChange, fences_for, stages_of
+from dws.sdk.undo import plan
+from dws.sdk.undo.plan import UndoChange, fences_for, stages_of
 
 RELEASES = "/s/_dws-releases/"
 
@@ -10,10 +16,10 @@ def test_no_intermediate_state_lacks_a_password_or_a_file_of_a_release() -> None
     in_order = [
         UndoChange(f"{RELEASES}blobs/old", 1, 0, 0),
         UndoChange("/s/new/secret", 0, 2, 0),
-        UndoChange(f"{RELEASES}state", 1, 2, 0),
         UndoChange("/s/old/_headers", 1, 0, 0),
-        UndoChange("/s/old/secret", 1, 0, 0),
+        UndoChange(f"{RELEASES}state", 1, 2, 0),
         UndoChange("/s/new/_headers", 0, 2, 0),
+        UndoChange("/s/old/secret", 1, 0, 0),
         UndoChange(f"{RELEASES}blobs/new", 0, 2, 0),
     ]
     changes = sorted(in_order, key=lambda change: change.name)
@@ -31,3 +37,24 @@ def test_a_large_undo_finishes_each_stage_first_and_keeps_its_batches_small() ->
         [*pages, UndoChange("/s/_headers", 1, 0, 0), *blobs], dict.fromkeys(fences_for(blobs), 7)
     )
     assert [[len(batch) for batch in stage] for stage in stages] == [[1_000, 200], [1], [100, 50]]
+
+
+def test_no_batch_gives_any_content_a_reader_that_it_did_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan, "BATCH_MAX_PAGES", 3)
+    contents = {1: b"", 2: b"/*\n Basic-Auth: ann:one", 3: b"/*\n Basic-Auth: bob:two"}
+    files = ("/s/_headers", "/s/d/_headers")
+
+    def guards(state: dict[str, int]) -> Guards:
+        return Guards({name: contents[state[name]] for name in files if state[name]})
+
+    for old, new in product(product(range(4), repeat=2), repeat=2):
+        then = dict(zip(files, old, strict=True)) | {"/s/d/replaced": 8, "/s/d/removed": 8, "/s/d/added": 0}
+        now = dict(zip(files, new, strict=True)) | {"/s/d/replaced": 9, "/s/d/removed": 0, "/s/d/added": 9}
+        own = {8: guards(then), 9: guards(now)}
+        changes = [UndoChange(it, then[it], now[it], 0) for it in now if then[it] != now[it]]
+        for batch in (it for stage in stages_of(changes, {}, Transition(own[9], own[8])) for it in stage):
+            assert all(now[step.name] == step.condition for step in batch)
+            now |= {step.name: step.version for step in batch}
+            for name in (it for it in now if now[it] in own):
+                assert own[now[name]].rule_for(name) in (None, guards(now).rule_for(name)), (old, new)
+        assert now == then

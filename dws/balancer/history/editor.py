@@ -88,6 +88,8 @@ class PageEditor:
     def put(self, lock: ObjectLock | None) -> None:
         """Make the write's new version current."""
         policy, moment = self._policy, self._moment
+        if policy.is_inherited(moment.version):
+            raise Refused(f"the bucket of {self._name} was removed during the upload; upload the page again")
         if lock is not None:
             check_lockable(self._name, policy)
         default = policy.object_lock
@@ -112,9 +114,23 @@ class PageEditor:
         revision = self._content(version, must_be_listed=False)
         if revision.is_current:
             return
+        self._policy.check_own(revision.version, "this version")
         is_null = revision.is_null if revision.is_listed else self._policy.versioning != ENABLED
         self._end_current(was_removed=False, for_null=is_null and not revision.is_listed)
         self._activate(replace(revision, is_null=is_null))
+
+    def relist(self, version: int) -> None:
+        """Put a dropped version back into S3's list. The page keeps its current version, or stays removed."""
+        revision = self._content(version, must_be_listed=False)
+        if revision.is_listed:
+            return
+        self._policy.check_own(revision.version, "this version")
+        if not self._policy.versioning:
+            raise Refused(f"cannot list {self._text(revision)} again: its bucket has no S3 versioning")
+        is_null = revision.is_null and self._find(NULL_VERSION) is None
+        self._edited[revision.version] = replace(revision, dropped_at=0.0, is_null=is_null)
+        if self._current is None and not next(self._listed()).is_marker:
+            self._edited[self._moment.version] = replace(self._new_revision(is_marker=True), is_null=False)
 
     def delete(self, version: int) -> None:
         """Take a version or delete marker out of S3's list. Deleting one that is not there does nothing."""
@@ -180,8 +196,14 @@ class PageEditor:
         return Revision(
             moment.version, moment.order, moment.latest, moment.latest if is_marker else 0.0,
             is_null=self._policy.versioning != ENABLED, is_marker=is_marker, lock=lock,
-            is_clock_doubted=moment.doubted_s > 0,
+            is_clock_doubted=moment.doubted_s > 0, page_since=self._page_since(),
         )  # fmt: skip
+
+    def _page_since(self) -> float | None:
+        """Return since when the page had existed before this write, or None if it did not exist."""
+        if (stored := self._stored) is None:
+            return 0.0 if self._before else None
+        return stored.since if stored.page_since is None else stored.page_since
 
     def _end_current(self, *, was_removed: bool, for_null: bool) -> None:
         """End the current version. If a null version or marker follows it, drop the one that S3 lists."""
@@ -218,7 +240,7 @@ class PageEditor:
         earlier = self._trimmed_periods(revision.earlier + periods) if revision.earlier else periods
         self._current = self._edited[revision.version] = Revision(
             revision.version, moment.order, moment.latest, is_null=revision.is_null, lock=revision.lock,
-            earlier=earlier, is_clock_doubted=moment.doubted_s > 0,
+            earlier=earlier, is_clock_doubted=moment.doubted_s > 0, page_since=self._page_since(),
         )  # fmt: skip
 
     def _trimmed_periods(self, periods: tuple[LivePeriod, ...]) -> tuple[LivePeriod, ...]:

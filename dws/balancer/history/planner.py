@@ -12,13 +12,14 @@ from msgspec.structs import replace
 
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
+from dws.balancer.history.deploy_claims import unreleased_files
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.balancer.metadata.catalog import Catalog
 from dws.errors import DwsError, OverBound
 from dws.protocol.extras import with_tags
 from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
 from dws.stores.interface import Decision, PageChange
-from dws.tenancy.history import HistoryPolicy
+from dws.tenancy.history import NO_HISTORY, HistoryPolicy
 
 #: A catalog update is one etcd request, and etcd allows 1.5 MiB.
 _DECISION_MAX_BYTES: Final = 1_500_000
@@ -94,12 +95,14 @@ class HistoryPlanner:
     def _plan_writes(self, decision: Decision, pages: Mapping[str, PutPage], moment: Moment) -> None:
         # Pages that were stored together get equal revisions, and share one copy of them in memory.
         planned: dict[_Write, PageChange] = {}
+        unreleased = set(unreleased_files(self._catalog, decision.removes)) if decision.removes else ()
         for index, name in enumerate(chain((record.name for record in decision.puts), decision.removes)):
             is_put = index < len(decision.puts)
             if (policy := self._tracked(name)) is None or name not in (
                 pages if is_put else self._catalog.packed
             ):
                 continue
+            policy = NO_HISTORY if name in unreleased else policy
             current, lock = self._history.current.get(name), pages[name].lock if is_put else None
             is_like_others = name not in self._history.past and (current or name not in self._catalog.packed)
             write = (is_put, id(policy), current, lock) if is_like_others else None
@@ -139,6 +142,8 @@ class HistoryPlanner:
                 editor.remove(mark_absent=True)
             case Action.RESTORE:
                 editor.restore(step.version)
+            case Action.RELIST:
+                editor.relist(step.version)
             case Action.DELETE:
                 editor.delete(step.version)
             case Action.PURGE:

@@ -50,7 +50,8 @@ class _Lister:
     def __init__(self, catalog: Catalog, request: Versions, wall: float) -> None:
         self._catalog = catalog
         self._request = request
-        self.reply = VersionList([], [], False, request.after, request.after_version, wall)
+        self._forgotten: list[str] = []
+        self.reply = VersionList([], [], False, request.after, request.after_version, wall, self._forgotten)
 
     def add_pages(self) -> None:
         request, reply = self._request, self.reply
@@ -95,11 +96,15 @@ class _Lister:
     def _is_full(self) -> bool:
         """Return True, and note that more follows, if the reply has no room for another entry."""
         reply = self.reply
-        reply.more = len(reply.versions) + len(reply.folders) == self._request.limit
+        reply.more = len(reply.versions) + len(reply.folders) + len(self._forgotten) == self._request.limit
         return reply.more
 
     def add_page(self, name: str, after_version: int) -> None:
         catalog, reply = self._catalog, self.reply
+        if self._request.view is View.CHANGED and self._is_forgotten(name):
+            if self._is_full():
+                return
+            self._forgotten.append(name)
         revisions = self._selected(name)
         # If that version is gone, the page starts again: a client that deletes what it lists misses nothing.
         if after_version and any(_is_named(each, after_version) for each in self._selected(name)):
@@ -126,6 +131,8 @@ class _Lister:
             revisions = (each for each in revisions if each.is_listed)
         elif request.view is View.ALL:
             revisions = (each for each in revisions if not each.is_marker)
+        elif request.view is View.DELETED:
+            revisions = (each for each in revisions if _was_deleted_since(each, request.at))
         else:
             revisions = self._at_time(name)
         if request.exact and request.version:
@@ -139,7 +146,23 @@ class _Lister:
             if self._request.view is View.AT or not then.is_current:
                 yield then
         elif self._request.view is View.CHANGED and name in self._catalog.packed:
-            yield next(revisions_of(self._catalog, name))
+            if not self._is_forgotten(name):
+                yield next(revisions_of(self._catalog, name))
+
+    def _is_forgotten(self, name: str) -> bool:
+        """Return True if the page existed at the requested time, but its version of that time is gone."""
+        at, existed = self._request.at, False
+        for each in revisions_of(self._catalog, name):
+            if each.was_current_at(at):
+                return False
+            existed = existed or (each.page_since is not None and each.page_since <= at < each.since)
+        return existed
+
+
+def _was_deleted_since(revision: Revision, at: float) -> bool:
+    """Return True if a version was noncurrent at a time, and has left S3's list since."""
+    stored_at = (revision.earlier[0] if revision.earlier else revision).since
+    return stored_at <= at < revision.dropped_at and not revision.was_current_at(at)
 
 
 def _is_named(revision: Revision, version: int) -> bool:

@@ -156,6 +156,10 @@ class Lookup:
         if request.with_records:
             entries, named = self._catalog.pages, zip(request.names, keys, found, strict=True)
             reply.records = [entries[key].record(name) for name, key, page in named if page]
+            revisions = self._catalog.history.current
+            for record in reply.records if revisions else ():
+                if (revision := revisions.get(record.name)) is not None and revision.earlier:
+                    reply.restored[record.name] = revision.since
         return reply
 
     def _keys(self, request: Locate) -> list[str]:
@@ -164,6 +168,12 @@ class Lookup:
         return [
             self._catalog.key_of(name, it) or name for name, it in zip(request.names, versions, strict=False)
         ]
+
+    def set_private(self, prefixes: Iterable[str]) -> None:
+        """Replace the prefixes that no gateway may serve without a credential."""
+        self._private = [normalize_prefix(prefix) for prefix in prefixes]
+        self._members.table += 1
+        self._close_private_buckets()
 
     def _close_private_buckets(self) -> None:
         """Update the private prefixes for gateways of 0.1.0. If there are too many, close everything."""

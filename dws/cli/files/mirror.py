@@ -6,7 +6,7 @@ clients store in the meantime are kept.
 
 from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 from blake3 import blake3
@@ -17,8 +17,14 @@ from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
+from dws.sdk.client import calls_of
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.ignore_patterns import IgnorePatterns
+from dws.sdk.stored_guards import local_guards, pages_before_guards
+from dws.sdk.transport.thread_runner import complete
+
+#: Reads that are part of a put wait as long as a put does, for example during a failover.
+_PUT_TIMEOUT_S: Final = 60.0
 
 
 def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, asks: bool) -> None:
@@ -55,6 +61,12 @@ class Difference(NamedTuple):
             return UndoNote()
         with session.client() as client:
             return prepare_note(session, client, [self.prefix], [record.name for record in self.surplus])
+
+    def losing_protection(self, session: Session) -> set[str]:
+        """Return the pages to remove first, because the new `_headers` files would open them to others."""
+        names = [record.name for record in self.surplus]
+        with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
+            return complete(pages_before_guards(calls_of(client), local_guards(self.plan), removed=names))
 
     def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
         """Remove the stored pages in `names` that have no local file, and return how many were removed.

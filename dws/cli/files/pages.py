@@ -214,9 +214,13 @@ Examples:
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Remove all pages under each NAME.")
 @click.option("--releases", "with_releases", is_flag=True, help="With -r, also remove deployed releases.")
+@click.option("--allow-public", is_flag=True, help="Remove releases even if they hide private files.")
 @prompts.yes_option
 @client_command
-def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releases: bool, yes: bool) -> int:
+def rm(
+    session: Session, /, names: tuple[str, ...], recursive: bool, with_releases: bool, allow_public: bool,
+    yes: bool,
+) -> int:  # fmt: skip
     """Remove pages.
 
     Up to 1,000 pages are removed atomically. If a page does not exist, it is reported, the others are still
@@ -226,19 +230,23 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
     In a bucket with history, it prints the command that undoes the removal.
     """
     from dws.cli import released
-    from dws.cli.files.removal import Removal
+    from dws.cli.files.removal import Removal, check_hidden_files
     from dws.cli.files.undo_notes import prepare_note
 
     for name in names:
         trees.check_name_or_prefix(name, recursive)
     if with_releases and not recursive:
         raise click.UsageError("--releases requires -r")
+    if allow_public and not with_releases:
+        raise click.UsageError("--allow-public requires --releases")
     for name in names:
         if not (with_releases and is_releases_folder(name)):
             check_changeable(name)
     if recursive and not yes:
         prompts.require_terminal("rm -r")
     with session.client() as client:
+        for name in () if allow_public else filter(is_releases_folder, names):
+            check_hidden_files(client, name)
         if recursive:
             with ProgressBar("find the pages") as bar:
                 found = Removal(bar.counting(_all_within(client, names, DATA if with_releases else OBJECTS)))

@@ -3,29 +3,39 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING
 
+from dws.access.exposure import stage_of
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
+from dws.errors import IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import BATCH_MAX_PAGES
-from dws.protocol.names import page_key
-from dws.protocol.namespace import RELEASES, kind_of
-from dws.protocol.releases import is_state
-from dws.sdk.write_order import protects_pages
+from dws.protocol.names import page_key, site_of
+from dws.protocol.releases import read_state, state_name
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
+from dws.sdk.undo.publication import check_unpublished
 
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
+
+def check_hidden_files(client: Client, releases_folder: str) -> None:
+    """Raise Refused if removing a site's releases, but not its plain files, would publish private ones."""
+    site = site_of(f"{releases_folder}/")
+    try:
+        state = read_state(client.get(state_name(site)))
+    except NotFound:
+        return
+    except (IntegrityError, Refused, Unavailable):
+        state = None  # A damaged state hides all files too.
+    if state is None or state.hides_pages:
+        version = state.replaced_version if state else 0
+        complete(check_unpublished(calls_of(client), f"{site}/", {}, public_version=version))
 
 
 class Removal:
     """Distinct page names, which `run` removes in an order that is safe if the removal is interrupted.
 
-    Ordinary pages come first, while a release still hides them. Each site's release state precedes the files
-    that it refers to. Access-control pages come last.
-
-    Within each of these stages, pages are removed in the order of their storage keys. A batch then changes a
+    Within each stage, pages are removed in the order of their storage keys. A batch then changes a
     few adjacent blocks of the balancer's catalog, instead of one block per page.
     """
 
@@ -33,7 +43,7 @@ class Removal:
         # The pages are split by stage and by the first byte of their key, so that each part is quick to sort.
         self._parts: dict[tuple[int, int], PackedList[str]] = defaultdict(lambda: PackedList(list[str]))
         for name in names:
-            self._parts[_stage(name), page_key(name)[0]].append(name)
+            self._parts[stage_of(name, is_removal=True), page_key(name)[0]].append(name)
 
     def __len__(self) -> int:
         return sum(map(len, self._parts.values()))
@@ -41,7 +51,7 @@ class Removal:
     def __iter__(self) -> Iterator[str]:
         return chain.from_iterable(self._parts.values())
 
-    def run(self, session: Session, client: "Client") -> int:
+    def run(self, session: Session, client: Client) -> int:
         """Remove the pages in atomic batches, and return how many of them existed."""
         removed = 0
         ordered = (name for part in sorted(self._parts) for name in sorted(self._parts[part], key=page_key))
@@ -50,11 +60,3 @@ class Removal:
                 removed += client.remove(names, **session.timeout_options()).removed
                 bar.advance(len(names))
         return removed
-
-
-def _stage(name: str) -> int:
-    if protects_pages(name):
-        return 3
-    if kind_of(name) not in RELEASES:
-        return 0
-    return 1 if is_state(name) else 2

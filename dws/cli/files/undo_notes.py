@@ -7,13 +7,14 @@ from math import inf
 from posixpath import commonpath
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dws.access.exposure import guarded_prefix
 from dws.cli import output
 from dws.cli.history_text import undo_command
 from dws.cli.session import Session
 from dws.errors import DwsError, NotAllowed
 from dws.primitives.grouping import grouped
 from dws.primitives.units import period_text
-from dws.protocol.names import is_below
+from dws.protocol.names import is_below, site_of
 from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
 from dws.tenancy.records import ENABLED
 
@@ -82,7 +83,8 @@ def prepare_note(
     def undoable() -> Iterator[str]:
         return (name for name in names if can_have_history(name) and folder_of(name) in kept)
 
-    commands = [undo_command(session, target, now) for target in _undo_targets(targets, undoable)]
+    ordered = sorted(_undo_targets(targets, undoable), key=_outermost_first)
+    commands = [undo_command(session, target, now) for target in ordered]
     keep_s = min(map(_keep_s, kept.values()))
     if keep_s < inf:
         when = f"within {period_text(keep_s)}"
@@ -93,9 +95,17 @@ def prepare_note(
     lines = [f"to undo this {when}: {' && '.join(commands)}"]
     if lost := sorted(policies.keys() - kept.keys()):
         lines.append(f"there is no history, and so no undo, for {output.folders_text(lost)}")
+    # Only these guards can protect the pages of another top-level folder.
+    if guards := ", ".join(it for it in names if guarded_prefix(it) == "/" and folder_of(it) not in kept):
+        lines.append(f"the undo cannot bring back {guards}; if that protected the pages, replace it first")
     if any(policy.object_lock is not None for policy in kept.values()):
         lines.append("the bucket has Object Lock: locked versions stay stored until their locks end")
     return UndoNote(commands, keep_s, lines)
+
+
+def _outermost_first(target: str) -> int:
+    """Return a sort key by which a target with a guard precedes the targets that the guard can protect."""
+    return (guarded_prefix(target) or site_of(target.rstrip("/") + "/")).rstrip("/").count("/")
 
 
 def _keep_s(policy: HistoryPolicy) -> float:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dws.cli import exits, exposure, output, prompts, released, times
-from dws.cli.files import mirror, password_changes
+from dws.cli.files import mirror
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
@@ -18,7 +18,7 @@ from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
-from dws.sdk.file_scan import PlannedFile, scan
+from dws.sdk.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress
@@ -115,7 +115,7 @@ def put(
         _put_stdin(session, to, condition, options, dry_run)
         return exits.OK
     if no_hidden:
-        exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
+        exclude = (*HIDDEN_PATTERNS, *exclude)
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
     for page in plan:
         check_changeable(page.name)
@@ -151,30 +151,23 @@ def _apply(
     options: dict[str, Any],
 ) -> dict[str, Any]:
     """Upload the files, remove the pages that --delete selected, and return a summary of the result."""
-    surplus = {record.name for record in change.surplus} if change else set()
-    # Pages whose Basic-Auth password this upload removes go first, so that their old content is never public.
-    # With --if-absent, nothing is replaced or removed.
-    first = set() if condition == ABSENT else password_changes.losing_protection(session, plan, surplus)
     if change is None:
-        return _store(session, plan, first, condition, options)
+        return _store(session, plan, condition, options)
+    surplus, first = {record.name for record in change.surplus}, change.losing_protection(session)
     removed = change.remove(session, first, "no file was stored, and")
-    info = _store(session, plan, first, condition, options)
+    info = _store(session, plan, condition, options)
     removed += change.remove(session, surplus - first, "all files were stored, but")
     return info | {"removed": removed}
 
 
 def _store(
-    session: Session,
-    plan: Sequence[PlannedFile],
-    first: set[str],
-    condition: int | None,
-    options: dict[str, Any],
+    session: Session, plan: Sequence[PlannedFile], condition: int | None, options: dict[str, Any]
 ) -> dict[str, Any]:
     if len(plan) == 1:
         [page] = plan
         options["modified"] = {page.name: page.path.stat().st_mtime}
         return _put_one(session, page.name, page.path, condition, options)
-    return _put_many(session, plan, first, options | {"if_absent": condition == ABSENT})
+    return _put_many(session, plan, options | {"if_absent": condition == ABSENT})
 
 
 def _put_one(
@@ -190,28 +183,22 @@ def _put_one(
     return _summary(1, result.bytes, len(result.skipped), result.copies) | version
 
 
-def _put_many(
-    session: Session, plan: Sequence[PlannedFile], first: set[str], options: dict[str, Any]
-) -> dict[str, Any]:
-    """Upload many files in concurrent batches, starting with those named in `first`.
+def _put_many(session: Session, plan: Sequence[PlannedFile], options: dict[str, Any]) -> dict[str, Any]:
+    """Upload many files in concurrent batches.
 
     Each batch is atomic, but the whole upload is not. After a failure, a warning says how many were stored.
     """
-    stages = [page for page in plan if page.name in first], [page for page in plan if page.name not in first]
-    stored = skipped = 0
+    stored = 0
 
     def progress(update: "Progress") -> None:
         nonlocal stored
-        stored = bar.done + update.pages_done
+        stored = update.pages_done
         bar(update)
 
     bar = ProgressBar("put", len(plan), sum(page.size for page in plan))
     with session.client() as client, bar:
         try:
-            for files in stages:
-                result = client.upload_files(files, on_progress=progress, **options)
-                bar.advance(result.pages, result.bytes)
-                skipped += result.skipped
+            result = client.upload_files(plan, on_progress=progress, **options)
         except DwsError:
             if stored:
                 output.warn(
@@ -220,7 +207,7 @@ def _put_many(
                 )
             raise
         released.warn_if_hidden(client, (page.name for page in plan))
-    return _summary(bar.done, bar.done_bytes, skipped, result.copies)
+    return _summary(result.pages, result.bytes, result.skipped, result.copies)
 
 
 def _put_stdin(

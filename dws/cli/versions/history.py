@@ -29,6 +29,7 @@ Examples:
   dws history /shop/ --summary                     find out when a mass removal began
   dws history /shop/.env --purge                   delete the kept versions of a page for good
   dws history /shop/.env --purge --version 3.17    delete only one of them
+  dws history /shop/.env --purge --erase           also remove their bytes from the disks
 """
 )
 @click.argument("name")
@@ -38,6 +39,7 @@ Examples:
 )  # fmt: skip
 @click.option("--summary", is_flag=True, help="Show one line for each series of puts, restores or removals.")
 @click.option("--purge", is_flag=True, help="Delete the kept versions for good (prompts; needs admin).")
+@click.option("--erase", is_flag=True, help="With --purge, also remove the bytes from the disks now.")
 @click.option("--version", metavar="V", callback=times.version, help="With --purge, delete only version V.")
 @click.option("--bypass-governance", is_flag=True, help="With --purge, override locks in governance mode.")
 @prompts.yes_option
@@ -45,7 +47,7 @@ Examples:
 @client_command
 def history(
     session: Session, /, name: str, limit: int | None, summary: bool, purge: bool, version: int,
-    bypass_governance: bool, yes: bool, dry_run: bool,
+    bypass_governance: bool, erase: bool, yes: bool, dry_run: bool,
 ) -> int:  # fmt: skip
     """List the versions and removals of a page or folder, or purge them.
 
@@ -53,14 +55,17 @@ def history(
     'before TIME' for the state just before it. A deploy appears as a put of _dws-releases/state.
 
     --purge never deletes a current version. If some versions are locked, it deletes the others and exits with
-    code 1.
+    code 1. --erase includes the versions that were deleted earlier. It exits with code 1 if some may remain,
+    for example on a web server that is down.
     """
     trees.check_name_or_prefix(name, is_prefix=True)
     trees.reject_tenancy_history([name])
     if purge:
         if summary or limit is not None:
             raise click.UsageError("--limit and --summary cannot be combined with --purge")
-        return purge_versions(session, name, version, bypass_governance, yes=yes, dry_run=dry_run)
+        return purge_versions(session, name, version, bypass_governance, yes=yes, dry_run=dry_run, erase=erase)
+    if erase:
+        raise click.UsageError("--erase requires --purge")
     if version or bypass_governance or yes or dry_run:
         raise click.UsageError("--version, --bypass-governance, --yes and --dry-run require --purge")
     if limit is None:
@@ -89,6 +94,9 @@ def _newest_first(session: Session, name: str, per_page: int) -> list[HistoryEve
     if name != "/" and not policy.keeps_versions:
         advice = "turn it on with `dws bucket set NAME --history 30d`"
         output.say(f"dws: {output.printable(name)} keeps no history; {advice}")
+    if any(policy.is_inherited(event.page.version) for event in events):
+        last = format_version(policy.inherited_version)
+        output.say(f"dws: the versions up to {last} belong to a removed bucket of this name")
     if not events:
         raise NotFound(f"{name} has no pages and no kept versions")
     return sorted(events, key=lambda event: -event.at)

@@ -1,6 +1,6 @@
 """The `dws undo` command, which brings a page or folder back to an earlier time or version."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -13,8 +13,8 @@ from dws.cli.session import Session, client_command
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
-from dws.sdk.history_calls import UndoResult
-from dws.sdk.undo_plan import UndoChange, UndoKind
+from dws.sdk.undo.plan import UndoChange, UndoKind
+from dws.sdk.undo.survey import UndoResult
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -23,6 +23,7 @@ _MEANINGS: Final = {
     UndoKind.RESTORE: "removed since then",
     UndoKind.REVERT: "replaced since then",
     UndoKind.REMOVE: "added since then",
+    UndoKind.RELIST: "deleted by S3 version id since then",
 }
 
 
@@ -40,10 +41,14 @@ Examples:
     "--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}."
 )
 @click.option("--version", metavar="V", callback=times.version, help="The version of one page to go back to.")
+@click.option("--allow-public", is_flag=True, help="Go on even if protected pages become public.")
 @prompts.yes_option
 @prompts.dry_run_option
 @client_command
-def undo(session: Session, /, prefix: str, to: float | None, version: int, yes: bool, dry_run: bool) -> int:
+def undo(
+    session: Session, /, prefix: str, to: float | None, version: int, allow_public: bool, yes: bool,
+    dry_run: bool,
+) -> int:  # fmt: skip
     """Bring a page or folder back to an earlier time.
 
     Pages that were removed or replaced since then come back, and pages that were added are removed. A site
@@ -51,6 +56,8 @@ def undo(session: Session, /, prefix: str, to: float | None, version: int, yes: 
 
     It shows the changes and asks first. No content is transferred. The changes are made in atomic batches, so
     an interrupted undo can be resumed, and an undo can itself be undone.
+
+    A page whose old version is gone or has no live copy stays as it is, and the exit code is 1.
 
     Without a zone, TIME is local time. With a time from `dws history`, 'before TIME' undoes that change too.
     """
@@ -66,16 +73,20 @@ def undo(session: Session, /, prefix: str, to: float | None, version: int, yes: 
         prompts.require_terminal("undo")
     with session.client() as client:
         if to is None:
-            return _to_version(session, client, prefix, version, yes=yes, dry_run=dry_run)
-        return _to_time(session, client, prefix, to, yes=yes, dry_run=dry_run)
+            return _to_version(session, client, prefix, version, allow_public, yes=yes, dry_run=dry_run)
+        return _to_time(session, client, prefix, to, allow_public, yes=yes, dry_run=dry_run)
 
 
-def _to_time(session: Session, client: "Client", target: str, to: float, *, yes: bool, dry_run: bool) -> int:
+def _to_time(
+    session: Session, client: "Client", target: str, to: float, allow_public: bool, *, yes: bool,
+    dry_run: bool,
+) -> int:  # fmt: skip
     with ProgressBar("find the changes"):
-        plan, asks = client.undo(target, to, dry_run=True), not (yes or dry_run)
+        plan, asks = client.undo(target, to, dry_run=True, allow_public=allow_public), not (yes or dry_run)
     output.warn_of_no_history(plan.skipped)
-    document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped}
+    document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped} | _notes_json(plan)
     if not plan.changes:
+        _warn([*plan.warnings, *plan.changed_settings])
         if not target.endswith("/"):
             released.note_deployed_file(client, target)
         changes = command_text(session, "history", target)
@@ -83,40 +94,53 @@ def _to_time(session: Session, client: "Client", target: str, to: float, *, yes:
         return _finish(session, document, [], dry_run, text)
     heading = f"to bring {target} back to {moment_text(to)}:"
     prompts.preview(session, [heading, *_preview(plan.changes)], asks=asks)
-    for warning in plan.warnings:
-        output.warn(output.printable(warning))
+    _warn([*plan.warnings, *plan.changed_settings])
     if dry_run:
         return _finish(session, document, plan.changes, dry_run, "this was a dry run; nothing was changed")
     if asks and not prompts.confirm("make these changes?"):
         return exits.FAILED
-    result = _apply(session, client, target, to, plan)
+    result = _apply(session, client, target, to, plan, allow_public)
     if result.changes != plan.changes:
         output.warn("another client made changes after the preview, and those were undone too")
-    for warning in (each for each in result.warnings if each not in plan.warnings):
-        output.warn(output.printable(warning))
+    _warn(each for each in result.warnings if each not in plan.warnings)
+    document |= _notes_json(result)
     if not any(kind_of(each.name) in RELEASES for each in result.changes):
         released.warn_if_hidden(client, (each.name for each in result.changes))
     text = f"brought {target} back to {moment_text(to)}"
+    if result.left:
+        text += f", except for {output.pages_text(len(result.left))}"
     reverse = undo_command(session, target, result.started_at)
     return _finish(session, document, result.changes, dry_run, text, reverse)
 
 
-def _apply(session: Session, client: "Client", target: str, to: float, plan: UndoResult) -> UndoResult:
+def _notes_json(result: UndoResult) -> dict[str, object]:
+    return {"left": result.left, "warnings": result.warnings, "changed_settings": result.changed_settings}
+
+
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        output.warn(output.printable(warning))
+
+
+def _apply(
+    session: Session, client: "Client", target: str, to: float, plan: UndoResult, allow_public: bool
+) -> UndoResult:
     try:
         with ProgressBar("undo") as bar:
-            return client.undo(target, to, on_progress=bar)
+            return client.undo(target, to, on_progress=bar, allow_public=allow_public)
     except BaseException:
         # The resumed undo starts later, so the command that it prints would reverse only its own part.
         resume, reverse = (undo_command(session, target, at) for at in (to, plan.started_at))
         output.say("dws: the undo did not finish, and may have changed some pages")
-        output.say(f"to resume it: {output.printable(resume)}")
+        output.say(f"to resume it: {output.printable(resume)}{' --allow-public' * allow_public}")
         output.say(f"to reverse it, now or after resuming: {output.printable(reverse)}")
         raise
 
 
 def _to_version(
-    session: Session, client: "Client", name: str, version: int, *, yes: bool, dry_run: bool
-) -> int:
+    session: Session, client: "Client", name: str, version: int, allow_public: bool, *, yes: bool,
+    dry_run: bool,
+) -> int:  # fmt: skip
     found, asks = client.find_version(name, version), not (yes or dry_run)
     wanted = f"version {format_version(version)} of {name}"
     if found is None or found.record is None:
@@ -124,6 +148,7 @@ def _to_version(
     document: dict[str, object] = {"to": None, "skipped": []}
     if found.revision.is_current:
         return _finish(session, document, [], dry_run, f"nothing to undo: {wanted} is the current one")
+    client.restore_version(name, version, dry_run=True, allow_public=allow_public)
     change = UndoChange(name, version, found.current, found.record.size)
     old = format_version(found.current)
     replaced = f", in place of version {old}" if found.current else ""
@@ -135,7 +160,7 @@ def _to_version(
         return _finish(session, document, [change], dry_run, "this was a dry run; nothing was changed")
     if asks and not prompts.confirm("make this change?"):
         return exits.FAILED
-    client.restore_version(name, version)
+    client.restore_version(name, version, allow_public=allow_public)
     released.warn_if_hidden(client, [name])
     words = ("undo", name, "--version", old) if found.current else ("rm", name)
     reverse = command_text(session, *words)
@@ -184,7 +209,7 @@ def _finish(
     output.say(output.printable(text))
     if reverse:
         output.say(f"to reverse this: {output.printable(reverse)}")
-    return exits.OK
+    return exits.FAILED if document.get("left") else exits.OK
 
 
 def _change_json(change: UndoChange) -> dict[str, object]:

@@ -18,9 +18,9 @@ from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
 from dws.protocol.messages import PageVersion, Versions, View
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
-from dws.sdk.history_calls import UndoResult
 from dws.sdk.paging import versions_of
-from dws.sdk.undo_plan import UndoChange
+from dws.sdk.undo.plan import UndoChange
+from dws.sdk.undo.survey import UndoResult
 
 UNDO_MAX_CHANGES: Final = 100_000
 _PAGE_ENTRIES: Final = 100
@@ -152,6 +152,7 @@ def _undo_document(result: UndoResult) -> Document:
         "started_at": result.started_at,
         "skipped": result.skipped,
         "warnings": result.warnings,
+        "changed_settings": result.changed_settings,
     }
 
 

@@ -94,6 +94,14 @@ def as_precompressed(rep: Representation, sibling: Record) -> Representation:
     return replace(rep, size=sibling.size, tag=tag, modified=max(rep.modified or 0, sibling.modified))
 
 
+def as_restored(rep: Representation, restored_at: float) -> Representation:
+    """Return `rep` for a version that became current again at a Unix time, or unchanged if that is 0.
+
+    Its date must be later than any that was sent for the version that it replaced, even in the same second.
+    """
+    return replace(rep, modified=max(rep.modified or 0, restored_at // 1 + 1)) if restored_at else rep
+
+
 def as_released(rep: Representation, own: Mapping[str, str], removed: Collection[str]) -> Representation:
     """Return `rep` for a file of a deployed site: no Last-Modified, and an ETag that also covers its headers.
 

@@ -19,6 +19,7 @@ from dws.gateway.content.conditional import (
     add_vary,
     as_precompressed,
     as_released,
+    as_restored,
     fallback_headers,
     page_headers,
     page_type,
@@ -75,6 +76,7 @@ class VariantSelector:
             elif may_compress:
                 compression = encodings[0]
                 representation = representation_of(record, compression)
+        representation = as_restored(representation, max(target.page.restored_at, source.restored_at))
         if target.released is not None:
             representation = as_released(representation, own, removed)
         fits_in_memory = source.size <= PAGE_MAX or may_compress

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.access import principal
+from dws.access.exposure import guarded_prefix, may_protect, stage_of
 from dws.errors import Conflict, Locked, OverBound
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ANY, NULL_VERSION, Action, Step
@@ -23,7 +24,6 @@ from dws.s3.wire.errors import S3Error, s3_error
 from dws.s3.wire.names import name_of
 from dws.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, no_such_version, parse_id
 from dws.s3.wire.xml import element, fields, malformed, parse
-from dws.sdk.write_order import is_headers_file
 from dws.tenancy.records import ENABLED
 
 _OBJECT_ELEMENTS: Final = frozenset({"Key", "VersionId", "ETag", "Size", "LastModifiedTime"})
@@ -60,7 +60,7 @@ async def delete_object(storage: Storage, request: S3Request) -> None:
 
 
 async def delete_objects(storage: Storage, request: S3Request) -> None:
-    """Handle S3 DeleteObjects, normally in one commit. An object that is rejected blocks no others."""
+    """Handle S3 DeleteObjects, normally in one commit. A rejected object blocks only its guards."""
     await storage.require_bucket(request.bucket, for_writing=True)
     deletions, is_quiet = _parse_deletions(await request.body.whole())
     waiting = iter(deletions)
@@ -71,7 +71,9 @@ async def delete_objects(storage: Storage, request: S3Request) -> None:
 
     await asyncio.gather(*(prepare_waiting() for _ in deletions[:_LOOKUPS_MAX]))
     # If the commit is split, the files that can set passwords must go last.
-    await _commit(storage, request, sorted(deletions, key=lambda it: is_headers_file(f"/{it.key}")))
+    ordered = sorted(deletions, key=lambda it: stage_of(f"/{request.bucket}/{it.key}", is_removal=True))
+    _keep_guards(request, ordered, ordered)
+    await _commit(storage, request, ordered)
     respond_xml(request, "DeleteResult", *(_result_xml(it) for it in deletions if it.error or not is_quiet))
 
 
@@ -115,6 +117,7 @@ async def _commit(storage: Storage, request: S3Request, deletions: Sequence[_Del
     except (Locked, Conflict, OverBound) as error:
         if half := len(deletions) // 2:
             await _commit(storage, request, deletions[:half])
+            _keep_guards(request, deletions[:half], deletions[half:])
             await _commit(storage, request, deletions[half:])
         else:
             is_locked = isinstance(error, Locked)
@@ -124,6 +127,16 @@ async def _commit(storage: Storage, request: S3Request, deletions: Sequence[_Del
     for deletion in deletions:
         if deletion.step is not None and deletion.step.action is Action.REMOVE:
             deletion.marker_id = marker_id
+
+
+def _keep_guards(request: S3Request, decided: Sequence[_Deletion], pending: Sequence[_Deletion]) -> None:
+    """Reject the pending deletion of a site's `_headers` file, if that of an object below it has failed."""
+    staying = [f"/{request.bucket}/{it.key}" for it in decided if it.error]
+    for deletion in pending if staying and request.settings.is_site else ():
+        step = deletion.step
+        if step and guarded_prefix(step.name) and any(may_protect(step.name, it) for it in staying):
+            text = "it may set the password of an object that could not be deleted; delete it on its own"
+            deletion.step, deletion.error = None, S3Error("InvalidRequest", text)
 
 
 def _result_xml(deletion: _Deletion) -> str:

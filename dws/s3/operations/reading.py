@@ -98,7 +98,7 @@ class ObjectReader:
         self, request: S3Request, record: Record, whole: dict[str, str], page: LocatedPage | None
     ) -> None:
         """Send an object. `page` is None if the version has not been located yet."""
-        result, headers = _select(request, record, whole)
+        result, headers = _select(request, record, whole, page.restored_at if page else 0.0)
         if request.method == "HEAD" or result.start == result.end:
             request.respond(result.status, headers)
         elif page is not None:
@@ -127,9 +127,11 @@ async def _stream(request: S3Request, status: int, headers: Headers, reader: Ran
     await request.exchange.connection.writer.drained()
 
 
-def _select(request: S3Request, record: Record, whole: dict[str, str]) -> tuple[ConditionResult, Headers]:
+def _select(
+    request: S3Request, record: Record, whole: dict[str, str], restored_at: float
+) -> tuple[ConditionResult, Headers]:
     """Return the status, range and headers to send. `whole` are the headers for the whole object."""
-    result, fields = evaluate_read(request.headers, record), dict(whole)
+    result, fields = evaluate_read(request.headers, record, restored_at), dict(whole)
     if record.modified > (now := time.time()):
         # RFC 9110, 8.8.2.1: never later than Date. The writer's clock, or a file's time, can be ahead.
         fields["last-modified"] = http_date(now // 1)

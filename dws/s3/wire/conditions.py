@@ -48,10 +48,17 @@ def sent_condition(headers: Mapping[str, str]) -> WriteCondition:
     return WriteCondition(*map(headers.get, DELETE_CONDITIONS))
 
 
-def evaluate_read(headers: Mapping[str, str], record: Record) -> ConditionResult:
-    """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416."""
+def evaluate_read(headers: Mapping[str, str], record: Record, restored_at: float = 0.0) -> ConditionResult:
+    """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416.
+
+    `restored_at` is the Unix time at which the version became current again, or 0.
+    """
     if _READ_FIELDS.isdisjoint(headers):
         return ConditionResult(200, 0, record.size)
+    since = parse_http_date(headers.get("if-modified-since")) if restored_at else None
+    if since is not None and record.modified // 1 != since.timestamp() <= restored_at:
+        # An S3 version keeps its date, and this client may hold the newer version that it has replaced.
+        headers = {name: value for name, value in headers.items() if name != "if-modified-since"}
     result = _evaluate(record, headers)
     if result.status == 412:
         raise _failed()

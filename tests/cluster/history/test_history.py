@@ -15,7 +15,7 @@ from dws.errors import BadRequest, Conflict, Full, Locked, NotFound, Refused
 from dws.protocol.limits import MIB
 from dws.protocol.messages import View
 from dws.protocol.releases import blob_name
-from dws.sdk.undo_plan import UndoKind
+from dws.sdk.undo.plan import UndoKind
 from dws.tenancy.records import LifecycleRule, LockSettings
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
@@ -132,6 +132,7 @@ def test_removing_and_creating_a_bucket_again_does_not_shorten_its_history(clien
     assert [it.kept_versions for it in client.buckets() if it.name == "again"] == [1]
     client.create_bucket("again")
     assert client.history_policy("/again/").keep_s == math.inf
+    client.reopen_bucket("again")
     client.undo("/again/", good)
     assert client.get("/again/a") == b"a"
 

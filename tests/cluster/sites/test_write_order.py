@@ -14,12 +14,13 @@ from click.testing import CliRunner
 
 import dws
 from dws.access.basic_auth import auth_rule_for
+from dws.access.exposure import removal_order
 from dws.access.site_rules import Rules
 from dws.cli.program import program
+from dws.filesystem import DwsFileSystem
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk import calls
 from dws.sdk.transport.thread_runner import Runner
-from dws.sdk.write_order import removal_order
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 pytestmark = pytest.mark.slow
@@ -132,6 +133,31 @@ def test_put_never_exposes_a_secret(
     assert f"removed {len(before.keys() - after.keys())} page" in report
 
 
+def test_upload_replaces_a_secret_before_it_takes_the_password_off(
+    running: ClusterUnderTest, client: dws.Client, exposed: set[str], tmp_path: Path
+) -> None:
+    before, after = CHANGES["folder published"]
+    client.put(before)
+    with running.client() as uploader:
+        uploader.upload(write_tree(tmp_path, after))
+    assert (exposed, contents(client)) == (set(), after)
+
+
+def test_fsspec_stores_a_password_before_its_pages(
+    running: ClusterUnderTest, client: dws.Client, tmp_path: Path
+) -> None:
+    fs = DwsFileSystem(balancer=running.endpoint)
+    fs.put(str(write_tree(tmp_path, folder("", SECRET, PASSWORD))), "/put", recursive=True)
+    fs.copy("/put", "/copy", recursive=True)
+    fs.pipe(folder("/pipe", SECRET, PASSWORD))
+    with fs.transaction:
+        for name, data in folder("/transaction", SECRET, PASSWORD).items():
+            fs.pipe_file(name, data)
+    for prefix in ("/put/", "/copy/", "/pipe/", "/transaction/"):
+        first, *others = sorted(client.list(prefix), key=lambda record: record.version)
+        assert (first.name, len(others)) == (f"{prefix}_headers", len(FILES))
+
+
 def test_rm_never_exposes_a_secret(running: ClusterUnderTest, client: dws.Client, exposed: set[str]) -> None:
     client.put(folder("/x", SECRET, PASSWORD) | folder("/y/z", SECRET, PASSWORD))
     run(running, "rm", "-r", "--yes", "/")
@@ -159,7 +185,7 @@ def test_no_other_batch_starts_before_the_headers_file_is_visible(
 
     def recorded_begin(runner: Runner, operation: Any) -> None:
         if runner is not client._runner and client.stat(["/x/_headers"]) == [None]:
-            started_early.extend(operation.names)
+            started_early.extend(getattr(operation, "names", ()))
         begin(runner, operation)
 
     monkeypatch.setattr(Runner, "begin", recorded_begin)

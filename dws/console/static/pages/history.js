@@ -12,7 +12,10 @@ import {NO_FOLDERS, folderLabel} from "./buckets.js";
 import {restoreDialog} from "./file_actions.js";
 
 const COLUMNS = ["File", ["Size", NUMBER], ["Deleted", DATE], BUTTONS];
-const ACTIONS = {restore: ["good", "comes back"], revert: ["warn", "is reverted"], remove: ["bad", "is deleted"]};
+const ACTIONS = {
+  restore: ["good", "comes back"], revert: ["warn", "is reverted"], remove: ["bad", "is deleted"],
+  relist: ["good", "gets an older version back"],
+};
 // The history resolves microseconds.
 const TICK_S = 1e-6;
 
@@ -70,13 +73,14 @@ async function undoDialog(folder, to) {
   const total = Object.values(plan.counts).reduce((sum, each) => sum + each, 0);
   const title = `Restore ${path} to ${exactDate(to)}`, line = () => undoCommand(path, to);
   const skipped = plan.skipped.length > 0 && message("warn", `These folders have no history of that time, and stay as they are: ${plan.skipped.join(", ")}`);
-  if (!total && !plan.sites.length) return openDialog(title, {body: [el("p", {}, "Nothing has changed since then."), skipped], line});
+  const notes = warnings([...plan.warnings, ...plan.changed_settings]);
+  if (!total && !plan.sites.length) return openDialog(title, {body: [el("p", {}, "Nothing has changed since then."), skipped, notes], line});
   const {restore = 0, revert = 0, remove = 0} = plan.counts;
   const body = [
     el("p", {}, `This brings back ${files(restore)}, reverts ${files(revert)} and deletes ${files(remove)}. ${recoveryText(folder)}`),
     total > 0 && changeList(plan.changes.map(({name, action}) => [...ACTIONS[action], name.slice(path.length)]), total),
     plan.sites.map(site => message("warn", `The site ${site} goes back to the releases that it had then. Visitors see that at once.`)),
-    skipped, warnings(plan.warnings),
+    skipped, notes,
   ];
   const run = async () => {
     const result = await post("undo", {path, to, plan: plan.plan});

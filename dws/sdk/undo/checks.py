@@ -1,17 +1,18 @@
-"""The checks that an undo makes first: that its result would last, and that its sites would work."""
+"""The checks that an undo makes first: that its result would last, and could be read."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from dws.errors import Refused
-from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import Versions, View
+from dws.errors import NotFound, Refused, Unavailable
+from dws.primitives.grouping import grouped
+from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
+from dws.protocol.messages import Locate, Located, Versions, View
 from dws.protocol.names import is_in_releases, site_of
 from dws.protocol.releases import blob_name, is_state, missing_blobs, read_manifest, read_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import versions_of
-from dws.sdk.undo_plan import UndoChange
+from dws.sdk.undo.plan import UndoChange
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import Bucket
 
@@ -38,8 +39,30 @@ def check_lifecycle(changes: Sequence[UndoChange], buckets: Mapping[str, Bucket]
     return list(warnings.values())
 
 
+async def without_copies(client: ClientCalls, versions: Iterable[tuple[str, int]]) -> set[str]:
+    """Return the names among some (page name, version) pairs of which no live server has a copy."""
+    lost = set()
+    for some in grouped(versions, LOCATE_MAX_NAMES):
+        request = Locate([name for name, _ in some], versions=[version for _, version in some])
+        located: Located = await client._call(request)
+        for later in located.later:
+            name, version = some[later.index]
+            if not (later.retry_s and await _is_readable(client, name, version)):
+                lost.add(name)
+    return lost
+
+
+async def _is_readable(client: ClientCalls, name: str, version: int) -> bool:
+    """Read a version's first byte. Unlike a lookup, a read waits for servers that are still synchronizing."""
+    try:
+        await client.get(name, version=version, end=1)
+    except (NotFound, Unavailable):
+        return False
+    return True
+
+
 async def check_releases(client: ClientCalls, changes: Sequence[UndoChange], at: float) -> None:
-    """Raise Refused if a site would go back to an active release whose files have been purged."""
+    """Raise Refused if a site would go back to an active release whose files cannot all be read."""
     for change in changes:
         if change.version and is_state(change.name):
             await _check_site(client, site_of(change.name), change.version, at)
@@ -51,6 +74,8 @@ async def _check_site(client: ClientCalls, site: str, state_version: int, at: fl
         return
     blobs = versions_of(client, Versions(blob_name(site, b""), View.AT, LIST_MAX_ENTRIES, at=at))
     versions = {record.digest: record.version async for record in blobs.records()}
+    lost = await without_copies(client, ((blob_name(site, it), versions[it]) for it in versions))
+    versions = {it: version for it, version in versions.items() if blob_name(site, it) not in lost}
 
     async def read(digests: Sequence[bytes]) -> dict[bytes, bytes]:
         return {
@@ -66,4 +91,5 @@ async def _check_site(client: ClientCalls, site: str, state_version: int, at: fl
         replace(state, releases=(release,)), versions, lambda some: ((it, lists[it]) for it in some)
     ):
         text = f"{site}/ would go back to release {release.number}, but some of its files were purged"
+        text += " or are on no live server" if lost else ""
         raise Refused(f"{text}; choose a later time, or deploy the site again")

@@ -1,0 +1,201 @@
+"""Finds what an undo must change, and leaves out each change that would make a page worse than it is."""
+
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from functools import cache, partial
+from math import nextafter
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.access.exposure import Transition
+from dws.errors import OverBound, Refused
+from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.protocol.messages import PageVersion, VersionList, Versions, View
+from dws.protocol.names import AUDIT_PREFIX, format_version, is_in_releases, site_of
+from dws.protocol.releases import is_state, state_name
+from dws.sdk.calls import ClientCalls
+from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.paging import pages_of, versions_of
+from dws.sdk.undo.audit import AuditTrail
+from dws.sdk.undo.checks import check_lifecycle, check_releases, without_copies
+from dws.sdk.undo.guards import UndoGuards
+from dws.sdk.undo.plan import UndoChange, change_for
+from dws.tenancy.audit import entry_of, first_page_at
+from dws.tenancy.history import folder_of, history_of
+from dws.tenancy.records import ROOT, Bucket
+
+_FORGOTTEN: Final = "the version of that time was purged or has expired; `dws history` lists the others"
+_UNCERTAIN: Final = "a version of that time may have been purged or expired; if there was none, use `dws rm`"
+_NO_COPY: Final = "no live server has the version of that time; repeat the undo when its servers are back"
+_NAMES_SHOWN: Final = 3
+
+
+class UndoResult(Struct, frozen=True):
+    """What `undo` changed or, in a dry run, would change.
+
+    Attributes:
+        started_at: The time on the balancer's clock before the first change. An undo to it reverses this one.
+        skipped: The top-level folders that were left alone, because their history does not reach that time.
+            `/` stands for the top-level files. It is empty unless the target is `/`.
+        warnings: Texts about the pages in `left`, and about lifecycle rules.
+        left: The pages that stay as they are because they cannot be brought back, each with the reason.
+        changed_settings: Texts about buckets, domains and keys that have changed since then, and stay so.
+    """
+
+    changes: list[UndoChange]
+    started_at: float
+    skipped: list[str]
+    warnings: list[str]
+    left: dict[str, str] = {}
+    changed_settings: list[str] = []
+
+
+class UndoSurvey:
+    """A search for the changes that bring the page or folder `target` back to the Unix time `at`.
+
+    Args:
+        covers: Returns True for a top-level folder whose history reaches that time.
+    """
+
+    def __init__(
+        self, client: ClientCalls, target: str, at: float, buckets: Mapping[str, Bucket],
+        covers: Callable[[str], bool], max_changes: int | None,
+    ) -> None:  # fmt: skip
+        self._client = client
+        self._target = target
+        self._folder = target.removesuffix("/") + "/"
+        self._at = at
+        self._buckets = buckets
+        self._policy = cache(partial(history_of, buckets))
+        self._covers = covers
+        self._max_changes = max_changes
+        self._is_balancer_old = False
+        self.transition: Transition | None = None
+        """The guards before and after the changes that were last found, if those affect any."""
+
+    async def run(self, skipped: list[str], *, allow_public: bool) -> UndoResult:
+        """Return the plan. Raise Refused if it is unsafe. `skipped` has the folders without a history."""
+        trail = await _audit_trail(self._client, self._folder, self._buckets, self._at)
+        changes, left, now = await self._differences()
+        if inherited := self._inherited_folders(changes):
+            changes = [it for it in changes if folder_of(it.name) not in inherited]
+            skipped = sorted({*skipped, *inherited})
+        added = (it.name for it in changes if not it.version)
+        left |= {it: _UNCERTAIN for it in added if trail.was_purged(it) or self._may_have_expired(it, now)}
+        wanted = ((it.name, it.version) for it in changes if it.version)
+        left |= dict.fromkeys(sorted(await without_copies(self._client, wanted)), _NO_COPY)
+        if left:
+            changes = [it for it in changes if it.name not in left and _state_of(it.name) not in left]
+            # `check_releases` judges the files of releases.
+            left = {it: left[it] for it in left if is_state(it) or not is_in_releases(it)}
+        warnings = [*_left_warnings(left), *check_lifecycle(changes, self._buckets, now)]
+        await check_releases(self._client, changes, self._at)
+        guards = UndoGuards(self._client, self._buckets, self._target, self._at, changes)
+        if changes and not allow_public:
+            await guards.check_restored(left, trail.purged)
+            await guards.check_staying(left, skipped)
+            await guards.check_new_domains()
+        self.transition = await guards.transition(it.name for it in changes)
+        warnings += await self._add_deleted_versions(changes, skipped)
+        if left and not changes:
+            raise Refused(warnings[0])
+        return UndoResult(changes, now, skipped, warnings, left, trail.changed_settings)
+
+    async def _differences(self) -> tuple[list[UndoChange], dict[str, str], float]:
+        """Return the pages that have changed, those whose old version is gone, and the balancer's time."""
+        changes: list[UndoChange] = []
+        left, now = {}, 0.0
+        async for reply in self._replies(View.CHANGED):
+            now, self._is_balancer_old = reply.now, reply.forgotten is None
+            changes += (change_for(it) for it in reply.versions if self._covers(folder_of(it.name)))
+            left.update({it: _FORGOTTEN for it in reply.forgotten or () if self._is_own(folder_of(it))})
+            self._check_count(len(changes) + len(left))
+        return changes, left, now
+
+    def _is_own(self, folder: str) -> bool:
+        """Return True if a folder's history reaches the time, and no earlier bucket had its name then."""
+        bucket = self._buckets.get(folder)
+        return self._covers(folder) and (bucket is None or bucket.name_reused_at <= self._at)
+
+    def _inherited_folders(self, changes: list[UndoChange]) -> set[str]:
+        """Return the folders that held a removed bucket's pages. Raise Refused unless the target is `/`."""
+        folders = set()
+        for change in changes:
+            policy = self._policy(folder := folder_of(change.name))
+            if policy.is_inherited(change.version):
+                folders.add(folder)
+                if self._target != ROOT:
+                    policy.check_own(change.version, f"what {self._target} held at that time")
+        return folders
+
+    def _may_have_expired(self, name: str, now: float) -> bool:
+        policy = self._policy(folder_of(name))
+        return self._at < now - policy.keep_s - policy.noncurrent_s(name)
+
+    async def _add_deleted_versions(self, changes: list[UndoChange], skipped: list[str]) -> list[str]:
+        """Add the noncurrent S3 versions that were deleted by their ids to `changes`, or return a warning."""
+        folders = self._buckets.keys() - skipped if self._target == ROOT else {folder_of(self._folder)}
+        if not (versioned := {it for it in folders if self._policy(it).versioning}):
+            return []
+        if self._is_balancer_old:
+            return ["to bring back S3 versions that were deleted by id, upgrade the balancer to dws 0.4.0"]
+        async for reply in self._replies(View.DELETED):
+            found = (it for it in reply.versions if folder_of(it.name) in versioned)
+            lasting = (it for it in found if self._lasts(it, reply.now))
+            changes += (replace(change_for(it), is_relisted=True) for it in lasting)
+            self._check_count(len(changes))
+        return []
+
+    def _lasts(self, page: PageVersion, now: float) -> bool:
+        """Return True if a version is an S3 object of this bucket that no lifecycle rule would delete now."""
+        policy = self._policy(folder_of(page.name))
+        is_due = page.revision.until + policy.noncurrent_s(page.name) <= now
+        return not (is_due or policy.is_inherited(page.version) or is_in_releases(page.name))
+
+    async def _replies(self, view: View) -> AsyncIterator[VersionList]:
+        for name in dict.fromkeys([self._target, self._folder]):
+            request = Versions(name, view, LIST_MAX_ENTRIES, at=self._at, exact=name != self._folder)
+            async for reply in versions_of(self._client, request):
+                yield reply
+
+    def _check_count(self, count: int) -> None:
+        if self._max_changes is not None and count > self._max_changes:
+            raise OverBound(
+                f"too many pages in {self._target} have changed since then (limit: {self._max_changes:,});"
+                " choose a folder inside it, or use `dws undo`"
+            )
+
+
+async def check_version_restore(client: ClientCalls, page: PageVersion, *, allow_public: bool) -> None:
+    """Raise Refused if a kept version cannot be read, or would lack the protection that it last had."""
+    buckets = await client._sibling(ConfigCalls)._all_bucket_settings()
+    what = f"version {format_version(page.version)} of {page.name}"
+    history_of(buckets, folder_of(page.name)).check_own(page.version, what)
+    if await without_copies(client, [(page.name, page.version)]):
+        raise Refused(f"no live server has {what}; start its servers, or choose another version")
+    if not allow_public:
+        at = nextafter(page.revision.until, 0.0)
+        trail = await _audit_trail(client, page.name, buckets, at)
+        await UndoGuards(client, buckets, page.name, at, [change_for(page)]).check_restored((), trail.purged)
+
+
+async def _audit_trail(
+    client: ClientCalls, name: str, buckets: Mapping[str, Bucket], at: float
+) -> AuditTrail:
+    trail = AuditTrail(folder_of(name), buckets)
+    async for record in pages_of(client, AUDIT_PREFIX, after=first_page_at(at)).records():
+        trail.add(entry_of(record))
+    return trail
+
+
+def _state_of(name: str) -> str:
+    """Return the release state that may refer to a page, or "" for a page outside releases."""
+    return state_name(site_of(name)) if is_in_releases(name) else ""
+
+
+def _left_warnings(left: Mapping[str, str]) -> Iterator[str]:
+    for reason in dict.fromkeys(left.values()):
+        names = [name for name in left if left[name] == reason]
+        more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
+        yield f"cannot undo {', '.join(names[:_NAMES_SHOWN])}{more}: {reason}"
