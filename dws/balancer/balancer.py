@@ -13,9 +13,10 @@ from math import inf
 from random import Random
 from typing import Any, Final
 
+from dws import __version__
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.core.effects import Connect, Disconnect
+from dws.balancer.core.effects import Connect, Disconnect, Persist
 from dws.balancer.core.events import (
     Answered,
     Beaten,
@@ -31,9 +32,11 @@ from dws.balancer.core.events import (
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.history.leftovers import EndedUploads, OldReleases
 from dws.balancer.history.lifecycle import Lifecycle
 from dws.balancer.history.planner import HistoryPlanner
 from dws.balancer.history.purging import Purging
+from dws.balancer.history.timekeeping import Timekeeping
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.health import PROBE_TIMEOUT_S, Health, Probe, is_from
 from dws.balancer.members.load import LoadTracker
@@ -44,7 +47,10 @@ from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
+from dws.balancer.recovery.closure import Closure
+from dws.balancer.recovery.late_servers import LateServers, Merging
 from dws.balancer.replica_map.loading import load_catalog
+from dws.balancer.replication.erasure import Erasures, WipeStep
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import Demand, HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
@@ -59,6 +65,7 @@ from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.leases import Leases
 from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.placement import Placement
+from dws.balancer.requests.removal_pruning import RemovalPruning
 from dws.balancer.requests.report_validation import NO_ORDER, WRONG_BUCKET, ReportValidator
 from dws.balancer.status import StatusReporter
 from dws.errors import DwsError, Refused, TryAgain
@@ -77,6 +84,7 @@ from dws.protocol.messages import (
     ChangesAre,
     CopyFailed,
     Drain,
+    Erase,
     Error,
     Forget,
     Hello,
@@ -156,21 +164,26 @@ class Balancer:
         self.partitions = Partitions(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.dispatcher, self.partitions)
         placement = Placement(*parts, config.copies, rng)
-        self.clock = Clock(self.catalog.last_known_time(), now)
+        self.clock = Clock(head.time, self.catalog.last_known_time(), config.clock_hold_s, now)
         versions, history = (
             VersionCounter(head.epoch),
             HistoryPlanner(self.catalog, self.decisions, self.clock),
         )
         writer = partial(BackgroundWriter, self.catalog, self.members, self.decisions, history, versions)
-        self.expiry = Expiry(self.catalog, writer(), self.clock)
+        self.timekeeping = Timekeeping(self.catalog, writer(), self.clock, self.decisions, now)
+        self.expiry = Expiry(self.catalog, writer(), self.clock, now)
         self.purging = Purging(self.catalog, writer(), self.clock)
         self.lifecycle = Lifecycle(self.catalog, writer(), self.clock)
+        self.ended_uploads = EndedUploads(self.catalog, writer())
+        self.old_releases = OldReleases(self.catalog, writer(), self.clock)
+        self.removals = RemovalPruning(self.catalog, self.members, writer())
         self.batches = Batches(
             self.catalog, self.members, placement, self.decisions, self.expiry, history, versions, head,
             config, outcome_of,
         )  # fmt: skip
         self.garbage = GarbageCollector(self.catalog, self.dispatcher, head, config, self.batches.is_open)
         self.repair = Repair(*parts, placement, self.decisions, config, now)
+        self.erasures = Erasures(self.catalog, self.members, self.garbage, self.repair.copying_to)
         replicas = self.repair.replicas
         self.hot = HotPageTracker(self.catalog, self.members, self.loads, self.repair, config, now)
         self.separation = MisplacedReplicas(self.catalog, self.members, self.repair, now)
@@ -193,6 +206,14 @@ class Balancer:
             self.leases.shown,
         )  # fmt: skip
         self.locate = self.lookup.locate
+        self.closure = Closure(self.catalog, head.rebuild_state)
+        if self.closure.is_closed:
+            self.lookup.set_private(["/"])
+        self.late = LateServers(
+            self.catalog, self.members, self.decisions, self.closure, self.maintenance.account_for,
+            partial(self.lookup.set_private, config.private),
+            lambda: all(each.dws_version == __version__ for each in self.standing()[0]),
+        )  # fmt: skip
         self.listings = Listings(self.catalog)
         self.report = StatusReporter(self, head, config, now)
         self._next_tick = now
@@ -214,6 +235,9 @@ class Balancer:
     def handle(self, event: Event, now: float) -> Effects:
         effects = self._handlers[type(event)](event, now)
         effects += self.dispatcher.poll(now)
+        for effect in effects if self.closure.state else ():
+            if isinstance(effect, Persist):
+                self.closure.note(effect.decision)
         return effects
 
     def wake_at(self) -> float:
@@ -227,6 +251,8 @@ class Balancer:
         token, message = event.token, event.message
         if self.members.behind is not None and not isinstance(message, Status | NodeStats):
             return [Answer(token, self.members.behind)]
+        if refusal := self.closure.refusal(message):
+            return [Answer(token, refusal)]
         match message:
             case Reserve():
                 servers = self.members.by_id.values()
@@ -260,6 +286,8 @@ class Balancer:
                 return self.maintenance.asked(token, message, now)
             case Rebalance():
                 return self.rebalancer.asked(token, message, now)
+            case Erase():
+                return self.erasures.asked(token, message, now)
             case Ping():
                 return [Answer(token, Pong("balancer", 0, self._head.epoch, 0, self.decisions.handed))]
         raise AssertionError(f"no handler for {type(message).__name__}")
@@ -319,7 +347,7 @@ class Balancer:
         server = self.members.by_id[hello.server]
         welcome = Welcome(
             self._head.cluster, self._head.epoch, self._head.nonce, self.decisions.durable, server.number,
-            self._config.beat_s, self._config.period_s,
+            self._config.beat_s, self._config.period_s, self.closure.stamp(),
         )  # fmt: skip
         effects.append(Answer(token, welcome))
         if not self.members.follows(hello):
@@ -362,6 +390,7 @@ class Balancer:
             refused = self.validator.beat(server, event.beat)
             if refused is not None:
                 return refused + self._changed(changed, now)
+            self.clock.hear(server.number, event.beat.wall, now)
             if self.loads.seems_slowed(server.number, now):
                 self.health.slowed(server.number, now)
             self.loads.beat(server.number, event.beat, now)
@@ -415,6 +444,10 @@ class Balancer:
             case Proof():
                 self.surplus.verified(server.number, purpose.check, answer, now)
                 return []
+            case Merging():
+                return self.late.answered(answer, now)
+            case WipeStep():
+                return self.erasures.answered(purpose, answer, now)
             case SecondLook():
                 return []
             case Reaching():
@@ -489,7 +522,8 @@ class Balancer:
         if is_between_ticks:
             return effects
         self._next_tick = now + TICK_S
-        jump_s = self.clock.tick(event.wall, now) if event.wall else 0.0
+        if event.wall:
+            self.clock.tick(event.wall, now)
         self.loads.settle(now)
         effects += self._changed(self.members.poll(now), now)
         if self._config.policy in LOAD_POLICIES:
@@ -497,13 +531,16 @@ class Balancer:
         effects += self._show(now) + self.leases.tick(now)
         effects += self.partitions.tick(now)
         effects += self.batches.tick(now)
-        if event.wall:
-            effects += (
-                self.expiry.tick(jump_s, now) + self.purging.tick(jump_s, now) + self.lifecycle.tick(now)
-            )
+        effects += self.late.tick(now)
+        if event.wall and self.clock.is_checked and not self.closure.is_closed:
+            writes = self.batches.open_batches
+            effects += self.timekeeping.tick(now) + self.expiry.tick(writes, now)
+            effects += self.purging.tick(now) + self.lifecycle.tick(writes, now)
+            effects += self.ended_uploads.tick(now) + self.old_releases.tick(now)
+        effects += self.erasures.tick(self.decisions.durable, now)
         for server in self.members.by_id.values():
             effects += self.sync.retry(server, now)
-            if server.live:
+            if server.live and not self.late.needs_strays:
                 self.garbage.sweep(server, self.decisions.durable, now)
         effects += self.repair.tick(now)
         if not self.repair.idle:

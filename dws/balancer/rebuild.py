@@ -2,7 +2,7 @@
 
 This state machine runs in place of the balancer. The highest version of each page becomes visible. A server's
 records are used only once its whole manifest was read, because a partial manifest may contain a partial
-batch. A server that stops responding is skipped after a timeout, and its data stays on its disk (garbage.py).
+batch. A server that stops responding is skipped after a timeout, and merged when it returns (recovery/).
 At least one server must be read.
 
 The rebuild warns of what it cannot recover. Removed pages may reappear, a failed or superseded write that was
@@ -20,15 +20,18 @@ from msgspec.structs import replace
 
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, ClientAsked, Event, ServerAsked, Tick, Unanswered
-from dws.balancer.history.rebuilding import rebuilt_history, with_history_from
+from dws.balancer.history.rebuilding import rebuilt_pages, with_history_from
+from dws.balancer.recovery.closure import CLOSED, stamp_of
 from dws.errors import TryAgain, WrongCluster
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log, Purpose
 from dws.protocol.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP, TIME_MAX
 from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage, Record
+from dws.protocol.names import make_version
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.protocol.places import full_place
-from dws.stores.interface import KnownServer, StoredRevision
+from dws.stores.interface import KnownServer, RebuildState, StoredRevision
+from dws.tenancy.records import bucket_named_by
 
 _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 5.0
@@ -53,8 +56,8 @@ _HISTORY_LOST: Final = (
 )
 _CHECK_CONFIG: Final = (
     "buckets, access keys and domains are pages too, so a failed change may have taken effect, or a change"
-    " that only unread servers hold may be lost: check `dws bucket ls`, `dws access-key ls` and"
-    " `dws domain ls`"
+    " that only unread servers hold is missing until they return: check `dws bucket ls`,"
+    " `dws access-key ls` and `dws domain ls`"
 )
 
 
@@ -250,13 +253,19 @@ class Rebuild:
             return effects + self._progress(now)
         self._finished = True
         # Without a clock, the versions are kept for good.
-        wall = event.wall or TIME_MAX
-        history = list(rebuilt_history(self._records, self._older.values(), wall))
-        records = [with_history_from(record, wall) for record in self._records.values()]
-        effects += self._summary()
-        if history or records != list(self._records.values()):
-            effects.append(Log("warning", _HISTORY_LOST))
-        return [*effects, self._result(records, history)]
+        return effects + self._summary() + self._finish(event.wall or TIME_MAX)
+
+    def _finish(self, wall: float) -> Effects:
+        highest = list(self._records.values())
+        hellos = [source.hello for source in self._sources.values()]
+        _, remembered = max((hello.start_epoch, hello.buckets_stamp) for hello in hellos)
+        if stamp_of(record.version for record in highest if bucket_named_by(record.name)) < remembered:
+            # The history depends on the missing settings, so the balancer adds it once it has them.
+            result = self._result([with_history_from(it, wall) for it in highest], [], remembered, wall)
+            return [Log("warning", _HISTORY_LOST), Log("error", CLOSED), result]
+        records, history = rebuilt_pages(highest, self._older.values(), wall)
+        warnings = [Log("warning", _HISTORY_LOST)] if history or records != highest else []
+        return [*warnings, self._result(records, history, b"", wall)]
 
     def _check_source(self, source: _Source, now: float) -> Effects:
         effects: Effects = []
@@ -312,29 +321,33 @@ class Rebuild:
             Log("warning", _NOT_RECOVERED),
         ]
         if absent:
-            text = f"servers not read: {', '.join(absent)}; their data is kept, but may not be in the catalog"
+            text = f"servers not read: {', '.join(absent)}; their data is kept, and added when they return"
             effects.append(Log("warning", text))
         if any(kind_of(name) in SYSTEM for name in self._records):
             effects.append(Log("warning", _CHECK_CONFIG))
         return effects
 
-    def _result(self, records: list[Record], history: list[StoredRevision]) -> Rebuilt:
+    def _result(
+        self, records: list[Record], history: list[StoredRevision], awaited_stamp: bytes, wall: float
+    ) -> Rebuilt:
         hellos = [source.hello for source in self._sources.values()]
-        epoch = max(self._epoch, *(hello.start_epoch for hello in hellos))
+        epoch = max(self._epoch, *(hello.start_epoch for hello in hellos)) + REBUILD_EPOCH_STEP
         servers = {id_: replace(known, is_accounted_for=False) for id_, known in self._expected.items()}
         for source in self._sources.values():
             id_ = source.hello.server
             draining = id_ in servers and servers[id_].draining
             place = full_place(source.hello.place, source.hello.pages_endpoint)
-            servers[id_] = KnownServer(source.number, id_, source.hello.name, draining, place, source.done)
+            is_merged = source.done and not awaited_stamp
+            servers[id_] = KnownServer(source.number, id_, source.hello.name, draining, place, is_merged)
         return Rebuilt(
             self._cluster or self._new_cluster,
-            epoch + REBUILD_EPOCH_STEP,
+            epoch,
             max(hello.decision for hello in hellos) + _DECISION_STEP,
             [(hello.start_epoch, hello.start_nonce) for hello in hellos if hello.cluster],
             list(servers.values()),
             records,
             history,
+            RebuildState(wall, make_version(epoch, 0), awaited_stamp),
         )
 
 

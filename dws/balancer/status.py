@@ -14,6 +14,7 @@ from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.recovery.closure import CLOSED, Closure
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
@@ -62,6 +63,7 @@ class BalancerComponents(Protocol):
     rebalancer: Rebalancer
     maintenance: Maintenance
     lookup: Lookup
+    closure: Closure
     counters: Counter[str]
     counted_elsewhere: Mapping[str, Mapping[str, int]]
     standing: Callable[[], tuple[list[BalancerStatus], str]]
@@ -142,6 +144,8 @@ class StatusReporter:
             parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
             __version__, parts.catalog.kept_versions, parts.catalog.kept_bytes,
             parts.catalog.tenants.files, parts.catalog.tenants.file_bytes,
+            closed=CLOSED if parts.closure.is_closed else "",
+            clock=parts.clock.warning(now),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

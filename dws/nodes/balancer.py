@@ -93,7 +93,7 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
         return False
     kept = write_rebuilt(
         settings.data, rebuilt.cluster, rebuilt.epoch, rebuilt.servers, rebuilt.records,
-        decision=rebuilt.decision, starts=rebuilt.starts, history=rebuilt.history,
+        decision=rebuilt.decision, starts=rebuilt.starts, history=rebuilt.history, state=rebuilt.state,
     )  # fmt: skip
     _log.info("the catalog is rebuilt%s", f"; the old catalog was saved as {kept}" if kept else "")
     return not node.is_interrupted

@@ -44,12 +44,12 @@ class Site:
         self._owed: list[tuple[float, Ask]] = []
         self._coming: list[str] = []
 
-    def hello(self, name: str, *records: Record, incarnation: int = 1) -> None:
+    def hello(self, name: str, *records: Record, incarnation: int = 1, stamp: bytes = b"") -> None:
         self.held[name] = list(records)
         endpoint = f"tcp://{name}:1"
         hello = Hello(
             name.encode().ljust(16, b"."), name, incarnation, endpoint, endpoint, "", CLUSTER, 7, 1, 3, 1,
-            len(records), 0, 0,
+            len(records), 0, 0, buckets_stamp=stamp,
         )  # fmt: skip
         self._coming.append(name)
         self.happen(ServerAsked(1, hello))

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from dws.protocol.effects import Effect, Purpose
 from dws.protocol.messages import Record
-from dws.stores.interface import Decision, KnownServer, LogStep, StoredRevision
+from dws.stores.interface import Decision, KnownServer, LogStep, RebuildState, StoredRevision
 from dws.stores.shared_log import Transaction
 
 
@@ -58,6 +58,7 @@ class Rebuilt(Effect):
     servers: list[KnownServer]
     records: list[Record]
     history: Sequence[StoredRevision] = ()
+    state: RebuildState | None = None
 
 
 # Effects used only in HA mode.

@@ -5,7 +5,8 @@ version that a bucket with history still has, as if it had been replaced at the 
 bucket's default retention starts again for all versions, in governance mode so that an admin can correct it.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -31,26 +32,40 @@ def with_history_from(record: Record, wall: float) -> Record:
     return replace(record, packed_extra=pack_extra(extra_of(replace(bucket, history_since=wall))))
 
 
-def rebuilt_history(
-    current: Mapping[str, Record], older: Iterable[Record], wall: float
-) -> Iterator[StoredRevision]:
-    """Yield the revisions for the highest version of each page, and for the `older` ones that are kept."""
+def rebuilt_pages(
+    highest: Collection[Record], older: Iterable[Record], wall: float
+) -> tuple[list[Record], list[StoredRevision]]:
+    """Return the current versions and the history, given each page's `highest` and `older` versions."""
     tenants = Tenants()
-    for record in current.values():
-        tenants.add(record)
-    for record in current.values() if tenants.tracked else ():
+    tenants.add_all([record for record in highest if bucket_named_by(record.name)])
+    current, history, inherited = [], [], []
+    for record in highest:
         policy = tenants.policy_of_page(record.name)
-        if policy.versioning:
-            revision = Revision(record.version, is_null=False, lock=_lock(policy, wall))
-            yield StoredRevision(record.name, revision)
-    for record in older:
+        if is_inherited(record.version, policy):
+            inherited.append(record)
+            continue
+        current.append(with_history_from(record, wall))
+        if revision := rebuilt_revision(record.version, policy, wall, is_current=True):
+            history.append(StoredRevision(record.name, revision))
+    for record in chain(older, inherited):
         policy = tenants.policy_of_page(record.name)
-        if policy.keeps_versions:
-            revision = Revision(
-                record.version, 0, 0.0, wall, dropped_at=0.0 if policy.versioning else wall,
-                is_null=not policy.versioning, lock=_lock(policy, wall),
-            )  # fmt: skip
-            yield StoredRevision(record.name, revision, record)
+        if revision := rebuilt_revision(record.version, policy, wall, is_current=False):
+            history.append(StoredRevision(record.name, revision, record))
+    return current, history
+
+
+def is_inherited(version: int, policy: HistoryPolicy) -> bool:
+    """Return True if a version belongs to a removed bucket of the same name. It must never be current."""
+    return version <= policy.inherited_version
+
+
+def rebuilt_revision(
+    version: int, policy: HistoryPolicy, wall: float, *, is_current: bool
+) -> Revision | None:
+    """Return the revision of a version, or None if it is current and needs none, or older and not kept."""
+    if policy.versioning and not is_inherited(version, policy):
+        return Revision(version, until=0.0 if is_current else wall, is_null=False, lock=_lock(policy, wall))
+    return Revision(version, until=wall, dropped_at=wall) if policy.keep_s and not is_current else None
 
 
 def _lock(policy: HistoryPolicy, wall: float) -> ObjectLock | None:

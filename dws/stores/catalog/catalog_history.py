@@ -31,7 +31,7 @@ def apply_history(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, decisio
     changes = sorted((page_key(name), name, change) for name, change in decision.page_changes())
     # Each database is read and written in the order of its keys, which keeps a cursor on the right block.
     kept = dict(pages.getmulti([key for key, _, change in changes if change.kept]))
-    entries: list[tuple[bytes, bytes]] = []
+    entries = [(number_key(it.version) + page_key(it.name) + _RECORD, encode(it)) for it in decision.adopted]
     restored: list[tuple[bytes, bytes]] = []
     for key, name, change in changes:
         if change.kept:

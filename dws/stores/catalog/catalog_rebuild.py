@@ -25,6 +25,7 @@ from dws.stores.catalog.catalog_tables import (
     new_nonce,
     number_key,
     open_catalog,
+    put_rebuild_state,
     put_records,
     put_server,
     standalone_head,
@@ -32,7 +33,7 @@ from dws.stores.catalog.catalog_tables import (
     write_start,
 )
 from dws.stores.catalog.replica_map_file import ReplicaMapFile
-from dws.stores.interface import KnownServer, StoredRevision
+from dws.stores.interface import KnownServer, RebuildState, StoredRevision
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
@@ -50,6 +51,7 @@ def write_rebuilt(
     decision: int = 0,
     starts: Iterable[tuple[int, int]] = (),
     history: Iterable[StoredRevision] = (),
+    state: RebuildState | None = None,
     map_bytes: int = MAP_BYTES,
 ) -> Path | None:
     """Write a new catalog into the directory `path`. Return the path of the old catalog's backup, if any.
@@ -70,6 +72,8 @@ def write_rebuilt(
                 # A web server rejects a catalog that lacks the last decision number or balancer start (epoch,
                 # nonce) that it has seen, so store the ones that the servers reported.
                 txn.put(b"decision", number_key(decision), db=tables.meta)
+                if state is not None:
+                    put_rebuild_state(txn, tables, state)
                 for start in starts:
                     txn.put(start_key(*start), b"", db=tables.starts)
                 for server in servers:

@@ -28,6 +28,7 @@ from dws.stores.catalog.catalog_tables import (
     JOURNAL_FORMAT,
     MAP_BYTES,
     POSITION,
+    TIME,
     RandomBytes,
     StoredHead,
     decision_number,
@@ -39,14 +40,17 @@ from dws.stores.catalog.catalog_tables import (
     number_key,
     open_catalog,
     put_head,
+    put_rebuild_state,
     put_records,
     put_server,
+    read_rebuild_state,
     read_stored_head,
     standalone_head,
     start_key,
     write_start,
 )
 from dws.stores.catalog.journal import Journal, read
+from dws.stores.catalog.rebuild_state import affects_state, state_after
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 from dws.stores.store_directory import (
     CATALOG_NAME,
@@ -298,6 +302,8 @@ class LmdbCatalogStore:
     def _apply(self, txn: "lmdb.Transaction[bytes]", group: DecisionGroup) -> None:
         tables = self._tables
         for decision in group.decisions:
+            if affects_state(decision) and (state := read_rebuild_state(txn, tables)):
+                put_rebuild_state(txn, tables, state_after(state, decision))
             if decision.history:
                 apply_history(txn, tables, decision)
             if decision.puts:
@@ -310,6 +316,8 @@ class LmdbCatalogStore:
                 txn.put(forget_key(remembered.forget_at, decision.batch), b"", db=tables.forget)
             if decision.server is not None:
                 put_server(txn, tables, decision.server)
+            if decision.time is not None:
+                txn.put(TIME, encode(decision.time), db=tables.meta)
             if decision.forget:
                 txn.delete(number_key(decision.forget), db=tables.servers)
             if decision.number > decision_number(txn, tables):

@@ -9,6 +9,7 @@
 | meta | `journal` | number of the last checkpointed journal record (8 bytes, big endian; JOURNAL_FORMAT) |
 | meta | `place` | Position: how far the etcd log of HA mode has been applied (SHARED_FORMAT) |
 | meta | `history` | empty; present from the first entry in `history` on (HISTORY_FORMAT) |
+| meta | `rebuild` | RebuildState, if the catalog was rebuilt |
 | pages | page key (16 bytes) | Record of the visible version |
 | batches | upload batch id | RememberedBatch: the version that the upload was committed as |
 | forget | when a `batches` entry expires, in seconds, rounded up (8 bytes, big endian), batch id | empty |
@@ -31,7 +32,7 @@ from dws.errors import Refused
 from dws.protocol.limits import EPOCH_BITS, GIB
 from dws.protocol.messages import Record, encode
 from dws.protocol.names import page_key
-from dws.stores.interface import CatalogHead, KnownServer
+from dws.stores.interface import CatalogHead, KnownServer, RebuildState, SavedTime
 from dws.stores.store_directory import READ_SINCE, open_environment, wrong_format
 
 FORMAT: Final = 1
@@ -48,7 +49,9 @@ _HAS_HISTORY: Final = b"history"
 #: commits fail with Full and the balancer exits.
 MAP_BYTES: Final = 64 * GIB
 POSITION: Final = b"place"
+TIME: Final = b"time"
 JOURNAL: Final = b"journal"
+_REBUILD: Final = b"rebuild"
 _NONCE_MASK: Final = (1 << 63) - 1
 
 
@@ -89,6 +92,8 @@ class CatalogTables(NamedTuple):
 
 _decode_format = msgspec.msgpack.Decoder(_Format).decode
 _decode_head = msgspec.msgpack.Decoder(StoredHead).decode
+_decode_rebuild_state = msgspec.msgpack.Decoder(RebuildState).decode
+_decode_time = msgspec.msgpack.Decoder(SavedTime).decode
 _decode_server = msgspec.msgpack.Decoder(KnownServer).decode
 
 
@@ -151,7 +156,20 @@ def head_of(
     servers = [_decode_server(raw) for raw in cursor.iternext(keys=False)]
     last_number = max([_last_number(txn, tables), *(server.number for server in servers)])
     decision = decision_number(txn, tables)
-    return CatalogHead(last.cluster, last.epoch, nonce, decision, servers, last.rebuilt, last_number)
+    state = read_rebuild_state(txn, tables)
+    head = CatalogHead(last.cluster, last.epoch, nonce, decision, servers, last.rebuilt, last_number, state)
+    if saved := txn.get(TIME, db=tables.meta):
+        head.time = _decode_time(saved)
+    return head
+
+
+def read_rebuild_state(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> RebuildState | None:
+    raw = txn.get(_REBUILD, db=tables.meta)
+    return None if raw is None else _decode_rebuild_state(raw)
+
+
+def put_rebuild_state(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, state: RebuildState) -> None:
+    txn.put(_REBUILD, encode(state), db=tables.meta)
 
 
 def new_nonce(random_bytes: RandomBytes) -> int:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dws.errors import NotFound
+from dws.errors import NotFound, Refused
 from dws.protocol.messages import Hello
 from tests.cluster.conftest import ClusterUnderTest, Wire, until
 
@@ -26,7 +26,7 @@ def hello_of(running: ClusterUnderTest, name: str) -> Hello:
 
 
 @pytest.mark.slow
-def test_a_server_killed_while_it_is_read_is_left_out_and_keeps_what_only_it_has(cluster: Make) -> None:
+def test_a_server_killed_while_it_is_read_is_merged_when_it_returns(cluster: Make) -> None:
     # It says for whom it waits after 5 s, and is not over before it has heard the hello below.
     running = cluster(webservers=3, garbage_s=0.3, rebuild_quiet_s=6.0, rebuild_absent_s=8.0)
     with running.client() as client:
@@ -64,12 +64,9 @@ def test_a_server_killed_while_it_is_read_is_left_out_and_keeps_what_only_it_has
             client.get(next(iter(records)))
     running.start(victim)
     running.wait_alive(victim)
-    kept = f"keeps {len(records)} records"
-    until(lambda: kept in running.servers()[victim].note, kept)
-    with Wire() as wire:
-        endpoint = running.servers()[victim].endpoint
-        for name, record in records.items():
-            assert wire.page(endpoint, record) == LONE[name]
+    with running.client() as client:
+        until(lambda: all(client.stat(records)), "the late server's pages")
+        assert client.get_many(list(LONE)) == LONE
 
 
 @pytest.mark.slow
@@ -94,3 +91,36 @@ def test_a_rebuild_that_is_ended_changes_nothing(cluster: Make) -> None:
     running.wait_alive()
     with running.client() as client:
         assert client.get_many(list(PAGES)) == PAGES
+
+
+@pytest.mark.slow
+def test_admin_opens_a_cluster_whose_bucket_record_is_lost_for_good(cluster: Make) -> None:
+    running = cluster(webservers=2, garbage_s=0.3, rebuild_quiet_s=0.5)
+    with running.client() as client:
+        running.kill("web-2")
+        until(lambda: running.servers()["web-2"].state == "dead", "web-2 to be dead")
+        client.create_bucket("vault")
+        running.kill("web-1")
+        running.start("web-2")
+        running.wait_alive("web-2")
+        first = client.put({"/vault/pay": b"first"}, copies=1).version
+        client.put({"/vault/pay": b"second"}, copies=1)
+    running.stop("balancer")
+    shutil.rmtree(running.data("balancer"))
+    running.nodes["balancer"].arguments.append("--rebuild")
+    running.start("balancer")
+    running.wait_alive("web-2")
+    with running.client() as client:
+        with pytest.raises(Refused, match="Start the missing web servers"):
+            client.create_bucket("vault")
+        client.set_bucket("vault", public=False, history_s=1000)
+        assert client.status().closed
+        client.set_bucket("/", public=True)
+        running.wait_logged("balancer", "the cluster is open again")
+    running.kill("balancer")
+    running.nodes["balancer"].arguments.remove("--rebuild")
+    running.start("balancer")
+    running.wait_alive("web-2")
+    with running.client() as client:
+        assert not client.status().closed
+        assert client.get("/vault/pay", version=first) == b"first"

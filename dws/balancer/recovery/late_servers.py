@@ -1,0 +1,255 @@
+"""Merges the pages of web servers that a rebuild did not read into the running balancer's catalog.
+
+A merge takes the configuration first, and then the other pages in an order that exposes none. It starts from
+what the catalog has, so it is simply repeated after a restart or a failed request.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterator
+from math import inf
+from typing import Final
+
+from dws.access.exposure import stage_of
+from dws.balancer.core.commit_queue import CommitQueue
+from dws.balancer.core.effects import Ask
+from dws.balancer.history.planner import SAFE_PAGES
+from dws.balancer.members.membership import Members
+from dws.balancer.members.server import Server
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.tenants import Tenants
+from dws.balancer.recovery.adoption import Adoption
+from dws.balancer.recovery.closure import Closure, stamp_of
+from dws.primitives.grouping import grouped
+from dws.protocol.effects import Effects, Log, Purpose
+from dws.protocol.limits import MANIFEST_MAX_RECORDS
+from dws.protocol.messages import Manifest, ManifestPage, Record
+from dws.protocol.names import bucket_of
+from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.temporary_pages import is_temporary
+from dws.stores.interface import Decision, RebuildState
+from dws.tenancy.records import bucket_named_by, bucket_page
+
+_TIMEOUT_S: Final = 5.0
+_RETRY_S: Final = 1.0
+#: The strays or pages examined per step. This limits how long the balancer is busy.
+_SCAN_MAX: Final = 5_000
+#: The stage of the configuration, which precedes every `exposure.Stage`.
+_CONFIG: Final = -1
+
+#: A part of a merge. It yields whenever it waits for a tick, a reply or a commit.
+_Steps = Iterator[Effects]
+#: Stage → the (hash bucket, server number) of each part of a manifest that has missed versions.
+_Sections = defaultdict[int, set[tuple[int, int]]]
+
+
+class Merging(Purpose, frozen=True):
+    """Identifies a request for a part of a web server's page list that has versions to merge."""
+
+    server: int
+
+
+class _Interrupted(Exception):
+    """A merge cannot continue, and must start again."""
+
+
+class LateServers:
+    """Runs a merge whenever a live server may hold versions that the rebuilt catalog lacks.
+
+    Args:
+        account_for: Saves that the catalog lacks none of a server's versions.
+        reopened: Called when a closed cluster opens.
+        can_keep: Returns False if another balancer is too old to apply `Decision.adopted`.
+    """
+
+    def __init__(
+        self, catalog: Catalog, members: Members, decisions: CommitQueue, closure: Closure,
+        account_for: Callable[[Server], Effects], reopened: Callable[[], None], can_keep: Callable[[], bool],
+    ) -> None:  # fmt: skip
+        self._catalog = catalog
+        self._members = members
+        self._decisions = decisions
+        self._closure = closure
+        self._account_for = account_for
+        self._reopened = reopened
+        self._can_keep = can_keep
+        self._merged: dict[int, int] = {}
+        """Server number → the incarnation that was last merged."""
+        self._steps: _Steps | None = None
+        self._resume_at = -inf
+        self._reply: object = None
+        self._bucket_records: dict[str, Record] = {}
+        """The newest record of each bucket from before the rebuild, by page name."""
+        self._earlier = Tenants()
+        self._is_complete = True
+        self._was_busy = False
+        self._added = 0
+
+    @property
+    def needs_strays(self) -> bool:
+        """True while no garbage may be collected, because a merge may still put it into the catalog."""
+        return self._steps is not None or self._closure.is_closed
+
+    def tick(self, now: float) -> Effects:
+        if self._steps is None and self._is_due():
+            self._steps = self._merge()
+        return self._resume(now) if now >= self._resume_at else []
+
+    def answered(self, reply: object, now: float) -> Effects:
+        """Continue with a web server's reply, or with None after a timeout."""
+        self._reply = reply
+        return self._resume(now)
+
+    def _is_due(self) -> bool:
+        if self._closure.state is None or not (servers := self._live()):
+            return False
+        if self._closure.is_closed and self._closure.is_waived:
+            return True
+        late = (server for server in servers if not server.is_accounted_for)
+        return any(self._merged.get(server.number) != server.incarnation for server in late)
+
+    def _live(self) -> list[Server]:
+        return [server for server in self._members.by_id.values() if server.live]
+
+    @property
+    def _state(self) -> RebuildState:
+        assert self._closure.state is not None
+        return self._closure.state
+
+    def _resume(self, now: float) -> Effects:
+        if self._steps is None or self._members.behind is not None:
+            return []
+        self._resume_at = now
+        try:
+            effects = next(self._steps, None)
+        except _Interrupted as reason:
+            self._steps, self._resume_at = self._merge(), now + _RETRY_S
+            return [Log("warning", f"adding the pages that the rebuild missed starts again: {reason}")]
+        if effects is None:
+            self._steps = None
+        return effects or []
+
+    def _merge(self) -> _Steps:
+        servers = self._live()
+        incarnations = {server.number: server.incarnation for server in servers}
+        self._is_complete, self._was_busy, self._added = True, False, 0
+        sections = yield from self._find_sections(servers)
+        for name in self._catalog.tenants.buckets:
+            self._note_bucket(self._catalog.pages[bucket_page(name)].record(bucket_page(name)))
+        yield from self._merge_stage(_CONFIG, sections.pop(_CONFIG, set()))
+        stamp = stamp_of(record.version for record in self._bucket_records.values())
+        if stamp >= self._state.awaited_stamp or self._closure.is_waived:
+            self._earlier = Tenants()
+            self._earlier.add_all(list(self._bucket_records.values()))
+            for stage in sorted(sections):
+                yield from self._merge_stage(stage, sections[stage])
+            yield from self._review()
+            yield from self._finish([server for server in servers if not server.is_accounted_for])
+        self._merged |= incarnations
+
+    def _is_missed(self, name: str, version: int) -> bool:
+        is_old = version < self._state.first_version
+        return is_old and not is_temporary(name) and self._catalog.key_of(name, version) is None
+
+    def _find_sections(self, servers: list[Server]) -> Generator[Effects, None, _Sections]:
+        sections: _Sections = defaultdict(set)
+        for server in servers:
+            for count, (name, version) in enumerate(list(self._catalog.inventories[server.number].strays), 1):
+                if self._is_missed(name, version):
+                    sections[_stage(name)].add((bucket_of(version), server.number))
+                if count % _SCAN_MAX == 0:
+                    yield []
+        return sections
+
+    def _note_bucket(self, record: Record) -> None:
+        known = self._bucket_records.get(record.name, record)
+        if bucket_named_by(record.name) and known.version <= record.version < self._state.first_version:
+            self._bucket_records[record.name] = record
+
+    def _merge_stage(self, stage: int, sections: set[tuple[int, int]]) -> _Steps:
+        found: dict[tuple[int, str], Record] = {}
+        for bucket, number in sorted(sections):
+            for record in (yield from self._read(self._members.by_number[number], bucket)):
+                if _stage(record.name) == stage:
+                    found[record.version, record.name] = record
+                    self._note_bucket(record)
+        # Newest first, so that a replaced page or a revoked key is never current, not even for a moment.
+        for keys in grouped(sorted(found, reverse=True), SAFE_PAGES):
+            by_name = defaultdict(list)
+            for version, name in keys:
+                by_name[name].append(found.pop((version, name)))
+            adoption = self._adoption()
+            for name in filter(self._is_free, by_name):
+                adoption.add(name, by_name[name])
+            self._is_complete &= adoption.is_complete
+            yield from self._commit(adoption.decision)
+
+    def _read(self, server: Server, bucket: int) -> Generator[Effects, None, list[Record]]:
+        """Return the missed versions in one hash bucket of a server's page list."""
+        records: list[Record] = []
+        after = b""
+        while server.live:
+            self._resume_at = inf
+            request = Manifest(server.incarnation, bucket, after, MANIFEST_MAX_RECORDS)
+            yield [Ask(server.number, request, Merging(server.number), _TIMEOUT_S)]
+            page, self._reply = self._reply, None
+            if not isinstance(page, ManifestPage) or page.bucket != bucket or b"" < page.after <= after:
+                break
+            records += [record for record in page.records if self._is_missed(record.name, record.version)]
+            if not (after := page.after):
+                return records
+        raise _Interrupted(f"{server.name} did not send its list of pages")
+
+    def _review(self) -> _Steps:
+        """Give the current pages their locks, and hide those that belong to a bucket's predecessor."""
+        for name, bucket in (self._catalog.tenants.buckets | self._earlier.buckets).items():
+            after, has_more = "", bool(bucket.versioning or bucket.identity.inherited_version)
+            while has_more:
+                pages, has_more = self._catalog.names_from(f"/{name}/", after, _SCAN_MAX)
+                for some in grouped(pages, SAFE_PAGES):
+                    adoption, after = self._adoption(), some[-1]
+                    for page in filter(self._is_free, some):
+                        adoption.review(page)
+                    yield from self._commit(adoption.decision)
+                if has_more:
+                    yield []
+
+    def _finish(self, late: list[Server]) -> _Steps:
+        if self._was_busy:
+            raise _Interrupted("some of the pages were being written")
+        if self._closure.is_closed:
+            yield from self._commit(Decision(0, bytes(16), 0, [], [], 0.0, reopens=True))
+            self._reopened()
+            yield [Log("info", "the cluster is open again: each bucket's own settings apply")]
+        if self._added:
+            text = f"added {self._added:,} versions that the rebuild had missed"
+            yield [Log("warning", f"{text}; pages that were removed before the rebuild may have reappeared")]
+        if not self._is_complete:
+            text = "some versions that the rebuild missed stay on the disks, but out of the catalog"
+            yield [Log("warning", f"{text}; to add them, rebuild again with all web servers running")]
+            return
+        for server in late:
+            while server.live and not server.is_accounted_for:
+                yield self._account_for(server)
+
+    def _adoption(self) -> Adoption:
+        return Adoption(self._catalog, self._state, self._earlier, can_keep=self._can_keep())
+
+    def _is_free(self, name: str) -> bool:
+        """Return False, and have the merge repeated, if a write to the page is pending."""
+        is_free = self._decisions.unwritten(name) is None
+        self._was_busy |= not is_free
+        return is_free
+
+    def _commit(self, decision: Decision) -> _Steps:
+        def persisted(number: int, now: float) -> Effects:
+            self._catalog.apply(decision, self._catalog.inventories.keys(), now)
+            return self._resume(now)
+
+        if decision.puts or decision.removes or decision.history or decision.reopens:
+            self._added += len(decision.puts) + len(decision.adopted)
+            self._resume_at = inf
+            yield self._decisions.submit(decision, persisted)[1]
+
+
+def _stage(name: str) -> int:
+    return _CONFIG if kind_of(name) is Kind.CONFIG else stage_of(name, is_removal=False)

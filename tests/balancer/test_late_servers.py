@@ -1,0 +1,121 @@
+"""A rebuild that misses web servers exposes and deletes nothing, and merges them when they return."""
+
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from dws.balancer.balancer import Balancer
+from dws.balancer.recovery.closure import CLOSED, stamp_of
+from dws.protocol.extras import pack_extra
+from dws.protocol.limits import LEVEL
+from dws.protocol.messages import COMPLIANCE, Locate, Record, Status
+from dws.sim.environment.disks import CatalogDisk
+from dws.stores.catalog import rebuild_state
+from dws.tenancy.records import (
+    ENABLED,
+    AccessKey,
+    Bucket,
+    Identity,
+    Lineage,
+    LockSettings,
+    Setting,
+    extra_of,
+    page_of,
+)
+from tests.balancer.desk import HASTY, Desk, page
+from tests.balancer.test_rebuild import CLUSTER, Site, record
+
+
+def stored(setting: Setting, counter: int) -> Record:
+    return replace(record(page_of(setting), counter), packed_extra=pack_extra(extra_of(setting)))
+
+
+LOCKED = Bucket("vault", public=False, versioning=ENABLED, object_lock=LockSettings(COMPLIANCE, 1000))
+VAULT, OLD, NEW = stored(LOCKED, 1), record("/vault/pay", 2), record("/vault/pay", 3)
+CONFIG = replace(HASTY, garbage_s=0.2, copies=1)
+
+
+def rebuilt(*records: Record, remembers: Record | None = None) -> Desk:
+    """Return a balancer whose catalog was rebuilt from one server, which remembers a bucket record."""
+    site = Site()
+    site.hello("early", *records, stamp=stamp_of([remembers.version] if remembers else []))
+    site.wait(5)
+    assert site.result is not None
+    desk = Desk(config=CONFIG, store=CatalogDisk.rebuilt_from(site.result, Random(1), lambda: 0.0))
+    arrive(desk, "early", *records)
+    return desk
+
+
+def arrive(desk: Desk, name: str, *records: Record) -> None:
+    desk.hello(desk.join(name, list(records), told=(CLUSTER, 7, 1, 3)), level=LEVEL)
+    settle(desk)
+
+
+def settle(desk: Desk) -> None:
+    for _ in range(15):
+        desk.work(0.1)
+        desk.fsync()
+    desk.balancer.catalog.check()
+
+
+def restarted(desk: Desk) -> Balancer:
+    return Desk(config=CONFIG, store=desk.store.backup()).balancer
+
+
+def test_cluster_is_closed_until_the_missing_bucket_record_arrives() -> None:
+    desk = rebuilt(OLD, NEW, remembers=VAULT)
+    assert desk.get(Locate([NEW.name])).private == ["/"]
+    assert desk.get(Status()).closed == desk.reserve(1, page(NEW.name)).text == CLOSED
+    assert desk.answers[desk.remove(2, NEW.name)].text == CLOSED
+    assert desk.hello(desk.figures["early"]).buckets_stamp == stamp_of([VAULT.version])
+    arrive(desk, "unrelated", record("/other", 9))
+    assert restarted(desk).closure.is_closed
+
+    arrive(desk, "late", VAULT)
+    assert desk.get(Locate([NEW.name])).private == ["/vault/"]
+    assert (OLD.name, OLD.version) in desk.figures["early"].held
+    for balancer in (desk.balancer, restarted(desk)):
+        history = balancer.catalog.history
+        assert history.current[NEW.name].lock and history.past[OLD.name][OLD.version].lock
+        assert balancer.catalog.visible("/other") and not balancer.closure.is_closed
+
+
+def test_outdated_bucket_record_closes_the_cluster_too() -> None:
+    assert rebuilt(VAULT, remembers=stored(LOCKED, 5)).get(Status()).closed
+    assert not rebuilt(VAULT, remembers=VAULT).get(Status()).closed
+
+
+def test_late_server_brings_newer_records_but_never_older_ones() -> None:
+    key = AccessKey("ci", "ID")
+    revoked = stored(replace(key, revoked_at=1.0), 6)
+    desk = rebuilt(VAULT, OLD, stored(key, 4))
+    arrive(desk, "late", revoked, NEW)
+    arrive(desk, "later", stored(key, 5))
+    assert (desk.version(revoked.name), desk.version(NEW.name)) == (revoked.version, NEW.version)
+    assert desk.balancer.catalog.key_of(OLD.name, OLD.version)
+
+
+@pytest.mark.parametrize("tombstones_max", [10, 0])
+def test_changes_since_the_rebuild_take_precedence(
+    tombstones_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rebuild_state, "TOMBSTONES_MAX", tombstones_max)
+    desk = rebuilt(record("/removed", 1), record("/replaced", 1))
+    desk.remove(1, "/removed")
+    version = desk.put(2, "/replaced", on=("early",))
+    arrive(desk, "late", record("/removed", 2), record("/replaced", 2), missed := record("/missed", 2))
+    catalog = desk.balancer.catalog
+    assert not catalog.visible("/removed") and desk.version("/replaced") == version
+    assert bool(catalog.visible("/missed")) == bool(tombstones_max)
+    assert (missed.name, missed.version) in desk.figures["late"].held
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_pages_of_a_removed_bucket_do_not_reappear_in_its_successor(is_late: bool) -> None:
+    successor = stored(replace(LOCKED, history_s=100, lineage=Lineage(Identity(1.0, NEW.version))), 5)
+    desk = rebuilt(OLD, NEW, *([] if is_late else [successor]), remembers=successor)
+    arrive(desk, "late", successor)
+    catalog = desk.balancer.catalog
+    assert not catalog.visible(NEW.name)
+    assert [(it.is_listed, it.lock) for it in catalog.history.past[NEW.name].values()] == [(False, None)] * 2
