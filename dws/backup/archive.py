@@ -6,6 +6,7 @@
 
 - An object gets its final name only after it is synced, and a manifest only after all its objects are. Every
   manifest that exists is therefore complete, even after a crash or power loss.
+- A version that the cluster could not read is listed without an object, and counted in the footer.
 - Identical content is stored once across all backups.
 - Only one process may write at a time. Others fail immediately.
 - Manifests are plain text, so they work with `less`, `grep`, `diff` and `jq`.
@@ -27,16 +28,20 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.access.exposure import guarded_prefix
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ObjectLock
 from dws.protocol.namespace import DATA
 from dws.stores.atomic_files import write_atomic
+from dws.stores.store_directory import make_private
 
 FORMAT: Final = 1
 #: The format of a backup that has locks. Older releases refuse it, because they would restore without them.
 LOCKS_FORMAT: Final = 2
+#: The format of a backup that lacks a guard's content. Older releases would restore its pages unprotected.
+LOST_GUARD_FORMAT: Final = 3
 #: The kinds that are backed up as ordinary pages. The configuration and the logs have steps of their own.
 CONTENT_KINDS: Final = frozenset(kind for kind in DATA if kind.is_backed_up)
 #: A backup is named after its time, so names sort chronologically.
@@ -100,6 +105,7 @@ class BackupFooter(Struct):
         history: Whether the backup includes the buckets' history. No backup does.
         locked_versions: The number of older versions that it has all the same, because they were locked.
         omitted_versions: The number of the cluster's other older versions, or None if it was not recorded.
+        unreadable: The number of listed versions whose content the cluster could not provide.
     """
 
     pages: int
@@ -110,6 +116,7 @@ class BackupFooter(Struct):
     locked_bytes: int = 0
     omitted_versions: int | None = None
     omitted_bytes: int | None = None
+    unreadable: int = 0
 
 
 class Archive:
@@ -174,6 +181,16 @@ class Archive:
             file.seek(max(file.tell(), file.seek(0, os.SEEK_END) - _END_MAX_BYTES))
             last = file.read().rstrip(b"\n").rpartition(b"\n")[2]
             return _decoded(msgspec.json.Decoder(BackupFooter).decode, last, file)
+
+    def cluster(self, backup: str) -> str:
+        """Return the id, in hex, of the cluster that a backup was made of."""
+        with self._manifest(backup).open("rb") as file:
+            return _check_head(file).cluster
+
+    def unreadable(self, backup: str) -> Iterator[BackupEntry]:
+        """Yield the versions that a backup could not save, unless another backup has saved their content."""
+        if self.end(backup).unreadable:
+            yield from (entry for entry in self.versions(backup) if not self.has(entry.digest))
 
     def baseline(self) -> str:
         """Return the name of the backup that new backups are compared with, or "" if none is set."""
@@ -276,19 +293,21 @@ class WritableArchive(Archive):
         end = BackupFooter(0, 0, False)
         with path.open("xb") as file:
             file.write(encode(BackupHeader(FORMAT, cluster)) + b"\n")
-            has_locks = False
+            needed_format = FORMAT
             for entry in entries:
                 file.write(encode(entry) + b"\n")
-                has_locks |= entry.lock is not None
+                if entry.lock is not None:
+                    needed_format = max(needed_format, LOCKS_FORMAT)
+                if guarded_prefix(entry.name) and not self.has(entry.digest):
+                    needed_format = LOST_GUARD_FORMAT
                 if entry.is_current:
                     end.pages += 1
                     end.bytes += entry.size
                 else:
                     end.locked_versions += 1
                     end.locked_bytes += entry.size
-            if has_locks:
-                file.seek(0)
-                file.write(encode(BackupHeader(LOCKS_FORMAT, cluster)))  # it has the same length
+            file.seek(0)
+            file.write(encode(BackupHeader(needed_format, cluster)))  # it has the same length
         return path, end
 
     def finish(self, manifest: Path, end: BackupFooter) -> str:
@@ -311,14 +330,16 @@ class WritableArchive(Archive):
         write_atomic(self._baseline, f"{backup}\n")
 
     def keep(self, count: int) -> int:
-        """Delete all but the newest `count` backups, and unused content. Return how many were deleted."""
+        """Delete all but the newest `count` backups, and unused content. Return how many were deleted.
+
+        The last backup that has a page which one of those could not read stays too.
+        """
         backups = self.backups()
-        old = backups[:-count]
+        kept = {*backups[-count:], *self._last_with_unreadable(backups[-count:])}
+        old = [backup for backup in backups if backup not in kept]
         if not old:
             return 0
-        needed = DigestSet(
-            bytes.fromhex(entry.digest) for backup in backups[-count:] for entry in self.versions(backup)
-        )
+        needed = DigestSet(bytes.fromhex(entry.digest) for backup in kept for entry in self.versions(backup))
         for backup in old:
             self._manifest(backup).unlink()
         _sync([self._manifests])  # so that a crash cannot bring back a manifest whose objects are gone
@@ -326,6 +347,17 @@ class WritableArchive(Archive):
             if bytes.fromhex(digest) not in needed:
                 self.path(digest).unlink()
         return len(old)
+
+    def _last_with_unreadable(self, partial: list[str]) -> Iterator[str]:
+        """Yield the newest backups that have the pages which the `partial` backups could not read."""
+        lacking = {entry.name for backup in partial for entry in self.unreadable(backup) if entry.is_current}
+        for backup in reversed(self.backups()):
+            if not lacking:
+                return
+            found = {it.name for it in self.entries(backup) if it.name in lacking and self.has(it.digest)}
+            if found:
+                lacking -= found
+                yield backup
 
     def set_aside(self, digest: str) -> Path:
         """Move a corrupt backed-up page to `damaged/`, so it can be saved again. Return its new path."""
@@ -340,7 +372,7 @@ class WritableArchive(Archive):
 
 @contextmanager
 def writable(directory: Path) -> Iterator[WritableArchive]:
-    """Lock a backup directory for writing, creating it if needed.
+    """Lock a backup directory for writing, creating it if needed, and close it to other users.
 
     Raises ConfigError if another process has locked it, or if it is neither empty nor a backup directory.
     """
@@ -349,6 +381,7 @@ def writable(directory: Path) -> Iterator[WritableArchive]:
         raise ConfigError(f"{directory} is not empty and not a backup directory; use a new or empty one")
     for path in (manifests, directory / "objects", directory / "incoming"):
         path.mkdir(parents=True, exist_ok=True)
+    make_private(directory)
     with (directory / "lock").open("wb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -389,10 +422,11 @@ def _fsync(paths: Iterable[Path | str]) -> None:
             os.close(descriptor)
 
 
-def _check_head(file: BinaryIO) -> None:
+def _check_head(file: BinaryIO) -> BackupHeader:
     head = _decoded(msgspec.json.Decoder(BackupHeader).decode, file.readline(), file, 1)
-    if head.dws_backup > LOCKS_FORMAT:
+    if head.dws_backup > LOST_GUARD_FORMAT:
         raise DwsError(f"{file.name} has backup format {head.dws_backup}, which requires a newer dws release")
+    return head
 
 
 def _decoded(decode: Callable[[bytes], _Line], line: bytes, file: BinaryIO, number: int = 0) -> _Line:

@@ -12,6 +12,7 @@ In a bucket with Object Lock, a backup lists versions instead of pages, and save
 
 import time
 from collections.abc import Generator, Iterable, Iterator
+from contextlib import suppress
 from itertools import chain
 from math import inf
 
@@ -22,7 +23,7 @@ from dws.backup.baseline import baseline_for, describe_loss
 from dws.backup.locked_versions import locked_buckets, versions_to_save
 from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, check_backup
 from dws.backup.reporter import Reporter
-from dws.errors import DwsError, IntegrityError, NotFound, Refused
+from dws.errors import DwsError, IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ObjectLock, Record
@@ -47,6 +48,7 @@ class BackupResult(Struct, frozen=True):
         damaged: The digests of the archive's files that failed verification.
         loss: A warning if the backup lacks most pages of the last good one, or else "".
         deleted: The number of older backups that were deleted.
+        is_accepted: True if the backup may take the place of older ones.
     """
 
     name: str
@@ -55,6 +57,7 @@ class BackupResult(Struct, frozen=True):
     incomplete: list[IncompleteSite]
     loss: str
     deleted: int
+    is_accepted: bool
 
 
 def back_up(
@@ -73,7 +76,7 @@ def back_up(
         archive.set_baseline(name)
     reporter.begin("delete old backups", unit="line")
     deleted = archive.keep(keep) if keep and is_accepted else 0
-    return BackupResult(name, end, damaged, incomplete, loss, deleted)
+    return BackupResult(name, end, damaged, incomplete, loss, deleted, is_accepted)
 
 
 def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
@@ -110,6 +113,10 @@ class _Saver:
         self._client = client
         self._archive = archive
         self._reporter = reporter
+        self._unreadable: set[tuple[str, int]] = set()
+        """The versions whose download has failed, which later rounds do not try again."""
+        self._lacking = 0
+        """The number of entries without content in the current round."""
 
     def run(self) -> tuple[str, BackupFooter]:
         """Write a backup, and return its name and footer."""
@@ -117,9 +124,12 @@ class _Saver:
         while True:
             rounds += 1
             before, label = self._client.status(), "backup" if rounds == 1 else f"backup, round {rounds}"
+            if before.closed:
+                raise Refused(f"cannot back up: {before.closed}")
             self._reporter.begin(label, before.pages, before.bytes_visible)
             entries = self._entries(locked_buckets(self._client) if before.dws_version else set())
-            manifest, end = self._archive.write_manifest(before.cluster.hex(), entries)
+            manifest, end = self._archive.write_manifest(before.cluster.hex(), self._counted(entries))
+            end.unreadable = self._lacking
             after = self._client.status()
             end.omitted_versions = max(0, after.kept_versions - end.locked_versions)
             end.omitted_bytes = max(0, after.kept_bytes - end.locked_bytes)
@@ -128,6 +138,12 @@ class _Saver:
                 return self._archive.finish(manifest, end), end
             manifest.unlink()
             repeat_until = min(repeat_until, time.monotonic() + _REPEATS_MAX_S)
+
+    def _counted(self, entries: Iterator[BackupEntry]) -> Iterator[BackupEntry]:
+        self._lacking = 0
+        for entry in entries:
+            self._lacking += bool(self._unreadable) and not self._archive.has(entry.digest)
+            yield entry
 
     def _entries(self, locked: set[str]) -> Iterator[BackupEntry]:
         """Save every page's content to the backup directory, and yield the page's index entry.
@@ -179,7 +195,7 @@ class _Saver:
                 return False  # check_backup reports the error
             if not missing:
                 return True
-            needed, count = sorted(missing), len(blobs.digests)
+            needed, count = sorted(missing - blobs.digests), len(blobs.digests)
             pages = zip(needed, self._client.stat(blob_name(blobs.site, it) for it in needed), strict=True)
             records = (page.record for digest, page in pages if page and page.record.digest == digest)
             for entry in self._save_pages(records):
@@ -230,17 +246,29 @@ class _Saver:
         added: set[bytes] = set()
         for group in grouped_by_size(lacking.values()):
             if len(group) > 1:
-                for data in get_batch(self._client, group).values():
-                    added.add(bytes.fromhex(self._archive.add(data)))
+                with suppress(Unavailable, IntegrityError):  # `_download` finds and reports the page
+                    for data in get_batch(self._client, group).values():
+                        added.add(bytes.fromhex(self._archive.add(data)))
         return lacking.keys() - added
 
     def _download(self, listed: Record, version: int = 0) -> Record | None:
-        """Save a version of a page, by default the current one. Return its record, or None if it is gone."""
+        """Save a version of a page, by default the current one. Return its record, or None if it is gone.
+
+        An unreadable version is reported, and keeps its entry, so that a restore knows what is missing.
+        """
+        if not listed.size:
+            self._archive.add(b"")  # so the configuration is saved even if it has no live copy
+        if not listed.size or (listed.name, listed.version) in self._unreadable:
+            return listed
         path = self._archive.new_path()
         try:
             page = self._client.download(listed.name, path, on_progress=self._reporter, version=version)
         except NotFound:
             return None
+        except (Unavailable, IntegrityError) as error:
+            self._unreadable.add((listed.name, listed.version))
+            self._reporter.warn(f"cannot read {listed.name} ({format_version(listed.version)}): {error}")
+            return listed
         self._archive.take(path, page.digest.hex(), page.size)
         if page.version == listed.version:
             return listed

@@ -6,12 +6,13 @@ is never switched from its current release to an incomplete one.
 
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, groupby
+from itertools import groupby
 from pathlib import Path
 from typing import Final, TypeVar
 
 from msgspec import structs
 
+from dws.access.exposure import storing_stages
 from dws.backup.archive import CONTENT_KINDS, BackupEntry
 from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.backup.restore_config import ConfigRestore
@@ -22,11 +23,10 @@ from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.protocol.extras import TAGS, pack_extra
 from dws.protocol.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES
 from dws.protocol.messages import ABSENT, Record, Span
-from dws.protocol.names import epoch_of, site_of
+from dws.protocol.names import MULTIPART_UPLOADS, epoch_of, site_of
 from dws.protocol.namespace import kind_of
 from dws.protocol.releases import is_state, pack_state, read_state
 from dws.sdk.batching import grouped_by_size
-from dws.sdk.write_order import storing_stages
 
 #: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
 _TRIES_MAX: Final = 5
@@ -49,6 +49,10 @@ class Restore:
         """The prefixes of the deployed sites seen in the backup so far."""
         self.other_settings = 0
         """The number of pages left with an expiry, copy count, type or tags that differ from the backup."""
+        self.fewer_copies = 0
+        """The number of restored pages that want more copies than the cluster has servers for."""
+        self._postponed: list[SavedPage] = []
+        """The guards that must not be overwritten before the pages that they protect now."""
 
     def run(self) -> Iterator[PlannedRestore]:
         """Restore the wanted pages and the configuration, and yield the outcome for each version."""
@@ -59,15 +63,49 @@ class Restore:
         # The manifest has totals only for the whole backup, so they are unknown when prefixes are given.
         totals = (0, 0) if job.prefixes else (end.pages, end.bytes + end.locked_bytes)
         job.reporter.begin("restore", *totals)
-        ordered = chain(*storing_stages(lambda: job.archive.versions(job.backup), lambda entry: entry.name))
-        entries = (it for it in ordered if job.is_wanted(it.name) and kind_of(it.name) in CONTENT_KINDS)
-        if job.permanent:
-            entries = (structs.replace(entry, expires=0) for entry in entries)
         yield from self.config.before_pages()
-        yield from self._restore_pages(saved_pages(entries, time.time()))
+        for stage in self._stages():
+            self.config.guards.begin_stage()
+            yield from self._restore_stage(stage)
+        yield from self._restore_postponed()
         yield from self.config.after_pages()
         if not job.dry_run:
             self._check_sites()
+
+    def _stages(self) -> Iterator[Iterable[BackupEntry]]:
+        job = self._job
+        # The balancer removes the parts of a multipart upload that it does not know.
+        yield self.config.uploads
+        for stage in storing_stages(lambda: job.archive.versions(job.backup), lambda entry: entry.name):
+            yield (entry for entry in stage if not entry.name.startswith(MULTIPART_UPLOADS))
+
+    def _restore_stage(self, stage: Iterable[BackupEntry]) -> Iterator[PlannedRestore]:
+        entries = (it for it in stage if self._job.is_wanted(it.name) and kind_of(it.name) in CONTENT_KINDS)
+        if self._job.permanent:
+            entries = (structs.replace(entry, expires=0) for entry in entries)
+        for is_foreign, alike in groupby(entries, self.config.is_foreign):
+            if is_foreign:
+                yield from (PlannedRestore(entry, Outcome.FOREIGN) for entry in alike)
+            else:
+                yield from self._restore_pages(self._without_postponed(saved_pages(alike, time.time())))
+
+    def _without_postponed(self, pages: Iterable[SavedPage]) -> Iterator[SavedPage]:
+        for page in pages:
+            if self.config.guards.exposed_by(page.name):
+                self._postponed.append(page)
+            else:
+                yield page
+
+    def _restore_postponed(self) -> Iterator[PlannedRestore]:
+        for page in self._postponed:
+            if exposed := self.config.guards.exposed_by(page.name):
+                self._job.reporter.warn(
+                    f"{page.name} is not restored, because that would publish newer pages such as {exposed};"
+                    " remove those, or use --allow-public"
+                )
+                yield from (PlannedRestore(entry, Outcome.WITHHELD) for entry in page.entries)
+            else:
+                yield from self._restore_pages([page])
 
     def _check_sites(self) -> None:
         """Warn of the restored sites whose releases lack files in the cluster, or cannot be checked."""
@@ -82,7 +120,7 @@ class Restore:
         self._job.reporter.warn(found.text(where))
         self.incomplete.add(f"{found.site}/")
 
-    def _restore_pages(self, saved: Iterator[SavedPage]) -> Iterator[PlannedRestore]:
+    def _restore_pages(self, saved: Iterable[SavedPage]) -> Iterator[PlannedRestore]:
         """Restore these pages of the backup, and yield each outcome."""
         # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
         # a separate, later put.
@@ -91,6 +129,10 @@ class Restore:
                 plan = self._restore(group)
                 self._sites += (site_of(page.name) for page in group if are_states and page.current)
                 self.other_settings += sum(it.has_other_settings and it.action == Outcome.SAME for it in plan)
+                for page in plan:
+                    self.config.guards.note(page)
+                    is_short = page.entry.copies > self._job.copies_max
+                    self.fewer_copies += is_short and page.action == Outcome.STORE
                 yield from plan
                 size_bytes = sum(entry.size for page in group for entry in page.entries)
                 self._job.reporter.advance(sum(page.current is not None for page in group), size_bytes)
@@ -142,7 +184,8 @@ class Restore:
     def _plan_settings(self, entry: BackupEntry, record: Record) -> PlannedRestore:
         """Plan the restore of a page whose content matches the backup: leave it alone or, with --overwrite,
         give it back the expiry, copy count, content type and tags that it has in the backup."""
-        settings = (record.expires, record.copies, record.content_type, record.extra.get(TAGS))
+        copies = entry.copies if self._job.copies_max <= record.copies < entry.copies else record.copies
+        settings = (record.expires, copies, record.content_type, record.extra.get(TAGS))
         if settings == (entry.expires, entry.copies, entry.content_type, entry.extra.get(TAGS)):
             return PlannedRestore(entry, Outcome.SAME)
         # An expiry in the past deletes the page. That is right only if a rebuild made the page permanent.
@@ -187,7 +230,7 @@ class Restore:
         lockable = (name for name in pages if self.config.object_lock(name) is not None)
         stored = self._client.put(
             sources,
-            copies=copies or None,
+            copies=min(copies, self._job.copies_max) or None,
             conditions={name: page.version for name, page in pages.items()},
             content_types={name: page.entry.content_type for name, page in pages.items()},
             modified={name: page.entry.modified for name, page in pages.items()},
@@ -225,6 +268,9 @@ class Restore:
         if page.has_other_settings:
             # A put of the same bytes would be skipped, and could not lower the number of copies.
             return Span(entry.name, page.version, 0, entry.size)
+        if is_state(entry.name):
+            saved = read_state(content := self._job.archive.read(entry.digest))
+            return pack_state(saved.without_versions()) if saved.replaced_version else content
         return (self._job.archive.check if entry.size > CHUNK_BYTES else self._job.archive.read)(entry.digest)
 
 

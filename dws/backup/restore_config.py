@@ -4,19 +4,23 @@ Only missing records are stored, so a restore never revives a revoked key or a r
 before all pages, so that no private page is ever public. Their quotas come after the pages, because a bucket
 may hold more than its quota. So do access keys and domains, which give access to the pages.
 
+The one record that a restore changes is that of a removed bucket whose pages it brings back.
 A restored bucket deletes nothing that its folder already has, and its history begins with the restore.
 """
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cache, cached_property
+from functools import cache
 from typing import Final
 
 from msgspec.structs import replace
 
 from dws.access.basic_auth import headers_files_for
+from dws.access.exposure import guarded_prefix, is_headers_file
 from dws.access.visibility import stored_visibility
 from dws.backup.archive import BackupEntry
+from dws.backup.foreign_buckets import folders_opened_by, foreign_buckets
+from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.diagnostics.doctor_tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
@@ -27,17 +31,19 @@ from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import (
     AUDIT_PREFIX,
     CONFIG_PREFIX,
+    MULTIPART_PARTS,
+    MULTIPART_UPLOADS,
     RELEASES_FOLDER,
     RESERVED_PREFIX,
     S3_BUCKETS,
     UNLISTED_PREFIXES,
     is_in_releases,
+    parse_version,
 )
 from dws.protocol.namespace import Kind, kind_of
 from dws.sdk.audited import OLD_BALANCER, put_audited
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
-from dws.sdk.write_order import is_headers_file
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
@@ -49,11 +55,13 @@ from dws.tenancy.records import (
     Domain,
     HostCertificate,
     LockSettings,
+    Setting,
     bucket_page,
     extra_of,
     page_of,
     setting_of,
 )
+from dws.tenancy.removals import may_predate_forgotten
 from dws.tenancy.validation import is_bucket
 
 #: This many records fit in one put, even with the largest user metadata.
@@ -69,10 +77,15 @@ class ConfigRestore:
         self._client = job.client
         self._entries: dict[str, BackupEntry] = {}
         self._logs = {prefix: PackedList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
-        self._headers_files: set[str] = set()
+        self._guards: dict[str, BackupEntry] = {}
+        self.uploads: list[BackupEntry] = []
+        """The backup's unfinished multipart uploads, without their parts."""
         for entry in job.archive.entries(job.backup):
             self._note(entry)
-        self._saved = ClusterConfig(map(_record_of, self._entries.values())).buckets
+        self.guards = GuardCheck(job, self._guards.values())
+        self._saved_config = ClusterConfig(map(_record_of, self._entries.values()))
+        self._saved = self._saved_config.buckets
+        self._foreign: set[str] = set()
         self._wanted_buckets: list[str] = []
         self._buckets: dict[str, Bucket] = {}
         """The cluster's buckets after `before_pages`."""
@@ -83,8 +96,10 @@ class ConfigRestore:
     def _note(self, entry: BackupEntry) -> None:
         """Remember an entry if it is needed later, because each pass over a large manifest takes long."""
         name = entry.name
-        if is_headers_file(name):
-            self._headers_files.add(name)
+        if guarded_prefix(name):
+            self._guards[name] = entry
+        if name.startswith(MULTIPART_UPLOADS):
+            self.uploads.append(entry)
         if kind_of(name) is Kind.CONFIG:
             self._entries[name] = entry
         elif kind_of(name) is Kind.LOG and self._job.is_wanted(name):
@@ -92,7 +107,9 @@ class ConfigRestore:
 
     def before_pages(self) -> Iterator[PlannedRestore]:
         """Store the missing settings of the wanted buckets, and of those that have wanted pages."""
-        self._buckets = ClusterConfig(self._client.list(CONFIG_PREFIX)).buckets
+        live = ClusterConfig(self._client.list(CONFIG_PREFIX))
+        self._buckets = dict(live.buckets)
+        self._foreign = foreign_buckets(self._job, self._saved_config, live)
         if not self._saved:
             return
         names = filter(self._job.is_wanted, (it.name for it in self._job.archive.versions(self._job.backup)))
@@ -102,8 +119,11 @@ class ConfigRestore:
             for name in self._saved
             if name in folders or self._job.is_wanted(bucket_page(name)) or self._job.is_wanted(f"/{name}/")
         ]
+        self._reopen(folders - self._foreign, live)
         actions = {name: self._bucket_action(self._saved[name]) for name in self._wanted_buckets}
-        missing = {name: self._saved[name] for name, action in actions.items() if action == Outcome.STORE}
+        missing = {
+            it: self._saved[it].for_another_cluster() for it in actions if actions[it] == Outcome.STORE
+        }
         planned = self._buckets | missing
         new = {name: _lifted(self._adapted(bucket, planned)) for name, bucket in missing.items()}
         # A folder that was private through the backup's `/` needs a setting of its own if `/` is public here.
@@ -116,6 +136,34 @@ class ConfigRestore:
         for name, action in actions.items():
             yield self._outcome(bucket_page(name), action, refused)
 
+    def _reopen(self, folders: set[str], live: ClusterConfig) -> None:
+        """Reopen the removed buckets that get their pages back, or the next bucket of that name gets them."""
+        for name in sorted(folders & live.buckets.keys()):
+            if self._saved_config.bucket(name) and not live.bucket(name):
+                bucket, page = live.buckets[name].reopened(), bucket_page(name)
+                if self._store_config({page: extra_of(bucket)}, {page: live.bucket_versions[name]}):
+                    self._foreign.add(name)
+                else:
+                    self._buckets[name] = bucket
+                    self._job.reporter.say(f"dws: reopening the removed bucket {name!r}, with its grants")
+
+    def is_foreign(self, entry: BackupEntry) -> bool:
+        """Return True, with one warning per bucket, if a version belongs to another bucket of its name."""
+        folder = _owner_of(entry.name)
+        # The name may also have been reused while the backup was made.
+        inherited = self._saved[folder].identity.inherited_version if folder in self._saved else 0
+        is_older = inherited and can_have_history(entry.name) and parse_version(entry.version) <= inherited
+        if folder not in self._foreign and (not is_older or folder in self._job.merged_buckets):
+            return False
+        self._warn_of_foreign(folder)
+        return True
+
+    def _warn_of_foreign(self, name: str) -> None:
+        self._warn_once(
+            f"the pages, keys and domains of the backup's {name!r} are not restored, because the cluster's"
+            f" bucket of that name is another one; if both have the same owner, use --merge-bucket {name}"
+        )
+
     def object_lock(self, name: str) -> LockSettings | None:
         """Return the Object Lock settings that apply to a page after `before_pages`, or None."""
         bucket = self._buckets.get(folder_of(name))
@@ -126,6 +174,12 @@ class ConfigRestore:
         # A _headers file is never served, and its passwords may protect pages of other buckets.
         if self._job.allow_public or is_headers_file(name):
             return False
+        if guard := self.guards.lost_guard(name):
+            self._warn_once(
+                f"the pages that {guard} protected are not restored, because it is missing or weaker here;"
+                " restore it first, if need be with --overwrite or --at, or use --allow-public"
+            )
+            return True
         if self._loses_passwords(name):
             self._warn_once(
                 f"the pages of the bucket {top_folder(name)!r} are not restored, because it is not a site"
@@ -149,7 +203,7 @@ class ConfigRestore:
         """Return True if the backup has a `_headers` file above a page, and it would have no effect here."""
         if is_in_site(self._buckets, name) or not is_in_site(self._saved, name) or is_in_releases(name):
             return False
-        return any(it in self._headers_files and it.count("/") > 1 for it in headers_files_for(name))
+        return any(it in self._guards and it.count("/") > 1 for it in headers_files_for(name))
 
     def after_pages(self) -> Iterator[PlannedRestore]:
         """Put the quotas in force, and store all other records that are missing."""
@@ -171,7 +225,7 @@ class ConfigRestore:
 
     def _bucket_action(self, saved: Bucket) -> Outcome:
         if saved.name in self._buckets:
-            own = replace(self._buckets[saved.name], history_since=saved.history_since)
+            own = replace(self._buckets[saved.name], history_since=saved.history_since, lineage=saved.lineage)
             return Outcome.SAME if own in (saved, _lifted(saved)) else Outcome.KEPT
         # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
         would_publish = (saved.public or saved.public_prefixes) and not _is_open(self._buckets, saved.name)
@@ -230,6 +284,7 @@ class ConfigRestore:
         }
         # The same credential may have been imported, and even revoked, under another name.
         taken_ids = ClusterConfig(record for name, record in current.items() if name not in same).keys
+        is_too_old = may_predate_forgotten(map(_record_of, self._entries.values()), current.values())
         actions, keys = {}, {}
         for name, entry in wanted.items():
             setting = setting_of(_record_of(entry))
@@ -237,6 +292,8 @@ class ConfigRestore:
                 keys[name] = setting
             is_taken = name in current or (name in keys and keys[name].id in taken_ids)
             actions[name] = Outcome.SAME if name in same else Outcome.KEPT if is_taken else Outcome.STORE
+            if actions[name] == Outcome.STORE:
+                actions[name] = self._missing_action(setting, is_too_old)
         contents = {}
         for name in (name for name in wanted if actions[name] == Outcome.STORE):
             if (content := self._content_of(wanted[name])) is None:
@@ -246,12 +303,26 @@ class ConfigRestore:
         refused = self._store_config({name: wanted[name].extra for name in contents}, contents=contents)
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
-        restored = [it for name, it in keys.items() if actions[name] != Outcome.KEPT and name not in refused]
+        present = (name for name in keys if actions[name] in (Outcome.STORE, Outcome.SAME))
+        restored = [keys[name] for name in present if name not in refused]
         for finding in foreign_key_findings(
             restored, self._job.key.server.decode() if self._job.key else "", time.time()
         ):
             self.unusable_keys.append(finding.where)
             self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
+
+    def _missing_action(self, setting: Setting | None, is_too_old: bool) -> Outcome:
+        """Return what to do with an access key, a domain or a certificate that the cluster lacks."""
+        if foreign := folders_opened_by(setting) & self._foreign:
+            self._warn_of_foreign(min(foreign))
+            return Outcome.FOREIGN
+        if is_too_old:
+            self._warn_once(
+                "missing access keys, domains and certificates are not restored, because the cluster may have"
+                " forgotten their removal since this backup; use a newer backup, or create them again"
+            )
+            return Outcome.REFUSED
+        return Outcome.STORE
 
     def _content_of(self, entry: BackupEntry) -> bytes | None:
         """Return a page's content from the backup, or None, with a warning, if it is damaged."""
@@ -327,7 +398,7 @@ class ConfigRestore:
     def _try(self, put: Callable[[Sequence[str]], None], names: Sequence[str], needs_admin: bool) -> bool:
         """Call `put` unless this is a dry run. Return False, with a warning, if the pages are refused."""
         try:
-            if self._is_balancer_old:
+            if not self._job.status.dws_version:
                 raise Refused(OLD_BALANCER)
             if needs_admin and not self._job.is_admin:
                 raise Refused(_NEEDS_ADMIN)
@@ -338,9 +409,14 @@ class ConfigRestore:
             return False
         return True
 
-    @cached_property
-    def _is_balancer_old(self) -> bool:
-        return not self._client.status().dws_version
+
+def _owner_of(name: str) -> str:
+    """Return the top-level folder that a page belongs to, also for an internal page about that folder."""
+    if not name.startswith(RESERVED_PREFIX):
+        return top_folder(name)
+    for prefix in filter(name.startswith, (S3_BUCKETS, MULTIPART_UPLOADS, MULTIPART_PARTS)):
+        return name.removeprefix(prefix).partition("/")[0]
+    return top_folder(guarded_prefix(name))
 
 
 def _is_open(buckets: Mapping[str, Bucket], folder: str, name: str = "") -> bool:
@@ -356,8 +432,9 @@ def _lifted(bucket: Bucket) -> Bucket:
 def _record_of(entry: BackupEntry) -> Record:
     """Return the part of a page's metadata from which its bucket, access key or domain is decoded."""
     return Record(
-        entry.name, 0, b"", entry.size, b"", b"", "", entry.modified, 0, packed_extra=pack_extra(entry.extra)
-    )
+        entry.name, parse_version(entry.version), b"", entry.size, b"", b"", "", entry.modified, 0,
+        packed_extra=pack_extra(entry.extra),
+    )  # fmt: skip
 
 
 def _description(entry: BackupEntry) -> str:

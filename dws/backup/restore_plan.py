@@ -10,7 +10,7 @@ from dws.auth.keys import ClientKey
 from dws.backup.archive import Archive, BackupEntry
 from dws.backup.reporter import Reporter
 from dws.protocol.limits import REBUILD_EPOCH_STEP
-from dws.protocol.messages import ABSENT
+from dws.protocol.messages import ABSENT, DEAD, ClusterStatus
 from dws.protocol.names import is_below
 from dws.protocol.releases import SiteState
 from dws.protocol.roles import WRITE
@@ -41,6 +41,8 @@ class Outcome(StrEnum):
     UNLOCKABLE = "unlockable"
     #: The page had been removed at the time of the backup, and a rebuild brought its locked version back.
     REMOVE = "remove"
+    #: The page, access key or domain belongs to another bucket than the cluster's bucket of that name.
+    FOREIGN = "foreign"
 
 
 @dataclass(frozen=True)
@@ -58,6 +60,7 @@ class RestoreJob:
     dry_run: bool = False
     key: ClientKey | None = None
     timeout_s: float | None = None
+    merged_buckets: tuple[str, ...] = ()
 
     def is_wanted(self, name: str) -> bool:
         """Return True if `name` is one of the prefixes or is under one, or if there are no prefixes."""
@@ -68,10 +71,20 @@ class RestoreJob:
         return not (self.key and self.key.role == WRITE)
 
     @cached_property
+    def status(self) -> ClusterStatus:
+        return self.client.status()
+
+    @cached_property
+    def copies_max(self) -> int:
+        """The most copies that a restored page gets: one on each usable server, or the cluster's default."""
+        usable = sum(server.state != DEAD and not server.draining for server in self.status.servers)
+        return max(usable, self.status.copies)
+
+    @property
     def rebuild_epoch(self) -> int:
         """The epoch (count of balancer starts) to which the last rebuild of the catalog jumped, or 0.
         A page whose version contains a lower epoch was written before that rebuild."""
-        return self.client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
+        return self.status.epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
 
 class PlannedRestore(Struct):

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from dws.backup.archive import BackupEntry
 from dws.protocol.messages import ABSENT, COMPLIANCE, GOVERNANCE, ObjectLock, PageVersion, Record
 from dws.protocol.names import parse_version
+from dws.protocol.releases import is_state
 
 NO_LOCK: Final = ObjectLock()
 #: Two retention periods that ended in 1970. They protect nothing, so the write role can replace them, and
@@ -134,16 +135,21 @@ def _matches(entries: Sequence[BackupEntry], listed: Sequence[PageVersion]) -> l
         alike: defaultdict[Hashable, deque[PageVersion]] = defaultdict(deque)
         for page in free.values():
             if (record := page.record) is not None:
-                identity = (record.digest.hex(), frozenset(record.extra.items()), record.modified)
+                identity = _identity(record, record.digest.hex())
                 # A pending version has only its place in the order, and never stands for the current one.
                 key = None if is_pending(page) else hint(page.version, _real(lock_of(page)))
                 alike[identity, key].append(page)
         for index, entry in enumerate(entries):
-            identity = (entry.digest, frozenset(entry.extra.items()), entry.modified)
+            identity = _identity(entry, entry.digest)
             pages = alike.get((identity, hint(parse_version(entry.version), saved_lock(entry))))
             if matches[index] is None and pages and not (entry.is_current and is_pending(pages[0])):
                 matches[index] = free.pop(pages.popleft().version)
     return matches
+
+
+def _identity(version: Record | BackupEntry, digest: str) -> Hashable:
+    # A restore takes the version numbers out of a site's state, which changes its digest.
+    return "" if is_state(version.name) else digest, frozenset(version.extra.items()), version.modified
 
 
 def _real(lock: ObjectLock) -> ObjectLock:

@@ -2,7 +2,9 @@
 
 import errno
 import fcntl
+import logging
 import os
+import stat
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -16,6 +18,7 @@ LOCK_NAME = "LOCK"
 CATALOG_NAME: Final = "catalog.mdb"
 STORE_NAME: Final = "store.mdb"
 SEGMENTS_NAME: Final = "segments"
+ASIDE_NAME: Final = "aside"
 
 #: The key in a store's `meta` table that names the first release able to read its format, such as `0.1.0`. A
 #: new format must update this value, and must keep `meta` and the format key in place, so that older releases
@@ -61,10 +64,25 @@ def make_directory(path: Path) -> None:
         sync_directory(each.parent)
 
 
+def make_private(directory: Path) -> None:
+    """Restrict a directory to its owner if it is open to all users. Warn if that is not possible.
+
+    A directory that only its group can use stays as it is, because an operator has chosen that.
+    """
+    mode = directory.stat().st_mode
+    if mode & stat.S_IRWXO:
+        try:
+            directory.chmod(stat.S_IMODE(mode) & ~(stat.S_IRWXG | stat.S_IRWXO))
+        except OSError as error:
+            text = "every local user can read %s (chmod failed: %s); run `chmod o=` on it as its owner"
+            logging.getLogger("dws.stores").warning(text, directory, error.strerror)
+
+
 class DirectoryLock:
     """An exclusive lock on a store's directory, held by one store object in one process.
 
     It is an flock on the LOCK file, so the kernel releases it when the holder dies. The file holds the pid.
+    Taking the lock also closes the directory to other users, because a store holds private pages.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -80,6 +98,7 @@ class DirectoryLock:
             if isinstance(error, BlockingIOError):
                 raise Refused(f"{directory} is in use by process {holder or '(unknown)'}") from None
             raise
+        make_private(directory)
         os.ftruncate(self._file, 0)
         os.pwrite(self._file, b"%d\n" % os.getpid(), 0)
 

@@ -40,6 +40,8 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
     pages with their modification times and content types. An interrupted backup does not affect earlier
     backups; run the same command again to resume it.
 
+    DIR is closed to other users. Versions that cannot be read are named and left out, with exit code 5.
+
     If a deployed site lacks files, or if --keep is given and the new backup lacks more than half of the pages
     of the last good backup, no old backup is deleted and the exit code is 5.
     """
@@ -48,7 +50,7 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
     with writable(directory) as archive, session.client() as client, ProgressBar("backup") as bar:
         result = back_up(client, archive, bar, keep=keep, force_prune=force_prune, verify=verify)
         lost = [digest for digest in result.damaged if not archive.has(digest)]
-        is_prune_refused = keep is not None and len(archive.backups()) > keep
+        is_prune_refused = keep is not None and not result.is_accepted and len(archive.backups()) > keep
     name, end, incomplete = result.name, result.end, result.incomplete
     if session.json:
         output.emit_json(
@@ -57,6 +59,7 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
                 "new_bytes": archive.new_bytes, "damaged": len(result.damaged), "deleted": result.deleted,
                 "incomplete_sites": [f"{each.site}/" for each in incomplete],
                 "prune_refused": is_prune_refused, **history_json(end),
+                "unreadable": [{"name": it.name, "version": it.version} for it in archive.unreadable(name)],
             }
         )  # fmt: skip
     else:
@@ -69,6 +72,11 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
         output.data(history_text(end))
     if not end.one_moment:
         output.warn("pages kept changing during the backup, so it may contain only part of a multi-page put")
+    if end.unreadable:
+        output.warn(
+            f"the backup lacks {output.counted(end.unreadable, 'unreadable version')}; `dws doctor` shows the"
+            " cause. --keep spares the last backup that has each such page"
+        )
     if lost:
         output.warn(f"{len(lost):,} damaged backup files are not in the cluster, so older backups lack them")
     for site in incomplete:
@@ -77,7 +85,7 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
         output.warn(result.loss)
     if is_prune_refused:
         output.say("dws: error: no old backup was deleted; run once with --force-prune to delete them")
-    return exits.CONFLICT if lost or incomplete or is_prune_refused else exits.OK
+    return exits.CONFLICT if lost or end.unreadable or incomplete or is_prune_refused else exits.OK
 
 
 def history_json(end: BackupFooter) -> dict[str, int | None]:

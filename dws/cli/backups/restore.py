@@ -17,11 +17,13 @@ from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import DwsError
+from dws.tenancy.validation import checked_bucket
 
 #: The key under which the older versions that were stored are counted.
 _OLDER: Final = "stored_versions"
 _LEFT_OUT: Final = {
-    Outcome.DIFFERS, Outcome.DAMAGED, Outcome.REFUSED, Outcome.WITHHELD, Outcome.WEAKER, Outcome.UNLOCKABLE
+    Outcome.DIFFERS, Outcome.DAMAGED, Outcome.REFUSED, Outcome.WITHHELD, Outcome.WEAKER, Outcome.UNLOCKABLE,
+    Outcome.FOREIGN,
 }  # fmt: skip
 
 
@@ -40,12 +42,16 @@ Examples:
 @click.option("--overwrite", is_flag=True, help="Replace pages that differ, and set missing locks.")
 @click.option("--permanent", is_flag=True, help="Restore pages without an expiry, including expired pages.")
 @click.option("--allow-public", is_flag=True, help="Restore private pages even if they become public.")
+@click.option(
+    "--merge-bucket", "merged", metavar="NAME", multiple=True,
+    help="Restore into the bucket NAME even if it only shares its name with the backup's.",
+)  # fmt: skip
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 @click.option("--list", "lists", is_flag=True, help="List the backups.")
 @client_command
 def restore(
     session: Session, /, directory: Path, prefixes: tuple[str, ...], at: str | None, overwrite: bool,
-    permanent: bool, allow_public: bool, dry_run: bool, lists: bool,
+    permanent: bool, allow_public: bool, merged: tuple[str, ...], dry_run: bool, lists: bool,
 ) -> int:  # fmt: skip
     """Restore pages from a backup.
 
@@ -65,7 +71,8 @@ def restore(
 
     Missing buckets, access keys, domains and audit entries are restored too, which requires the admin key.
     Existing ones are never replaced, even with --overwrite. A PREFIX restores only its bucket's settings with
-    its pages. Pages of a private bucket are skipped if they would be public in the cluster.
+    its pages. Pages are skipped if they would lose their privacy or their password, or if the name of their
+    bucket now belongs to another bucket.
 
     The exit code is also 5 if such pages, locks or records are left out, or if a deployed site lacks files,
     in the backup or after the restore.
@@ -84,6 +91,7 @@ def restore(
         job = RestoreJob(
             client, archive, backup, bar, prefixes, overwrite=overwrite, permanent=permanent,
             allow_public=allow_public, dry_run=dry_run, key=session.key, timeout_s=session.timeout_s,
+            merged_buckets=tuple(map(checked_bucket, merged)),
         )  # fmt: skip
         restorer = Restore(job)
         counts = _show(session, restorer.run()) if dry_run else Counter(map(_counted_as, restorer.run()))
@@ -94,6 +102,11 @@ def restore(
         _report(session, backup, end, counts, restorer)
     if not session.json:
         output.say(history_text(end))
+    if restorer.fewer_copies:
+        output.warn(
+            f"too few web servers for the copies of {output.pages_text(restorer.fewer_copies)}, which get"
+            f" {job.copies_max}; add servers, and then restore with --overwrite"
+        )
     if restorer.other_settings:
         output.say(
             f"the expiry, number of copies, type or tags of {output.pages_text(restorer.other_settings)}"
@@ -119,6 +132,7 @@ def _list(session: Session, archive: Archive) -> int:
         output.emit_json_list(
             {"backup": name, "pages": end.pages, "bytes": end.bytes, "one_moment": end.one_moment}
             | history_json(end)
+            | {"unreadable_versions": end.unreadable}
             for name, end in backups.items()
         )
     elif backups:
@@ -132,6 +146,9 @@ def _list(session: Session, archive: Archive) -> int:
         ]  # fmt: skip
         output.data(output.table(["backup", ">pages", ">bytes", ">locked versions", ">left out"], rows))
         output.say("backups do not include history, except for older versions that are locked")
+        for name, end in backups.items():
+            if end.unreadable:
+                output.warn(f"backup {name} lacks {output.counted(end.unreadable, 'unreadable version')}")
     return exits.OK
 
 
@@ -174,6 +191,7 @@ def _plan_line(page: PlannedRestore) -> str:
 def _report(session: Session, backup: str, end: BackupFooter, counts: Counter[str], done: Restore) -> None:
     if session.json:
         totals = {"stored" if it == Outcome.STORE else it: counts[it] for it in (*Outcome, _OLDER)}
+        totals["fewer_copies"] = done.fewer_copies
         names = {"incomplete_sites": sorted(done.incomplete), "unusable_keys": done.config.unusable_keys}
         output.emit_json({"backup": backup, **totals, **names, **history_json(end)})
     else:
@@ -197,6 +215,7 @@ def _rest(counts: Counter[str]) -> str:
         Outcome.KEPT: "skipped because the cluster has its own configuration",
         Outcome.REFUSED: "of the configuration refused",
         Outcome.WITHHELD: "skipped because they would become public",
+        Outcome.FOREIGN: "skipped because they belong to another bucket of the same name",
         Outcome.LOCK: "locked as in the backup",
         Outcome.WEAKER: "left with a weaker lock than in the backup",
         Outcome.UNLOCKABLE: "skipped because their bucket has no Object Lock",

@@ -1,0 +1,109 @@
+"""Backups and restores finish what they can, and neither expose a page nor give it to another customer."""
+
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+
+from dws.backup.archive import Archive
+from dws.protocol.names import CONFIG_PREFIX
+from dws.sdk.client import Client
+from tests.cluster.backups.test_config_backup import back_up, client, dws_json, names, running, wipe
+from tests.cluster.conftest import ClusterUnderTest, running_cluster, until
+
+__all__ = ["client", "running"]
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = b"/*\n  Basic-Auth: ann:secret\n"
+
+
+@pytest.mark.parametrize(("before", "after"), [(0o755, 0o700), (0o750, 0o750)])
+def test_backup_and_data_directories_are_closed_to_other_users(
+    running: ClusterUnderTest, tmp_path: Path, before: int, after: int
+) -> None:
+    back_up(running, tmp_path)
+    tmp_path.chmod(before)
+    back_up(running, tmp_path)
+    assert tmp_path.stat().st_mode & 0o777 == after
+    assert not any(running.data(node).stat().st_mode & 0o007 for node in ("balancer", "web-1"))
+
+
+def test_backup_and_restore_finish_after_the_loss_of_a_server(tmp_path: Path) -> None:
+    saved = tmp_path / "saved"
+    with running_cluster(tmp_path, webservers=3) as cluster, cluster.client() as client:
+        client.put({"/a/_headers": PASSWORD, "/a/secret": b"secret", "/b": b"b"}, copies=3)
+        back_up(cluster, saved)
+        back_up(cluster, saved)
+        good = Archive(saved).chosen()
+        client.put({"/a/_headers": PASSWORD + b"\n"}, copies=1)
+        client.put({"/c": b"c"})
+        cluster.kill(victim := client.stat(["/a/_headers"])[0].holders[0].name)
+        until(lambda: cluster.servers()[victim].state == "dead", "the server's death")
+        for _ in range(2):
+            code, result = dws_json(cluster, "backup", saved, "--keep", "1")
+            assert (code, [it["name"] for it in result["unreadable"]]) == (5, ["/a/_headers"])
+            assert Archive(saved).backups() == [good, result["backup"]]
+        wipe(client)
+        code, result = dws_json(cluster, "restore", saved)
+        assert (code, result["damaged"], result["withheld"], result["fewer_copies"]) == (5, 1, 1, 1)
+        assert names(client) == ["/b", "/c"]
+        code, result = dws_json(cluster, "restore", saved, "--at", good, "--overwrite")
+        assert (code, result["stored"], result["same"]) == (0, 2, 1)
+
+
+def test_page_is_not_restored_without_its_password(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.put({"/blog/_headers": PASSWORD})
+    back_up(running, tmp_path)
+    wipe(client, "/blog/")
+    assert dws_json(running, "restore", tmp_path, "/blog/a")[1]["withheld"] == 1
+    Archive(tmp_path).path(blake3(PASSWORD).hexdigest()).write_bytes(b"damaged")
+    assert dws_json(running, "restore", tmp_path)[1]["withheld"] == 1
+    assert dws_json(running, "restore", tmp_path, "/blog/a", "--allow-public")[1]["stored"] == 1
+
+
+def test_overwrite_keeps_the_password_of_newer_pages(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.put({"/blog/_headers": b"# open\n"})
+    back_up(running, tmp_path)
+    client.put({"/blog/_headers": PASSWORD, "/blog/a": b"secret", "/blog/new": b"secret"})
+    assert dws_json(running, "restore", tmp_path, "--overwrite")[1]["withheld"] == 1
+    assert client.get_many(["/blog/_headers", "/blog/a"]) == {"/blog/_headers": PASSWORD, "/blog/a": b"blog"}
+    client.remove(["/blog/new"])
+    assert dws_json(running, "restore", tmp_path, "--overwrite")[0] == 0
+
+
+@pytest.mark.parametrize("has_lineage", [True, False])
+def test_backup_does_not_apply_to_another_bucket_of_the_same_name(
+    running: ClusterUnderTest, client: Client, tmp_path: Path, has_lineage: bool
+) -> None:
+    key = client.create_access_key("old", write=["/shop"]).key
+    client.add_domain("old.example", to="/shop")
+    back_up(running, tmp_path)
+    wipe(client, "/shop/", f"{CONFIG_PREFIX}keys/", f"{CONFIG_PREFIX}domains/")
+    if has_lineage:
+        client.remove_bucket("shop")
+    else:
+        wipe(client, CONFIG_PREFIX)
+    client.create_bucket("shop", history_s=0)
+    client.put({"/shop/a": b"new customer"})
+    code, result = dws_json(running, "restore", tmp_path, "--overwrite")
+    assert (code, result["foreign"]) == (5, 4)
+    assert (client.get("/shop/a"), client.access_keys(), client.domains()) == (b"new customer", [], [])
+    assert dws_json(running, "restore", tmp_path, "--overwrite", "--merge-bucket", "shop")[0] == 0
+    assert [it.key.created_at for it in client.access_keys()] == [key.created_at]
+
+
+def test_removed_bucket_is_reopened_with_its_pages(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.set_bucket("shop", quota_bytes=0)
+    back_up(running, tmp_path)
+    wipe(client, "/shop/")
+    client.remove_bucket("shop")
+    assert dws_json(running, "restore", tmp_path)[0] == 0
+    [shop] = (it for it in client.buckets() if it.name == "shop")
+    assert shop.pages == 2 and shop.settings and not shop.settings.removed_at
