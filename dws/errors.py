@@ -208,6 +208,16 @@ _OLD_TEXTS: Final = {
 }
 
 
+def space_remedy(kept_bytes: int) -> str:
+    """Return the end of an error message about full web servers, in a cluster with this much history."""
+    if not kept_bytes:
+        return "remove pages, or add a server"
+    return (
+        f"the history of replaced and removed pages takes {kept_bytes:,} bytes. `dws bucket ls` shows where,"
+        " and `dws history /BUCKET/ --purge` frees it. Otherwise remove pages and purge them, or add a server"
+    )
+
+
 def from_code(code: str, text: str, reason: str = "") -> DwsError:
     """Return the exception for a node's error reply. An unknown code becomes a DwsError that quotes it."""
     if not reason and code in _OLD_TEXTS:

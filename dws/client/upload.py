@@ -22,6 +22,7 @@ from dws.errors import (
     Stale,
     TryAgain,
     Unreachable,
+    space_remedy,
 )
 from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, EXTRA_LEVEL, HISTORY_LEVEL, KIB, SPANS_LEVEL
 from dws.protocol.messages import (
@@ -409,6 +410,8 @@ class PutBatch(BatchOperation):
             # The disk filled up after its last report to the balancer. Try one other server, then fail.
             self._met_full = True
             return self._place_elsewhere(now)
+        if error.code == Full.code and self._reserved is not None:
+            return self.give_up(Full(f"{error.text}: {space_remedy(self._reserved.kept_bytes)}"), now)
         if error.code not in (Stale.code, NotHeld.code):
             return self.give_up(error.exception(), now)
         if not self.can_repeat():

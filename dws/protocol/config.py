@@ -104,7 +104,7 @@ class Config(Struct, frozen=True, kw_only=True):
     # Writes
 
     stage_idle_s: float = 30.0
-    """The web server that receives an upload discards it after this long without progress."""
+    """After this long without progress, an upload loses its data on the web server, and its quota claim."""
 
     garbage_s: float = 60.0
     """How long a replaced or removed version stays on disk, so that reads in progress can finish. A longer
@@ -237,6 +237,10 @@ class Config(Struct, frozen=True, kw_only=True):
     round_beats: int = 1024
     """The maximum number of heartbeats that the balancer handles per event loop iteration."""
 
+    clock_hold_s: float = 2_592_000.0
+    """The longest time for which a jump of all clocks, or a downtime, does not count towards expiry times,
+    lifecycle rules, history periods and locks. With 0, a wrong clock can delete data at once."""
+
     def __post_init__(self) -> None:
         for prefix in self.private:
             try:
@@ -251,6 +255,7 @@ class Config(Struct, frozen=True, kw_only=True):
             (0 <= self.near_s <= 3600, "0 <= near_s <= 3600"),
             (self.spread_bytes_s >= 16 * KIB, "spread_bytes_s >= 16 KiB"),
             (1 <= self.copies_max <= 16, "1 <= copies_max <= 16"),
+            (self.clock_hold_s >= 0, "clock_hold_s >= 0"),
             (self.hot_visits >= 1 and self.hot_keep_s > 0, "hot_visits >= 1 and hot_keep_s > 0"),
             (self.hot_bytes >= 0, "hot_bytes >= 0"),
             (self.beat_s > 0, "beat_s > 0"),

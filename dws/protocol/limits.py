@@ -73,6 +73,8 @@ COUNTER_BITS: Final = 36
 # --rebuild advances the epoch by this much, past every epoch that the lost catalog may have used.
 REBUILD_EPOCH_STEP: Final = 1 << 20
 
+#: The maximum number of open uploads per web server.
+UPLOADS_MAX: Final = 1024
 #: The maximum number of pages in one Visits report.
 VISITS_MAX_PAGES: Final = 1_000
 #: The maximum number of private prefixes.
@@ -117,16 +119,22 @@ KEEP_MAX_S: Final = 100 * 365 * 86_400
 TIME_MAX: Final = 253_402_300_799
 
 #: This release's protocol feature level. The first releases had 0. Level 1 added partial chunks in a Stage.
-LEVEL: Final = 4
+LEVEL: Final = 5
 #: The lowest feature level that stores a page's user metadata.
 EXTRA_LEVEL: Final = 2
 #: The lowest feature level that supports Assemble.
 SPANS_LEVEL: Final = 2
-#: The lowest feature level that stores buckets, access keys and domains, and the most of them in a cluster.
+#: The lowest feature level that stores buckets, access keys and domains, and the most of them in use.
 CONFIG_LEVEL: Final = 3
 CONFIG_MAX_PAGES: Final = 30_000
+#: The most bucket names that a cluster can ever use. A removed bucket's record keeps its folder private.
+BUCKET_NAMES_MAX: Final = 100_000
 #: The lowest feature level that supports history, S3 versioning, Object Lock and lifecycle rules.
 HISTORY_LEVEL: Final = 4
+#: The lowest feature level that erases deleted versions from the disk on request.
+ERASE_LEVEL: Final = 5
+#: The lowest feature level at which a web server stores control records although it is full.
+CONTROL_LEVEL: Final = 5
 #: The most earlier periods that are remembered for a version that was restored again and again.
 PERIODS_MAX: Final = 16
 #: How long before its expiry an operator's own certificate causes warnings. certbot renews 30 days before

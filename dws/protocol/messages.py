@@ -43,6 +43,7 @@ from dws.protocol.limits import (
     SERVERS_MAX,
     TEXT_MAX,
     TIME_MAX,
+    UPLOADS_MAX,
     VERIFY_MAX_RECORDS,
     VISITS_MAX_PAGES,
 )
@@ -192,6 +193,7 @@ class Revision(_Value, frozen=True):
         is_marker: True for an S3 delete marker, which has no content.
         earlier: The periods before `since` during which the version was current, oldest first.
         is_clock_doubted: True if the balancer's clock had recently jumped when this was recorded.
+        page_since: Since when the page had existed without a break, if this entry replaced another version.
     """
 
     version: Version
@@ -205,6 +207,8 @@ class Revision(_Value, frozen=True):
     lock: ObjectLock | None = None
     earlier: Annotated[tuple[LivePeriod, ...], Meta(max_length=PERIODS_MAX)] = ()
     is_clock_doubted: bool = False
+    page_since: Time | None = None
+    noticed_at: Time = 0.0  # if `since` is 0, when a lifecycle rule began to count the version's age
 
     @property
     def is_current(self) -> bool:
@@ -354,6 +358,8 @@ class Located(_Message, tag="located"):
     config: U64 = 0  # the checksum of the buckets, access keys and domains; 0 if there are none
     # The balancer's `private` setting. Sent together with `servers`, if it differs from `private`.
     private_setting: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] | None = None
+    # Sent together with `records`: when a page's version became current again, if it did.
+    restored: Annotated[dict[Name, Time], Meta(max_length=LOCATE_MAX_NAMES)] = {}
 
 
 class Later(_Message):
@@ -411,6 +417,7 @@ class Reserved(_Message, tag="reserved"):
         absent: Indexes of pages that do not currently exist, or None if this is not reported.
         level: Which protocol features the balancer supports (see limits.LEVEL).
         room_bytes: The size at which a page of unknown size exceeds its bucket's quota, or -1 for no limit.
+        kept_bytes: The size of the cluster's history, to explain a web server's `full` error.
     """
 
     epoch: Epoch
@@ -424,6 +431,7 @@ class Reserved(_Message, tag="reserved"):
     absent: Annotated[list[Count], Meta(max_length=BATCH_MAX_PAGES)] | None = None
     level: Count = 0
     room_bytes: int = -1
+    kept_bytes: Count = 0
 
 
 class Await(_Message, tag="await"):
@@ -469,6 +477,7 @@ class Action(StrEnum):
     RETAIN = "retain"  # set a version's retention period to that of `lock`
     HOLD = "hold"  # set a version's legal hold to that of `lock`
     TAG = "tag"  # replace a version's S3 tags with `tags`
+    RELIST = "relist"  # put a deleted version back into S3's list, without making it current
 
 
 class Step(_Message):
@@ -558,6 +567,7 @@ class View(StrEnum):
     LISTED = "listed"  # the versions and delete markers that S3 clients see
     AT = "at"  # the version that was current at the time `at`
     CHANGED = "changed"  # the same if it is no longer current; the current one if the page was absent then
+    DELETED = "deleted"  # the noncurrent versions that S3 listed at the time `at`, and that are deleted now
 
 
 class Versions(_Message, tag="versions"):
@@ -614,6 +624,8 @@ class VersionList(_Message, tag="version-list"):
     after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     after_version: VersionOrNull
     now: Time
+    # The pages whose version of the time `at` is gone. None before 0.4.0.
+    forgotten: Annotated[list[Name], Meta(max_length=LIST_MAX_ENTRIES)] | None = None
 
 
 class Stat(_Message, tag="stat"):
@@ -684,6 +696,13 @@ class FolderUsage(_Message):
     parts_bytes: Count = 0
     kept_bytes: Count = 0
     kept_versions: Count = 0
+    # The part of the kept versions that a removed bucket of the same name left. It counts towards no quota.
+    inherited_bytes: Count = 0
+    inherited_versions: Count = 0
+
+    @property
+    def charged_bytes(self) -> int:
+        return self.size_bytes + self.parts_bytes + self.kept_bytes - self.inherited_bytes
 
 
 class UsageIs(_Message, tag="usage-is"):
@@ -879,6 +898,8 @@ class ClusterStatus(_Message, tag="cluster"):
     # The users' files among `pages` and `bytes_visible`. The rest are internal records. None before 0.3.0.
     files: Count | None = None
     file_bytes: Count | None = None
+    closed: Text = ""  # why a rebuilt catalog keeps all pages private and read-only, with the remedy
+    clock: Text = ""  # the current problem with the nodes' clocks, if any
 
 
 class Drain(_Message, tag="drain"):
@@ -938,6 +959,29 @@ class Rebalancing(_Message, tag="rebalancing"):
     status: RebalanceStatus
 
 
+class Erase(_Message, tag="erase"):
+    """A request to remove the bytes of a page's or folder's deleted versions from all web servers.
+
+    The client repeats it with the same `erasure` id until no server is working. A `dry_run` starts nothing.
+    """
+
+    erasure: Id
+    target: Name
+    dry_run: bool = False
+
+
+class ErasedServer(_Message):
+    """One web server's part in an erasure. `remains` says what may still be on its disk, with the remedy."""
+
+    name: Text
+    is_working: bool
+    remains: list[str]
+
+
+class Erasing(_Message, tag="erasing"):
+    servers: Annotated[list[ErasedServer], Meta(max_length=SERVERS_MAX)]
+
+
 class Ping(_Message, tag="ping"):
     pass
 
@@ -986,6 +1030,7 @@ class Hello(_Message, tag="hello"):
     level: Count = 0
     place: Place = ""
     dws_version: Text = ""
+    buckets_stamp: Annotated[bytes, Meta(max_length=16)] = b""  # from the last Welcome that it stored
 
 
 class Welcome(_Message, tag="welcome"):
@@ -1000,6 +1045,8 @@ class Welcome(_Message, tag="welcome"):
     number: ServerNo
     beat_s: Period
     period_s: Period
+    # The server stores this too. It tells a rebuild of the catalog whether a bucket's record is missing.
+    buckets_stamp: Annotated[bytes, Meta(max_length=16)] = b""
 
 
 class Change(_Message):
@@ -1287,6 +1334,25 @@ class Verified(_Message, tag="verified"):
 
     good: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
     damaged: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
+
+
+class Wipe(_Message, tag="wipe"):
+    """The balancer's request for one step of an erasure on a web server's disk. `after` is the cursor of the
+    last reply, or empty at first. `unwanted` lists the quarantined versions to delete."""
+
+    incarnation: U64
+    target: Name
+    after: bytes
+    unwanted: Annotated[list[Dropped], Meta(max_length=BATCH_MAX_PAGES)]
+
+
+class Wiped(_Message, tag="wiped"):
+    """The result of one step of an erasure. `after` is empty after the last step. `quarantined` has versions
+    of the target that the step found in quarantine, and `remains` describes what it could not remove."""
+
+    after: bytes
+    quarantined: Annotated[list[Dropped], Meta(max_length=BATCH_MAX_PAGES)] = []
+    remains: list[str] = []
 
 
 class Reach(_Message, tag="reach"):
@@ -1608,27 +1674,30 @@ class Beat(_Message, tag="beat", kw_only=True):
     refuses: Text = ""  # the failing disk operation and its error, if the disk fails instead of hanging
     disk_full: bool = False  # the server accepts no new pages, regardless of its quota
     http_lag_s: Seconds = 0.0  # how long a request waits for the server's HTTP process
+    # The versions of the uploads that received data in the last few seconds. None before 0.4.0.
+    uploads: Annotated[list[Version], Meta(max_length=UPLOADS_MAX)] | None = None
+    wall: Time = 0.0  # the Unix time of the server's clock; 0 before 0.4.0
 
 
 # -- codecs --------------------------------------------------------------------------------
 
 ClientRequest = (
     Locate | Reserve | Await | Abort | Remove | List | Stat | Why | Status | NodeStats | Ping
-    | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage | Revise | Versions
+    | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage | Revise | Versions | Erase
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
-    | Pong | Error | Rebalancing | AppsAre | Held | UsageIs | VersionList
+    | Pong | Error | Rebalancing | AppsAre | Held | UsageIs | VersionList | Erasing
 )  # fmt: skip
 ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed
 ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply
 PageRequest = (
     Fetch | Read | Digests | Stage | Commit | Unstage | Sums | Manifest | Verify | Doubt | NodeStats | Visits
-    | Ping | Changes | Reach | Assemble
+    | Ping | Changes | Reach | Assemble | Wipe
 )  # fmt: skip
 PageReply = (
     Fetched | ReadData | DigestList | Staged | Committed | Unstaged | SumsAre | ManifestPage | Verified
-    | NodeStatsAre | Counted | Pong | Error | ChangesAre | Reached | Assembled
+    | NodeStatsAre | Counted | Pong | Error | ChangesAre | Reached | Assembled | Wiped
 )  # fmt: skip
 AppReply = AppTold | Error
 Job = Copy | Drop

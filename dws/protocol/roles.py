@@ -22,6 +22,7 @@ from dws.protocol.messages import (
     Doubt,
     Drain,
     Drop,
+    Erase,
     Fetch,
     Forget,
     Hello,
@@ -53,6 +54,7 @@ from dws.protocol.messages import (
     Versions,
     Visits,
     Why,
+    Wipe,
 )
 from dws.protocol.names import AUDIT_PREFIX
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
@@ -73,7 +75,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Versions: READ,
     Relay: READ,  # the leader checks the wrapped request separately
     Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE, Revise: WRITE,
-    Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN,
+    Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN, Erase: ADMIN,
     Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Beat: NODE,
     AppHello: NODE, AppBeat: NODE, Relayed: NODE,
     Hold: NODE,  # a lease holder can delay writes
@@ -85,7 +87,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Fetch: READ, Read: READ, Digests: READ, Doubt: READ,
     Stage: WRITE, Assemble: WRITE, Commit: WRITE, Unstage: WRITE,
     Sums: NODE, Manifest: NODE, Changes: NODE, Verify: NODE, Visits: NODE, Copy: NODE, Drop: NODE,
-    Reach: NODE,
+    Reach: NODE, Wipe: NODE,
 }  # fmt: skip
 
 #: The message types that each role may send.

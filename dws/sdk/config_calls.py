@@ -53,6 +53,7 @@ class BucketInfo(Struct, frozen=True):
         pages: The number of its pages, including the stored files of releases.
         kept_bytes: The size of the replaced and removed versions that it keeps.
         published_at: The domains on which anyone can read at least a part of it, even if it is private.
+        inherited_bytes: The history that a removed bucket of its name left. No other field includes it.
     """
 
     name: str
@@ -66,6 +67,8 @@ class BucketInfo(Struct, frozen=True):
     kept_bytes: int = 0
     kept_versions: int = 0
     published_at: tuple[str, ...] = ()
+    inherited_bytes: int = 0
+    inherited_versions: int = 0
 
 
 class Credentials(Struct, frozen=True):
@@ -306,10 +309,11 @@ class ConfigCalls(ClientCalls):
         return [
             BucketInfo(
                 name, visibility(config, folder).is_open, quota_of(settings, name),
-                used.size_bytes + used.parts_bytes + used.kept_bytes, used.pages,
+                used.charged_bytes, used.pages,
                 config.domains_by_folder.get(top_folder(folder), []), settings.get(name),
-                history_of(settings, name), used.kept_bytes, used.kept_versions,
-                tuple(published_at(config, folder)),
+                history_of(settings, name), used.kept_bytes - used.inherited_bytes,
+                used.kept_versions - used.inherited_versions, tuple(published_at(config, folder)),
+                used.inherited_bytes, used.inherited_versions,
             )
             for name, folder, used in zip(names, folders, usage, strict=True)
         ]  # fmt: skip

@@ -18,7 +18,14 @@ from dws.errors import BadRequest, DwsError, IntegrityError, NotHeld, OverBound,
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Purpose
 from dws.protocol.extras import is_extra
-from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, INLINE_MAX_BYTES, PAGE_MAX_BYTES, RECORD_FORMAT
+from dws.protocol.limits import (
+    BATCH_MAX_BYTES,
+    CHUNK_BYTES,
+    INLINE_MAX_BYTES,
+    PAGE_MAX_BYTES,
+    RECORD_FORMAT,
+    UPLOADS_MAX,
+)
 from dws.protocol.messages import (
     Assemble,
     Commit,
@@ -38,8 +45,8 @@ from dws.webserver.effects import Write, discard
 from dws.webserver.linking import Linking
 
 _RETRY_S: Final = 0.1
-#: The maximum number of open uploads per server.
-_UPLOADS_MAX: Final = 1024
+#: How long heartbeats mention an upload after its last data, because the balancer does not read each one.
+_RECEIVING_S: Final = 3.0
 
 
 class _Page(Struct):
@@ -135,8 +142,8 @@ class Staging:
         if upload is not None and upload.version != request.version:
             raise BadRequest("this batch id is already in use by an upload with a different version")
         if upload is None:
-            if len(self._uploads) >= _UPLOADS_MAX:
-                raise TryAgain(f"too many open uploads on this server (limit: {_UPLOADS_MAX}); retry later")
+            if len(self._uploads) >= UPLOADS_MAX:
+                raise TryAgain(f"too many open uploads on this server (limit: {UPLOADS_MAX}); retry later")
             upload = Upload(request.batch, request.version, peer, now)
             self._uploads[request.batch] = upload
         return upload
@@ -246,6 +253,11 @@ class Staging:
         if upload is None or all(page.handle != handle for page in upload.pages.values()):
             return []
         return self.end(batch)
+
+    def receiving(self, now: float) -> list[int]:
+        """Return the versions of the uploads that have recently received data."""
+        since = now - max(_RECEIVING_S, 2 * self._config.beat_s)
+        return [upload.version for upload in self._uploads.values() if upload.touched > since]
 
     def expired(self, now: float, keep_epoch: int) -> list[bytes]:
         """Return the ids of uploads that were idle too long or predate a balancer restart or failover."""

@@ -34,12 +34,13 @@ from dws.balancer.metadata.entries import (
 from dws.balancer.metadata.expiry_index import ExpiryIndex
 from dws.balancer.metadata.history_index import HistoryIndex
 from dws.balancer.metadata.name_index import NameIndex
-from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup, PlacementGroups
+from dws.balancer.metadata.placement_groups import EVERYWHERE, GroupKey, PlacementGroup, PlacementGroups
 from dws.balancer.metadata.tenants import Tenants
 from dws.protocol.limits import MANIFEST_BUCKETS
 from dws.protocol.messages import Record
-from dws.protocol.names import MASK_64, RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
+from dws.protocol.names import CONFIG_PREFIX, MASK_64, RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
 from dws.stores.interface import CatalogEntry, Decision, PageChange, StoredRevision
+from dws.tenancy.history import folder_of
 
 #: The entries that `load` handles together. They should fit in the CPU's caches.
 _LOAD_ENTRIES = 1_000
@@ -48,6 +49,11 @@ _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
 #: A pending move of pages between groups: (old group, new group, page slots, page sizes).
 _Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
 _Holders = Callable[[list[str], list[Record]], list[tuple[int, ...]]]
+
+
+def _copies_of(name: str, copies: int) -> int:
+    """Return the replica count of the placement group for a page that was put with `copies`."""
+    return copies or (EVERYWHERE if name.startswith(CONFIG_PREFIX) else 0)
 
 
 class SavedCopy(Struct, array_like=True, gc=False):
@@ -173,6 +179,7 @@ class Catalog:
             if len(current) < len(chunk):
                 self._load_history([entry for entry in chunk if isinstance(entry, StoredRevision)], holders)
         self.history.finish_loading()
+        self.tenants.recount_inherited(self._kept_in)
 
     def _load_current(self, records: list[Record], holders: _Holders) -> None:
         self._load_entries([record.name for record in records], records, holders)
@@ -186,17 +193,19 @@ class Catalog:
     def _load_history(self, entries: list[StoredRevision], holders: _Holders) -> None:
         for entry in entries:
             self.history.add(entry.name, entry.revision)
-        kept = [entry.record for entry in entries if entry.record is not None]
+        self._load_kept([entry.record for entry in entries if entry.record is not None], holders)
+
+    def _load_kept(self, kept: list[Record], holders: _Holders) -> None:
         self._load_entries([kept_key(record.name, record.version) for record in kept], kept, holders)
         for record in kept:
-            self._count_kept(record.name, record.size, 1)
+            self._count_kept(record.name, record.version, record.size, 1)
 
     def _load_entries(self, keys: list[str], records: list[Record], holders: _Holders) -> None:
         if not keys:
             return
         by_group: defaultdict[tuple[int, tuple[int, ...]], list[int]] = defaultdict(list)
         for index, servers in enumerate(holders(keys, records)):
-            by_group[records[index].copies, servers].append(index)
+            by_group[_copies_of(keys[index], records[index].copies), servers].append(index)
         for (copies, servers), indexes in by_group.items():
             group = self.groups.of(copies, servers)
             own_keys, own = [keys[index] for index in indexes], [records[index] for index in indexes]
@@ -237,18 +246,31 @@ class Catalog:
             for version in change.purged:
                 self._purge(name, version, now)
             self.history.update(name, change)
+        self.tenants.recount_inherited(self._kept_in)
+        for record in decision.adopted:
+            self._adopt(record, holders)
         return absent
+
+    def _adopt(self, record: Record, holders: Iterable[int]) -> None:
+        """Make a stray a kept version. The history must have its revision."""
+        holding = self._claim_strays(record, holders)
+        self._load_kept([record], lambda keys, records: [holding])
+        self.history.sort_past(record.name)
 
     def show(self, record: Record, holders: Iterable[int], now: float, *, keep: bool = False) -> None:
         """Make `record` the version that readers see, with replicas on those `holders` that have reported it.
         With `keep`, the version that it replaces stays in the catalog."""
         name = self._retire(record.name, now, keep) or record.name
-        holding = []
+        self._insert(name, record, self._claim_strays(record, holders))
+
+    def _claim_strays(self, record: Record, holders: Iterable[int]) -> tuple[int, ...]:
+        """Return those `holders` that have reported a version, which then no longer counts as a stray."""
+        name, holding = record.name, []
         for server in holders:
             inventory = self.inventories.get(server)
             if inventory is not None and inventory.strays.pop((name, record.version), None) is not None:
                 holding.append(server)
-        self._insert(name, record, tuple(sorted(holding)))
+        return tuple(sorted(holding))
 
     def renew(self, record: Record) -> None:
         """Change the expiry time or the tags of a page's visible version, keeping its replicas."""
@@ -273,7 +295,7 @@ class Catalog:
 
     def _insert(self, name: str, record: Record, holders: tuple[int, ...]) -> None:
         is_new = name not in self.packed
-        group = self.groups.of(record.copies, holders)
+        group = self.groups.of(_copies_of(name, record.copies), holders)
         self.packed[name] = pack(record, group.number, self.groups.add(name, record.size, group))
         self.bytes_visible += record.size
         self.tenants.add(record)
@@ -298,7 +320,7 @@ class Catalog:
         if keep:
             key = kept_key(name, version)
             self.packed[key], name = packed, self.groups.rename(slot, key)
-            self._count_kept(name, size, 1)
+            self._count_kept(name, version, size, 1)
         else:
             group = self.groups.numbered[number]
             name = self.groups.remove(slot, size, group)
@@ -327,13 +349,20 @@ class Catalog:
         entry = self.pages[key]
         _, size, _, _, number, _, slot = unpack_page(self.packed.pop(key))
         self.groups.remove(slot, size, self.groups.numbered[number])
-        self._count_kept(name, -size, -1)
+        self._count_kept(name, version, -size, -1)
         return entry
 
-    def _count_kept(self, name: str, size_bytes: int, versions: int) -> None:
+    def _count_kept(self, name: str, version: int, size_bytes: int, versions: int) -> None:
         self.kept_versions += versions
         self.kept_bytes += size_bytes
-        self.tenants.count_kept(name, size_bytes, versions)
+        self.tenants.count_kept(name, version, size_bytes, versions)
+
+    def _kept_in(self, folders: set[str]) -> Iterator[tuple[str, int, int]]:
+        for name, past in self.history.past.items():
+            if (folder := folder_of(name)) in folders:
+                for version in past:
+                    if (key := kept_key(name, version)) in self.packed:
+                        yield folder, version, self.size_of(key)
 
     def key_of(self, name: str, version: int) -> str | None:
         """Return the key in `pages` of this version of a page, or None if it is neither current nor kept."""
@@ -530,7 +559,8 @@ class Catalog:
         for name, entry in visible.items():
             tenants.add(entry.record(name))
         for name, size_bytes in kept_sizes.items():
-            tenants.count_kept(name_in(name), size_bytes, 1)
+            tenants.count_kept(name_in(name), self.pages[name].version, size_bytes, 1)
+        tenants.recount_inherited(self._kept_in)
         self.tenants.check(tenants)
         self.history.check({name: entry.version for name, entry in visible.items()}, set(kept_sizes))
         assert (self.kept_versions, self.kept_bytes) == (len(kept_sizes), sum(kept_sizes.values()))
@@ -540,7 +570,7 @@ class Catalog:
         kept = {name: name for name in self.packed}
         for key, group in self.groups.items():
             entries = [self.pages[name] for name in self.groups.names(key)]
-            assert all((entry.copies, entry.holders) == key for entry in entries)
+            assert all((it.copies, it.holders) == (max(0, key.copies), key.holders) for it in entries)
             assert all(kept[name] is name for name in self.groups.names(key)), "name is stored twice"
             assert group.size_bytes == sum(entry.size for entry in entries)
         assert sum(group.pages for group in self.groups.values()) == len(self.packed)

@@ -131,7 +131,7 @@ class Pages(Mapping[str, PageEntry]):
         group = self._groups[number]
         return PageEntry(
             version, size, digest, list_digest, batch, rest.content_type, rest.modified, rest.format,
-            group.copies, group.holders, rest.expires, rest.packed_extra,
+            max(0, group.copies), group.holders, rest.expires, rest.packed_extra,
         )  # fmt: skip
 
     def get(self, name: str, default: Any = None) -> Any:

@@ -9,13 +9,16 @@ per page. Free slots are reused before the arrays grow.
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
+#: The replica count of configuration records: the cluster default is enough, but every server gets a copy.
+EVERYWHERE: Final = -1
+
 
 class GroupKey(NamedTuple):
-    copies: int  # the requested replica count; 0: the cluster default
+    copies: int  # the requested replica count, 0 for the cluster default, or EVERYWHERE
     holders: tuple[int, ...]  # server numbers, ascending
 
 

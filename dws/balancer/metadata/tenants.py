@@ -1,10 +1,12 @@
 """The catalog's index of buckets: their settings, and how much each top-level folder stores."""
 
 from collections import defaultdict
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
+from dws.balancer.metadata.config_index import ConfigIndex
 from dws.protocol.messages import FolderUsage, Record
 from dws.protocol.names import LOCKS, MULTIPART_PARTS, RELEASES_FOLDER, RESERVED_PREFIX
 from dws.protocol.namespace import Kind, folder_marker, kind_of
@@ -35,20 +37,25 @@ class Tenants:
         self.usage: dict[str, FolderUsage] = {}
         self.checksum = 0
         """The checksum of all configuration records, by which gateways notice a change."""
-        self.config_pages = 0
+        self.config = ConfigIndex()
         self.files = 0
         self.file_bytes = 0
         self.tracked: dict[str, HistoryPolicy] = {}
         """The policies of the buckets, including `/`, whose own settings use history or lifecycle rules."""
         self._policies: dict[str, HistoryPolicy] = {}
         """A cache of the policies that apply to buckets, which may depend on the settings of `/`."""
+        self._inherited: dict[str, int] = {}
+        """The `inherited_version` by which each folder's kept versions are counted, unless it is 0."""
+        self._changed: set[str] = set()
+        """The buckets whose records have changed since `recount_inherited`."""
 
     def add(self, record: Record) -> None:
         self._count(record.name, record.size, 1)
         if kind_of(record.name) is Kind.CONFIG:
             self.checksum ^= checksum_of(record.name, record.version)
-            self.config_pages += 1
-            if isinstance(bucket := setting_of(record), Bucket):
+            self.config.add(record.name, setting := setting_of(record))
+            if isinstance(bucket := setting, Bucket):
+                self._changed.add(bucket.name)
                 self.buckets[bucket.name] = bucket
                 self._policies.clear()
                 if (policy := history_of({bucket.name: bucket}, bucket.name)).is_tracked:
@@ -73,9 +80,10 @@ class Tenants:
         self._count(name, -size_bytes, -1)
         if kind_of(name) is Kind.CONFIG:
             self.checksum ^= checksum_of(name, version)
-            self.config_pages -= 1
+            self.config.remove(name)
             if (bucket := bucket_named_by(name)) is not None:
                 del self.buckets[bucket]
+                self._changed.add(bucket)
                 self._policies.clear()
                 self.tracked.pop(bucket, None)
 
@@ -95,13 +103,37 @@ class Tenants:
         """Return a copy of a top-level folder's counters."""
         return replace(self.usage.get(folder, _EMPTY))
 
-    def count_kept(self, name: str, size_bytes: int, versions: int) -> None:
+    def count_kept(self, name: str, version: int, size_bytes: int, versions: int) -> None:
         """Add kept versions of a page to its folder's counters, or subtract them with negative numbers."""
         usage = self._usage(folder := folder_of(name))
         usage.kept_bytes += size_bytes
         usage.kept_versions += versions
+        self._count_inherited(folder, version, size_bytes, versions)
         if usage == _EMPTY:
             del self.usage[folder]
+
+    def _count_inherited(self, folder: str, version: int, size_bytes: int, versions: int) -> None:
+        if version <= self._inherited.get(folder, 0):
+            self.usage[folder].inherited_bytes += size_bytes
+            self.usage[folder].inherited_versions += versions
+
+    def recount_inherited(self, kept_in: Callable[[set[str]], Iterable[tuple[str, int, int]]]) -> None:
+        """Update the counters of the buckets that have a new identity.
+
+        Args:
+            kept_in: Yields (folder, version, size) for each kept version in some folders.
+        """
+        outdated = set()
+        while self._changed:
+            bucket = self.buckets.get(folder := self._changed.pop())
+            version = bucket.identity.inherited_version if bucket else 0
+            if version != self._inherited.pop(folder, 0) and self.usage.get(folder, _EMPTY).kept_versions:
+                self.usage[folder].inherited_bytes = self.usage[folder].inherited_versions = 0
+                outdated.add(folder)
+            if version:
+                self._inherited[folder] = version
+        for kept in kept_in(outdated) if outdated else ():
+            self._count_inherited(*kept, 1)
 
     def _count(self, name: str, size_bytes: int, pages: int) -> None:
         if (kind := kind_of(name)).is_counted:

@@ -91,6 +91,13 @@ class Maintenance:
         log = Log("info", f"{server.name} is located in {server.place}")
         return self._record(server, server.draining, lambda number, now: [log])
 
+    def account_for(self, server: Server) -> Effects:
+        """Save that the catalog lacks none of a server's pages. Do nothing during another such write."""
+        if self._last_decision > self._decisions.durable:
+            return []
+        server.is_accounted_for = True
+        return self._record(server, server.draining, lambda number, now: [])
+
     def _record(self, server: Server, draining: bool, done: _Done) -> Effects:
         self._members.places_in_catalog[server.number] = server.place
         known = KnownServer(

@@ -20,7 +20,7 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import name_in
-from dws.balancer.metadata.placement_groups import GroupKey
+from dws.balancer.metadata.placement_groups import EVERYWHERE, GroupKey
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
 from dws.balancer.replication.under_replicated import ReplicaCounts
@@ -100,7 +100,8 @@ class SurplusReplicas:
     def groups(self) -> dict[GroupKey, int]:
         """Return the groups of pages that have too many replicas, each with the excess per page."""
         wanted, found = self._replicas.wanted, self._replicas.found
-        more = ((key, found(key.holders) - wanted(key.copies)) for key in self._catalog.groups)
+        keys = (key for key in self._catalog.groups if key.copies != EVERYWHERE)
+        more = ((key, found(key.holders) - wanted(key.copies)) for key in keys)
         groups, hot = self._catalog.groups, self._hot.kept()
         return {key: count for key, count in more if count > 0 and groups[key].pages > hot[key]}
 

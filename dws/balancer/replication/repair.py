@@ -100,11 +100,12 @@ class Repair:
         background = Budget(config.spread_bytes_s, config.repair_job_bytes)
         self._budgets = urgent, background
         self._missing = CopyQueue(urgent)
+        self._everywhere = CopyQueue(urgent)  # configuration records, which even full servers accept
         # Queues for extra replicas. They are served in this order, and only while no replica is missing.
         self.hot = CopyQueue(background)
         self.too_near = CopyQueue(background)
         self.uneven = CopyQueue(urgent)
-        self.replicas = ReplicaCounts(catalog, members, self._missing, config, now)
+        self.replicas = ReplicaCounts(catalog, members, self._missing, self._everywhere, config, now)
         self._jobs: dict[int, _Job] = {}
         self._jobs_from: Counter[int] = Counter()
         self._jobs_to: Counter[int] = Counter()
@@ -123,7 +124,8 @@ class Repair:
     @property
     def _queues(self) -> tuple[CopyQueue, ...]:
         """The copy queues that may be served now, in order of priority."""
-        return (self._missing,) if self._missing.pending else (self.hot, self.too_near, self.uneven)
+        rest = (self._missing,) if self._missing.pending else (self.hot, self.too_near, self.uneven)
+        return self._everywhere, *rest
 
     def status(self, now: float) -> RepairStatus:
         self.replicas.count(now)
@@ -225,7 +227,9 @@ class Repair:
         # Rotate the source on each retry, in case the failure is specific to one source.
         failure = self._failed.get(names[-1])
         source = sources[failure.tries % len(sources) if failure else 0]
-        free_bytes = min(self._loads.bytes_free(target), self._config.repair_job_bytes)
+        free_bytes = self._config.repair_job_bytes
+        if queue is not self._everywhere:
+            free_bytes = min(free_bytes, self._loads.bytes_free(target))
         strays = self._catalog.inventories[target].strays
         pages: dict[str, PageEntry] = {}
         while names and len(pages) < _JOB_PAGES:
@@ -258,7 +262,7 @@ class Repair:
         inventories = self._catalog.inventories
         candidates = [
             number
-            for number in self._placement.candidates(entry.size)
+            for number in self._placement.candidates(entry.size, with_reserve=queue is self._everywhere)
             # A stray or disowned replica on the server must be deleted first.
             if to in (0, number)
             and number not in entry.holders
@@ -286,6 +290,11 @@ class Repair:
             return None
         free = [number for number in candidates if self._jobs_to[number] < self._config.repair_jobs]
         return next(self._placement.by_upload_load(free), None)
+
+    def copying_to(self, number: int) -> list[tuple[str, int]]:
+        """Return the page versions that are being copied to a server."""
+        jobs = (job for job in self._jobs.values() if job.target == number)
+        return [(name_in(key), version) for job in jobs for key, version in job.missing.items()]
 
     def _count(self, job: _Job, change: int) -> None:
         job.queue.jobs += change

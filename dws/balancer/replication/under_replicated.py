@@ -13,11 +13,12 @@ from typing import Final
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.placement_groups import GroupKey
+from dws.balancer.metadata.placement_groups import EVERYWHERE, GroupKey
 from dws.balancer.replication.copy_queues import CopyQueue, QueueItem
 from dws.balancer.replication.group_scan import GroupScan
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Purpose
+from dws.protocol.limits import CONFIG_LEVEL
 from dws.protocol.messages import JOINING, NodeStats
 
 #: The usual interval between scans for under-replicated pages.
@@ -38,8 +39,9 @@ class ReplicaCounts:
     """Counts the replicas of all pages, and adds under-replicated pages to the repair queue."""
 
     def __init__(
-        self, catalog: Catalog, members: Members, queue: CopyQueue, config: Config, now: float
-    ) -> None:
+        self, catalog: Catalog, members: Members, queue: CopyQueue, everywhere: CopyQueue, config: Config,
+        now: float,
+    ) -> None:  # fmt: skip
         self._catalog = catalog
         self._members = members
         self._config = config
@@ -49,13 +51,14 @@ class ReplicaCounts:
         self.awaited: frozenset[int] = frozenset()
         """The offline servers whose replicas are not replaced yet, because they may come back soon."""
         self._queue = queue
+        self._everywhere = everywhere
         self._review_at = now
         self._hot: list[str] = []
         self._hot_at = now
         self._waiting_since: float | None = None
 
     def wanted(self, copies: int) -> int:
-        return copies or self._config.copies
+        return copies if copies > 0 else self._config.copies
 
     def found(self, holders: Iterable[int]) -> int:
         """Count the replicas on `holders`, ignoring servers that are offline, draining or long unhealthy."""
@@ -153,6 +156,7 @@ class ReplicaCounts:
             return []
         self._review_at = now + _REVIEW_S
         missing = {key: len(self.live(key.holders)) for key in self._to_copy()}
+        self._everywhere.pending = list(self._lacking_config())
         hot = self._hot_of(missing)
         self._queue.pending = []
         for live in sorted(set(missing.values()), reverse=True):
@@ -160,6 +164,14 @@ class ReplicaCounts:
             self._queue.pending += [QueueItem(key) for key in level]
             self._queue.pending += [QueueItem(key, hot[key]) for key in level if key in hot]
         return self._ask_for_hot(now) if missing else []
+
+    def _lacking_config(self) -> Iterator[QueueItem]:
+        """Yield an item for each group of configuration records and each server that lacks it."""
+        servers = self._members.by_id.values()
+        takers = [it.number for it in servers if it.accepts_writes and it.level >= CONFIG_LEVEL]
+        for key in self._catalog.groups:
+            if key.copies == EVERYWHERE:
+                yield from (QueueItem(key, to=number) for number in takers if number not in key.holders)
 
     def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
         hot: dict[GroupKey, list[str]] = {}

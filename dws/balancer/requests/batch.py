@@ -3,6 +3,7 @@
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from math import inf
 from typing import Final
 
 from msgspec import Struct, field
@@ -76,6 +77,9 @@ class Batch(Struct):
     refusal: Error | None = None  # waits for the client's next poll
     steps: list[Step] = []  # copied from a Revise request
     bypass_governance: bool = False  # likewise
+    is_control: bool = False  # it has only control records, so it may commit with fewer than `copies`
+    copies_until: float = inf  # until then, such a batch waits for the copies on healthy servers
+    heard_at: float = 0.0  # the last sign that its client is alive
     is_awaited: bool = False
     targets: list[int] = []  # primary first
     state: str = OPEN

@@ -9,6 +9,9 @@ since the batch was opened, it commits only after its client confirms that it is
 asks in a progress reply (Outcome), and the client confirms in its next poll (Await). Other batches need no
 confirmation.
 
+An upload without a sign of life for `stage_idle_s` is idle: it claims no quota and delays no drain. It can
+still continue, because its client may only be waiting for the first bytes of a stream.
+
 A put sets or clears the expiry time of all its pages, including unchanged pages, which keep their version.
 """
 
@@ -20,6 +23,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.access.exposure import guarded_prefix, may_protect
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.planner import HistoryPlanner
@@ -43,8 +47,9 @@ from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.quotas import Quotas
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
 from dws.protocol.config import Config
+from dws.protocol.control import is_control_record
 from dws.protocol.effects import Answer, Effect, Effects, Log
-from dws.protocol.limits import LEVEL
+from dws.protocol.limits import BATCH_MAX_PAGES, LEVEL
 from dws.protocol.messages import (
     ANY,
     Abort,
@@ -106,6 +111,7 @@ class Batches:
         self._quotas = Quotas(catalog, decisions)
         self._batches: dict[bytes, Batch] = {}
         self._by_version: dict[int, Batch] = {}
+        self._active: dict[int, Batch] = {}  # the same, without the idle ones
         self._names_bytes = 0  # approximate memory used by all open batches
         self._priority: Batch | None = None
         self._priority_until = 0.0
@@ -148,6 +154,8 @@ class Batches:
             keep_s=request.keep_s, skipped=[request.pages[index] for index in skip], origins=request.origins,
             completes_upload=request.completes_upload,
         )  # fmt: skip
+        if not request.copies:
+            batch.is_control = all(is_control_record(page.name, page.size) for page in request.pages)
         if error := self._quotas.check_upload(batch):
             return error
         if pages:
@@ -157,7 +165,7 @@ class Batches:
             if request.place:
                 targets = self._placement.nearest_first(targets, request.place, request.avoid)
             batch.targets = targets
-        self._open(batch)
+        self._open(batch, now)
         self._review(batch, now)
         return self._reserved(batch, request, skip, now)
 
@@ -167,6 +175,7 @@ class Batches:
             return self._collect(Answer(token, self._ended(request.batch) or self._refuse(request.batch)))
         batch.waiters.append((token, request.seen, now + request.patience_s))
         batch.is_awaited = True
+        self._heard(batch, now)
         if batch.asked:
             # An older client does not echo `asked`, but any new poll (Await) proves that it is still there.
             answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)
@@ -211,7 +220,7 @@ class Batches:
         if isinstance(request, Remove):
             for name in dict.fromkeys(page.name for page in pages):
                 # A program that removes every listed page must succeed, and must not make buckets public.
-                if kind_of(name) in SYSTEM and not request.with_config:
+                if not request.with_config and (kind_of(name) in SYSTEM or self._guards(name, conditions)):
                     batch.names.append(name)
                 else:
                     batch.removes.append(name)
@@ -220,9 +229,16 @@ class Batches:
         # The request may have been delayed, so it only proves that the client outlived the decision it cites.
         batch.alive = min(request.decision, self._decisions.handed)
         batch.waiters.append((token, *_UNTIL_FINAL))
-        self._open(batch)
+        self._open(batch, now)
         self._review(batch, now)
         return self._collect()
+
+    def _guards(self, name: str, conditions: dict[str, int]) -> bool:
+        """Return True if a mirroring program, whose removals are conditional, would expose an app's data."""
+        if name not in self._catalog.reservations or name not in conditions:
+            return False
+        below, _ = self._catalog.names_from(guarded_prefix(name), "", BATCH_MAX_PAGES + 1)
+        return any(each not in conditions and may_protect(name, each) for each in below)
 
     def stored(self, number: int, records: list[Record], now: float) -> Effects:
         """Update uncommitted batches with the pages that a web server reports it has stored."""
@@ -235,6 +251,7 @@ class Batches:
                 if not self._placement.found(batch, number, record):
                     differing[batch.version] = record.name
         for batch in touched.values():
+            self._heard(batch, now)
             if batch.state == OPEN and batch.version in differing:
                 batch.text = f"copies of {differing[batch.version]} differ"
                 self._end(batch, "copies differ")
@@ -286,6 +303,7 @@ class Batches:
 
     def tick(self, now: float) -> Effects:
         self._review_deferred(now)
+        self._release_idle(now)
         for batch in list(self._batches.values()):
             if batch.state == OPEN and batch.is_unconfirmed and now >= min(batch.confirm_by, batch.deadline):
                 batch.text = "a newer write changed these pages, and the client did not confirm this batch"
@@ -300,7 +318,7 @@ class Batches:
             if 0 < batch.direct_until <= now:
                 batch.direct_until = 0.0
                 self._review(batch, now)
-            elif batch.failed:
+            elif batch.failed or now >= batch.copies_until:
                 self._review(batch, now)
             due = [waiter for waiter in batch.waiters if now >= waiter[2]]
             if due:
@@ -308,6 +326,32 @@ class Batches:
                 for token, _, _ in due:
                     self._effects.append(Answer(token, self._outcome(batch)))
         return self._collect()
+
+    def _heard(self, batch: Batch, now: float) -> None:
+        """Note a sign of life of a batch. A new or idle one then claims its quota."""
+        batch.heard_at = now
+        if batch.version not in self._active:
+            self._active[batch.version] = batch
+            self._quotas.claim(batch)
+
+    def _release(self, batch: Batch) -> None:
+        if self._active.pop(batch.version, None) is not None:
+            self._quotas.release(batch)
+
+    def _release_idle(self, now: float) -> None:
+        """Release the claims of idle uploads, and end those that hold disk space or block other batches."""
+        uploads = [it for it in self._batches.values() if it.state == OPEN and it.pages and not it.waiters]
+        for batch in self._placement.receiving(uploads) if uploads else ():
+            self._heard(batch, now)
+        for batch in uploads:
+            if (idle_s := now - batch.heard_at) < self._config.stage_idle_s:
+                continue
+            holders = self._placement.holders(batch)
+            if self._capacity_error() or (holders and idle_s >= _CONFIRM_TIMEOUT_S):
+                batch.text = f"the client sent nothing for {idle_s:.0f} s"
+                self._end(batch, "client gone")
+            elif not holders:
+                self._release(batch)
 
     def is_open(self, version: int) -> bool:
         return version in self._by_version
@@ -319,16 +363,22 @@ class Batches:
 
     @property
     def open_batches(self) -> Collection[Batch]:
+        """A live view of the uncommitted batches that are not idle."""
+        return self._active.values()
+
+    @property
+    def uncommitted(self) -> Collection[Batch]:
+        """A live view of all batches that may still commit, including the idle ones."""
         return self._batches.values()
 
-    def _open(self, batch: Batch) -> None:
+    def _open(self, batch: Batch, now: float) -> None:
         batch.opened = self._decisions.handed
         if batch.alive < 0:
             batch.alive = batch.opened
         self._batches[batch.id] = batch
         self._by_version[batch.version] = batch
         self._names_bytes += batch.memory_bytes
-        self._quotas.claim(batch)
+        self._heard(batch, now)
 
     def _review(self, batch: Batch, now: float) -> None:
         """Advance an open batch: request missing replicas, commit it if possible, and notify its clients."""
@@ -338,12 +388,11 @@ class Batches:
         if batch.waiters and (error := self._placement.space_error(batch, holders)):
             self._fail(batch, error, "disks full")
             return
-        if len(holders) < batch.copies and batch.pages:
-            self._placement.order_copies(batch, holders, self._decisions.durable, now)
-            self._notify(batch)
-        else:
+        if self._placement.has_enough(batch, holders, now):
             self._decide(batch, now)
-            self._notify(batch)
+        else:
+            self._placement.order_copies(batch, holders, self._decisions.durable, now)
+        self._notify(batch)
 
     def _fail(self, batch: Batch, error: Error, event: str) -> None:
         """End a batch with an error reply. A progress reply has no error code, so a poll must be waiting."""
@@ -363,7 +412,10 @@ class Batches:
             else:
                 self._end(batch, "condition fails")
             return
-        expires = self._expiry.expiry_after(batch.keep_s, now) if batch.keep_s else 0
+        expires = 0
+        if batch.keep_s:
+            names = [*batch.pages, *(page.name for page in batch.skipped)]
+            expires = self._expiry.expiry_after(batch.keep_s, names, now)
         batch.renewed = self._renewed(batch, expires)
         if batch.renewed and not batch.pages and not batch.is_awaited:
             # Wait for the client's poll. Its first request must change nothing: it may arrive after it quit.
@@ -378,6 +430,8 @@ class Batches:
         if self._history.must_wait(batch.changes, bool(batch.steps)):
             self._deferred[batch.version] = batch
             return
+        if batch.version not in self._active:  # its servers have come back
+            self._heard(batch, now)
         decision = self._decision(batch, expires, now)
         plan_error = self._history.plan(decision, now, batch.pages, batch.steps, batch.bypass_governance)
         batch.refusal = plan_error or self._quotas.commit(batch)
@@ -411,6 +465,8 @@ class Batches:
     def _submit(self, batch: Batch, decision: Decision) -> None:
         """Start committing the batch to the catalog."""
         batch.step("enough copies")
+        if batch.is_control and batch.pages:
+            batch.copies = min(batch.copies, len(self._placement.holders(batch)))
         self._renewing |= batch.renewed
         done = partial(self._persisted, batch, decision)
         batch.after, effects = self._decisions.submit(decision, done, batch.conditions)
@@ -448,18 +504,23 @@ class Batches:
         del self._batches[batch.id]
         del self._by_version[batch.version]
         self._names_bytes -= batch.memory_bytes
-        self._quotas.release(batch)
+        self._release(batch)
         if batch.state != VISIBLE:
             self._remember(batch.id, outcome)
 
-    def _validate(self, request: Reserve) -> Error | None:
-        if request.epoch != self._head.epoch:
-            return self._stale()
+    def _capacity_error(self) -> Error | None:
         if len(self._batches) >= self._config.open_batches_max:
             return Error(TryAgain.code, f"too many open batches (limit: {len(self._batches)})", _RETRY_S)
         if self._names_bytes >= self._config.open_batches_bytes:
             text = f"open batches have reached their memory limit: {self._names_bytes:,} bytes in use"
             return Error(TryAgain.code, text, _RETRY_S)
+        return None
+
+    def _validate(self, request: Reserve) -> Error | None:
+        if request.epoch != self._head.epoch:
+            return self._stale()
+        if error := self._capacity_error():
+            return error
         if request.keep_s and not self._expiry.knows_time:
             return Error(TryAgain.code, "the balancer is starting and cannot set expiry times yet", _RETRY_S)
         return validate_pages(request) or self._history.lock_error(request.pages)
@@ -480,8 +541,9 @@ class Batches:
     def _reserve_again(self, batch: Batch, request: Reserve, now: float) -> Reserved | Error:
         """Handle a repeated request to start an upload. Keep its version number, but choose another server to
         receive it if the first is unusable."""
+        self._heard(batch, now)
         if batch.state == OPEN and batch.pages:
-            refusal = self._placement.place_again(batch, set(request.avoid))
+            refusal = self._placement.place_again(batch, set(request.avoid), now)
             if refusal is not None:
                 return refusal
             # The client is about to upload the data again, which may take a long time.
@@ -504,6 +566,7 @@ class Batches:
         return Reserved(
             self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
             absent=absent, level=LEVEL, room_bytes=self._quotas.room_bytes(batch),
+            kept_bytes=self._catalog.kept_bytes,
         )  # fmt: skip
 
     def _outcome(self, batch: Batch) -> Outcome:
@@ -565,6 +628,6 @@ class Batches:
             assert batch.state in (OPEN, DECIDING, DOOMED)
             assert batch.state == OPEN or batch.after > self._decisions.durable
             assert max(batch.opened, batch.alive, batch.asked) <= self._decisions.handed
-        self._quotas.check(self._batches.values())
+        self._quotas.check(self._active.values())
         opened = [batch.opened for batch in self._batches.values()]
         assert opened == sorted(opened)  # otherwise `decided` would discard history that the oldest needs

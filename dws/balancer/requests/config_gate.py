@@ -13,7 +13,7 @@ from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.errors import ErrorReason, OverBound, Refused
 from dws.protocol.extras import is_extra, unpack_extra
-from dws.protocol.limits import CONFIG_LEVEL, CONFIG_MAX_PAGES, HISTORY_LEVEL
+from dws.protocol.limits import BUCKET_NAMES_MAX, CONFIG_LEVEL, CONFIG_MAX_PAGES, HISTORY_LEVEL
 from dws.protocol.messages import ABSENT, DEAD, FOLLOWING, BalancerStatus, Error, PutPage, Reserve
 from dws.protocol.names import AUDIT_PREFIX
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
@@ -39,7 +39,8 @@ def admit_config(
     records = [page for page in pages if kind_of(page.name) is Kind.CONFIG]
     if error := _damage_error(request, records, catalog):
         return error
-    new = sum(page.name not in catalog.packed for page in records)
+    if error := _limit_error(records, catalog):
+        return error
     running = [it for it in servers if it.incarnation and it.liveness != DEAD]
     untracked = {it.name: it for it in _buckets_in(records) if it.name not in catalog.tenants.tracked}
     if any(history_of(untracked, name).is_tracked for name in untracked):
@@ -49,16 +50,30 @@ def admit_config(
         if old:
             return _upgrade_first("buckets with history, versioning or lifecycle rules", old)
     old_servers = [it for it in running if it.level < CONFIG_LEVEL]
-    if records and not new:
+    if records and all(page.name in catalog.packed for page in records):
         return replace(request, avoid=[*request.avoid, *(it.number for it in old_servers)])
     old = [it.name for it in old_servers]
     old += [it.name for it in balancers() if it.state == FOLLOWING and not it.dws_version]
     if old:
         return _upgrade_first("buckets, access keys and domains", old)
-    if new and catalog.tenants.config_pages + new > CONFIG_MAX_PAGES:
-        text = f"too many buckets, access keys, domains and certificates (limit: {CONFIG_MAX_PAGES:,})"
-        return Error(OverBound.code, text)
     return request
+
+
+def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
+    """Return an error if the cluster has no room for those of `records` that are not in use yet."""
+    config, buckets = catalog.tenants.config, catalog.tenants.buckets
+    new = sum(page.name not in config.in_use for page in records)
+    if new and config.count() + new > CONFIG_MAX_PAGES:
+        text = f"too many buckets, access keys, domains and certificates (limit: {CONFIG_MAX_PAGES:,})"
+        advice = "revoke or remove some"
+        if config.excess_removals:
+            advice += f". {config.excess_removals:,} removed ones count until all web servers are up"
+        return Error(OverBound.code, f"{text}; {advice}")
+    new = sum(bucket.name not in buckets for bucket in _buckets_in(records))
+    if new and len(buckets) + new > BUCKET_NAMES_MAX:
+        text = f"too many bucket names, counting removed buckets (limit: {BUCKET_NAMES_MAX:,})"
+        return Error(OverBound.code, f"{text}; use the name of a removed bucket")
+    return None
 
 
 def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) -> Error | None:
@@ -73,10 +88,15 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
     for bucket in _buckets_in(records):
         stored = catalog.tenants.buckets.get(bucket.name)
         if stored and not stored.removed_at and stored.lock_limits and not bucket.lock_limits:
-            text = f"this change would drop the Object Lock limits of the bucket {bucket.name!r}"
-            advice = "upgrade this client or gateway to dws 0.3.0 or later"
-            return Error(Refused.code, f"{text}; {advice}", reason=ErrorReason.OLD_CLIENT)
+            return _old_client(f"the Object Lock limits of the bucket {bucket.name!r}", "0.3.0")
+        if stored and stored.lineage and not bucket.lineage:
+            return _old_client(f"what separates the bucket {bucket.name!r} from a removed one", "0.4.0")
     return None
+
+
+def _old_client(dropped: str, release: str) -> Error:
+    text = f"this change would drop {dropped}; upgrade this client or gateway to dws {release} or later"
+    return Error(Refused.code, text, reason=ErrorReason.OLD_CLIENT)
 
 
 def _is_harmless_copy(page: PutPage, catalog: Catalog) -> bool:

@@ -18,8 +18,10 @@ from dws.balancer.members.policy import draw_targets
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import Batch
-from dws.errors import Full, TooFewServers, TryAgain
-from dws.protocol.messages import DEAD, Dropped, Error, PutPage, Record, ServerRef
+from dws.balancer.requests.control_allowance import ControlAllowance
+from dws.errors import Full, TooFewServers, TryAgain, space_remedy
+from dws.protocol.limits import CONTROL_LEVEL
+from dws.protocol.messages import ALIVE, DEAD, Dropped, Error, PutPage, Record, ServerRef
 from dws.protocol.names import MULTIPART_UPLOADS
 from dws.protocol.places import nearness
 from dws.protocol.temporary_pages import upload_of
@@ -42,6 +44,8 @@ _RUN_S: Final = 0.05
 #: The most that a run adds to a server, as a fraction of what it stores. Otherwise a few runs would decide
 #: how a small cluster fills.
 _RUN_SHARE: Final = 0.03
+#: How long control records that have one copy wait for more on servers that seem healthy.
+_CONTROL_WAIT_S: Final = 3.0
 
 
 class _Run(Struct):
@@ -73,6 +77,7 @@ class Placement:
         self._dispatcher = dispatcher
         self._partitions = partitions
         self._rng = rng
+        self._allowance = ControlAllowance(catalog.tenants)
         self._run = _Run([], 0, 0.0, 0.0)
 
     def holders(self, batch: Batch) -> list[int]:
@@ -85,6 +90,30 @@ class Placement:
             and self._members.by_number[number].live
             and self._catalog.holds(number, next(iter(names)), batch.version)
         ]
+
+    def has_enough(self, batch: Batch, holders: list[int], now: float) -> bool:
+        """Return True if a batch may commit. Control records need only the copies that can be had soon."""
+        if len(holders) >= batch.copies or not batch.pages:
+            return True
+        if not (batch.is_control and holders):
+            return False
+        batch.copies_until = min(batch.copies_until, now + _CONTROL_WAIT_S)
+        return now >= batch.copies_until or not any(
+            server.liveness == ALIVE and not (server.unhealthy or server.draining)
+            for server in self._members.by_id.values()
+            if server.number not in holders and server.number not in batch.full
+        )
+
+    def receiving(self, batches: Iterable[Batch]) -> list[Batch]:
+        """Return the batches whose primary server is receiving data for them, or is too old to say."""
+        versions: set[int] = set()
+        old = set()
+        for number, server in self._members.by_number.items():
+            if server.keeps_uploads and (beat := self._loads.servers[number].beat) is not None:
+                versions.update(beat.uploads or ())
+                if beat.uploads is None:
+                    old.add(number)
+        return [it for it in batches if it.version in versions or not old.isdisjoint(it.targets[:1])]
 
     def found(self, batch: Batch, number: int, record: Record) -> bool:
         """Record that web server `number` stores a page of the batch. Return False, and do not count the
@@ -207,7 +236,7 @@ class Placement:
     def space_error(self, batch: Batch, holders: list[int]) -> Error | None:
         """Return a `full` error if an upload lacks replicas because disks are full and no other server fits.
         """
-        if not batch.full:
+        if not batch.full or batch.is_control:
             return None
         by_number, loads = self._members.by_number, self._loads
         # The space of a target is already reserved for this batch.
@@ -226,7 +255,8 @@ class Placement:
             return None
         names = ", ".join(sorted(by_number[number].name for number in batch.full))
         text = f"only {len(holders)} of {batch.copies} copies were stored: no disk space left on {names}"
-        return Error(Full.code, f"{text}. Remove pages, or add a server")
+        remedy = space_remedy(self._catalog.kept_bytes)
+        return Error(Full.code, f"{text}. {remedy[0].upper()}{remedy[1:]}")
 
     def undecided_on(
         self, number: int, batches: Iterable[Batch], counting: Callable[[Iterable[int]], int]
@@ -264,7 +294,11 @@ class Placement:
         """Return True if an upload must be repeated: no server has it, and the one receiving it is gone."""
         if not batch.pages or self.holders(batch):
             return False
-        return not self._members.by_number[batch.targets[0]].keeps_uploads
+        primary, servers = self._members.by_number[batch.targets[0]], self._members.by_id.values()
+        if batch.is_control and not primary.preferred and any(it.accepts_writes for it in servers):
+            # The client uploads a small batch to all targets, so another one may be about to report it.
+            return not batch.direct_until
+        return not primary.keeps_uploads
 
     def _direct(self, batch: Batch, taken: set[int], now: float) -> list[int]:
         """Return the healthy servers that need no copy job yet, because the client uploads to them itself."""
@@ -277,6 +311,8 @@ class Placement:
     def place(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
         """Return the servers for a new batch's replicas, primary first, or an error if there are too few. A
         small batch reuses the servers of the previous small batch if that was very recent."""
+        if batch.is_control:
+            return self._control_targets(batch, avoid, now)
         run, size_bytes = self._run, batch.size_bytes
         # The page of a multipart upload is small, but all parts will follow it.
         begins_upload = next(iter(batch.pages)).startswith(MULTIPART_UPLOADS)
@@ -292,6 +328,26 @@ class Placement:
             left_bytes = _RUN_SHARE * min(map(self._loads.stored_bytes, targets)) - size_bytes
             self._run = _Run(targets, _RUN_BATCHES - 1, left_bytes, now + _RUN_S)
         return targets
+
+    def _control_targets(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
+        """Return as many servers for control records as can be had, if necessary full or draining ones."""
+        size_bytes = max(1, batch.size_bytes)
+        usual = self.targets(size_bytes, batch.copies, avoid)
+        if not isinstance(usual, Error):
+            return usual
+        servers = [it for it in self._members.by_id.values() if self._loads.servers[it.number].beat]
+        up = [it for it in servers if it.keeps_uploads]
+        up = [it for it in up if it.accepts_writes] or [it for it in up if it.preferred] or up
+        able = [it.number for it in up if self._loads.bytes_free(it.number) >= size_bytes]
+        full = [it.number for it in up if it.number not in able and it.level >= CONTROL_LEVEL]
+        if full and len(able) < batch.copies:
+            # A batch that has targets is being placed again.
+            if batch.targets or self._allowance.take(batch.pages.values(), now):
+                able += full
+            elif not able:
+                text = "not enough disk space, and this folder has used today's share of the reserved space"
+                return Error(Full.code, f"{text}: {space_remedy(self._catalog.kept_bytes)}")
+        return list(islice(self._in_order(able, batch.copies, [], avoid), batch.copies)) or usual
 
     def _without_origins(self, batch: Batch, avoid: set[int]) -> set[int]:
         """Return the servers to avoid so that a batch is stored next to the pages that it belongs with.
@@ -367,13 +423,18 @@ class Placement:
         for number in targets:
             self._loads.reserve(number, size_bytes)
 
-    def place_again(self, batch: Batch, avoid: set[int]) -> Error | None:
+    def place_again(self, batch: Batch, avoid: set[int], now: float) -> Error | None:
         """Choose new servers for an upload whose primary server failed before storing it, or return an error.
         A server that already has the batch becomes the primary, because it can acknowledge at once."""
         primary, holders = batch.targets[0], self.holders(batch)
-        if primary in holders or (primary not in avoid and self._members.by_number[primary].keeps_uploads):
+        is_usable = self._members.by_number[primary].keeps_uploads and not self.is_lost(batch)
+        if primary in holders or (primary not in avoid and is_usable):
             return None
-        targets = self.targets(batch.size_bytes, batch.copies, avoid | self._without_origins(batch, avoid))
+        if batch.is_control:
+            targets = self._control_targets(batch, avoid, now)
+        else:
+            distant = self._without_origins(batch, avoid)
+            targets = self.targets(batch.size_bytes, batch.copies, avoid | distant)
         if not isinstance(targets, Error):
             others = [number for number in targets if number not in holders]
             far = self._members.domains.next(holders, others)
@@ -384,14 +445,15 @@ class Placement:
             return targets
         return None
 
-    def candidates(self, size_bytes: int) -> list[int]:
-        """Return the servers that can accept `size_bytes` of new data."""
+    def candidates(self, size_bytes: int, with_reserve: bool = False) -> list[int]:
+        """Return the servers that can accept `size_bytes` of new data, or of control records."""
         servers = self._members.by_number.values()
-        return [server.number for server in servers if self._may_take(server, size_bytes)]
+        return [server.number for server in servers if self._may_take(server, size_bytes, with_reserve)]
 
-    def _may_take(self, server: Server, size_bytes: int) -> bool:
+    def _may_take(self, server: Server, size_bytes: int, with_reserve: bool = False) -> bool:
         is_open = server.accepts_writes and self._dispatcher.has_room(server.number)
-        return is_open and self._loads.bytes_free(server.number) >= size_bytes
+        has_reserve = with_reserve and server.level >= CONTROL_LEVEL
+        return is_open and (has_reserve or self._loads.bytes_free(server.number) >= size_bytes)
 
     def by_upload_load(self, numbers: list[int]) -> Iterator[int]:
         """Lazily yield the given servers in order of preference for an upload."""
@@ -408,7 +470,7 @@ class Placement:
             if free[copies - 1] < size_bytes:
                 text = f"not enough disk space for {size_bytes:,} bytes on each of {copies} servers"
                 text += f" (available: {max(0, free[copies - 1]):,} bytes)"
-                return Error(Full.code, f"{text}: remove pages, or add a server")
+                return Error(Full.code, f"{text}: {space_remedy(self._catalog.kept_bytes)}")
             return Error(TryAgain.code, "servers with free space are busy or failed this client", _RETRY_S)
         # Any server that is not dead may become usable soon: it may not have registered since the balancer
         # started, or it may be briefly unresponsive.

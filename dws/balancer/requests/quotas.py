@@ -61,7 +61,7 @@ class Quotas:
         return None
 
     def release(self, batch: Batch) -> None:
-        """Stop counting a batch that has failed, or whose pages the catalog now counts."""
+        """Stop counting a batch that has failed or is idle, or whose pages the catalog now counts."""
         if batch.is_committing:
             self._committing -= batch.growth
         else:
@@ -85,7 +85,11 @@ class Quotas:
     def _used_bytes(self, folder: str, batch: Batch) -> int:
         usage = self._tenants.usage_of(folder)
         # A completed multipart upload replaces its parts, so it must not be counted twice.
-        return usage.size_bytes + usage.kept_bytes + (0 if batch.completes_upload else usage.parts_bytes)
+        return usage.charged_bytes - (usage.parts_bytes if batch.completes_upload else 0)
+
+    def _kept_bytes(self, folder: str) -> int:
+        usage = self._tenants.usage_of(folder)
+        return usage.kept_bytes - usage.inherited_bytes
 
     def _refusal(self, batch: Batch, growth: Counter[str], *pending: Counter[str]) -> Error | None:
         for folder, more_bytes in growth.items():
@@ -93,9 +97,11 @@ class Quotas:
             used_bytes, pending_bytes = self._used_bytes(folder, batch), sum(each[folder] for each in pending)
             if used_bytes + pending_bytes + more_bytes > quota_bytes:
                 in_progress = f", uploads in progress claim {pending_bytes:,}" if pending_bytes else ""
-                kept_bytes = self._tenants.usage_of(folder).kept_bytes
+                kept_bytes = self._kept_bytes(folder)
                 kept = f" ({kept_bytes:,} of them in its history)" if kept_bytes else ""
                 remedy = "Purge old versions with `dws history --purge`" if kept_bytes else "Remove files"
+                if used_bytes + more_bytes <= quota_bytes:
+                    remedy = "Retry when those uploads have ended (an interrupted one ends within a minute)"
                 return Error(
                     Full.code,
                     f"quota exceeded: the bucket {folder!r} may hold {quota_bytes:,} bytes. It holds"

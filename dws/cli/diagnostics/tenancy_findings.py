@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from dws.diagnostics import doctor_tenancy as rules
+from dws.diagnostics.doctor_space import history_finding, is_filled_by_history
 from dws.diagnostics.findings import Finding, notice
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
@@ -35,10 +36,13 @@ def check_tenancy(client: "Client", status: ClusterStatus, key: "ClientKey | Non
         yield from rules.foreign_key_findings(
             config.keys.values(), key.server.decode() if key else "", time.time()
         )
-        if any(bucket.quota_bytes for bucket in config.buckets.values()):
+        is_filled = is_filled_by_history(status)
+        if is_filled or any(bucket.quota_bytes for bucket in config.buckets.values()):
             infos = client.buckets()
             sizes, kept = {it.name: it.size_bytes for it in infos}, {it.name: it.kept_bytes for it in infos}
             yield from rules.quota_findings(config, sizes, kept)
+            if is_filled:
+                yield history_finding(status, {it.name: it.kept_bytes + it.inherited_bytes for it in infos})
         if key is not None:
             yield from rules.certificate_findings(client.certificates())
         yield from _empty_domains(client, status, config)

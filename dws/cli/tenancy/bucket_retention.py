@@ -210,12 +210,18 @@ def _at_risk(client: "Client", name: str, history_s: float) -> tuple[int, int]:
         return 0, 0
     infos = client.buckets()
     if name != ROOT:
-        return next(((it.kept_versions, it.kept_bytes) for it in infos if it.name == name), (0, 0))
+        return _all_kept([it for it in infos if it.name == name])
     # Some folders that inherit the history of `/` have names that no bucket can have, and are not listed.
     status = client.status()
     own = [it for it in infos if it.name != ROOT and it.settings and it.settings.history_s is not None]
-    versions = status.kept_versions - sum(it.kept_versions for it in own)
-    return max(0, versions), max(0, status.kept_bytes - sum(it.kept_bytes for it in own))
+    versions, size_bytes = _all_kept(own)
+    return max(0, status.kept_versions - versions), max(0, status.kept_bytes - size_bytes)
+
+
+def _all_kept(infos: "list[BucketInfo]") -> tuple[int, int]:
+    """Return the number and size of the versions that these buckets and their removed predecessors keep."""
+    versions = sum(it.kept_versions + it.inherited_versions for it in infos)
+    return versions, sum(it.kept_bytes + it.inherited_bytes for it in infos)
 
 
 def confirm_lasting(flags: RetentionFlags, info: "BucketInfo", *, yes: bool) -> bool:
@@ -291,6 +297,8 @@ def settings_json(info: "BucketInfo") -> dict[str, object]:
         "history_s": None if policy.keep_s == inf else int(policy.keep_s),
         "kept_versions": info.kept_versions,
         "kept_bytes": info.kept_bytes,
+        "inherited_versions": info.inherited_versions,
+        "inherited_bytes": info.inherited_bytes,
         "versioning": policy.versioning or None,
         "object_lock": None if policy.object_lock is None else _lock_json(policy.object_lock),
         "allows_compliance": bucket.allows_compliance,

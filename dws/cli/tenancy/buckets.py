@@ -179,7 +179,7 @@ def ls(session: Session, /) -> None:
                 f"{it.pages:,}",
                 _quota_text(it),
                 bucket_retention.history_text(it),
-                output.bytes_text(it.kept_bytes),
+                output.bytes_text(it.kept_bytes + it.inherited_bytes),
                 _readers_text(it, keys),
             )
             for it in buckets
@@ -201,6 +201,7 @@ def show(session: Session, /, name: str) -> None:
         output.emit_json(_document(info, keys))
         return
     holders = [key for key in keys if _has_grant(key, info, Action.READ, Action.DEPLOY)]
+    inherited = f"{output.bytes_text(info.inherited_bytes)} of a removed bucket's history, outside the quota"
     lines = [
         ("bucket", info.name),
         ("created", output.time_text(info.settings.created_at if info.settings else 0.0)),
@@ -208,6 +209,7 @@ def show(session: Session, /, name: str) -> None:
         ("quota", _quota_text(info)),
         ("history", bucket_retention.history_text(info)),
         ("kept", f"{output.bytes_text(info.kept_bytes)} in {output.counted(info.kept_versions, 'version')}"),
+        *([("inherited", inherited)] if info.inherited_versions else []),
         *bucket_retention.s3_settings(info),
         ("site", _SITE_TEXTS[settings_of(info).is_site]),
         *(("CORS", f"{' '.join(it.methods)} from {' '.join(it.origins)}") for it in settings_of(info).cors),

@@ -50,7 +50,7 @@ async def query_bucket_sizes(
             return []
         sizes += [
             BucketSize(
-                name, used.size_bytes + used.parts_bytes + used.kept_bytes, quota_of(config.buckets, name),
+                name, used.charged_bytes, quota_of(config.buckets, name),
                 used.kept_versions, used.kept_bytes,
             )
             for name, used in zip(some, reply.folders, strict=True)

@@ -12,6 +12,7 @@ from dws.balancer.metadata.tenants import charged_folder
 from dws.client.lease import Lease
 from dws.client.lookup import Lookup
 from dws.errors import Full, Refused
+from dws.protocol.config import Config
 from dws.protocol.limits import LEVEL, PRIVATE_MAX
 from dws.protocol.messages import (
     ABSENT,
@@ -29,7 +30,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records import Bucket
-from tests.balancer.desk import Desk, batch_id, page, record
+from tests.balancer.desk import HASTY, Desk, batch_id, page, record
 from tests.tenancy.test_config import stored
 
 PART = "/_dws/s3/parts/shop/upload/00001"
@@ -38,8 +39,8 @@ PART = "/_dws/s3/parts/shop/upload/00001"
 class Shop:
     """A balancer with one web server, and a bucket `shop` that may hold 100 bytes."""
 
-    def __init__(self) -> None:
-        self.desk = Desk()
+    def __init__(self, config: Config = HASTY) -> None:
+        self.desk = Desk(config=config)
         self.server = self.desk.join("web-1")
         self.desk.hello(self.server, level=LEVEL)
         self.numbers = count(1)

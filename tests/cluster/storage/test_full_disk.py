@@ -38,3 +38,17 @@ def test_an_upload_over_the_quota_is_refused_until_there_is_room(cluster: Make) 
         until(lambda: has_put(running, "/page", NEW), "room once the old version is dropped")
     running.check_stored("/page", NEW)
     running.check_stored("/small", b"small")
+
+
+@pytest.mark.slow
+def test_shortening_the_history_frees_full_disks(cluster: Make) -> None:
+    running = cluster(webservers=2, garbage_s=0.5, quota_bytes="10MiB")
+    with running.client() as client:
+        client.create_bucket("logs")
+        client.put({"/logs/a": OLD})
+        client.remove(["/logs/a"])
+        for source in (NEW, io.BytesIO(NEW)):
+            with pytest.raises(Full, match=f"history .* {len(OLD):,} bytes.*--purge"):
+                client.put({"/logs/a": source})
+        client.set_bucket("logs", history_s=0)
+        until(lambda: has_put(running, "/logs/a", NEW), "room once the history is purged")

@@ -1,0 +1,42 @@
+"""The catalog's index of which configuration records are in use, and which only mark a removal."""
+
+from msgspec import Struct
+
+from dws.tenancy.records import DOMAINS, Bucket, HostCertificate, Setting
+from dws.tenancy.removals import REMOVALS_KEPT, removal_time
+
+
+class ConfigIndex(Struct):
+    """All names are page names.
+
+    Attributes:
+        removals: The time of removal of each key, domain and certificate. Buckets are never forgotten.
+        domain_of: The domain of each certificate that is used only while that domain exists.
+    """
+
+    in_use: set[str] = set()
+    removals: dict[str, float] = {}
+    domain_of: dict[str, str] = {}
+
+    def add(self, name: str, setting: Setting | None) -> None:
+        if not (removed_at := removal_time(setting)):
+            self.in_use.add(name)
+            if isinstance(setting, HostCertificate) and setting.for_domain:
+                self.domain_of[name] = DOMAINS + setting.host
+        elif not isinstance(setting, Bucket):
+            self.removals[name] = removed_at
+
+    def remove(self, name: str) -> None:
+        self.in_use.discard(name)
+        self.removals.pop(name, None)
+        self.domain_of.pop(name, None)
+
+    @property
+    def excess_removals(self) -> int:
+        """The number of removals that are due to be forgotten."""
+        return max(0, len(self.removals) - REMOVALS_KEPT)
+
+    def count(self) -> int:
+        """Return the number of records that count towards the cluster's limit."""
+        unused_certificates = sum(map(self.removals.__contains__, self.domain_of.values()))
+        return len(self.in_use) - unused_certificates + self.excess_removals
