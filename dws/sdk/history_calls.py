@@ -188,7 +188,7 @@ class HistoryCalls(ClientCalls):
         """
         to = checked_time("to", to)
         coverage = await self._coverage(to)
-        coverage.require(folder_in(target))
+        coverage.require(_folder_in(target))
         skipped = await self.folders_without_history(to) if target == ROOT else []
         survey = UndoSurvey(self, target, to, coverage.settings, coverage.covers, max_changes)
 
@@ -311,7 +311,7 @@ class HistoryCalls(ClientCalls):
         With `per_page`, no more of a page's versions are fetched once that many have arrived.
         """
         seen: Counter[str] = Counter()
-        folder, now = folder_in(target), 0.0
+        folder, now = _folder_in(target), 0.0
         requests = [] if version else [Versions(folder, View.ALL, LIST_MAX_ENTRIES)]
         if target != folder:
             requests.insert(0, Versions(target, View.ALL, LIST_MAX_ENTRIES, exact=True, version=version))
@@ -332,7 +332,7 @@ class HistoryCalls(ClientCalls):
         return now
 
 
-def folder_in(target: str) -> str:
+def _folder_in(target: str) -> str:
     """Validate a target, and return it as a folder."""
     check_is_name(target)
     if target != ROOT:

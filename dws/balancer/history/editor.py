@@ -297,7 +297,7 @@ class PageEditor:
         if lock.retain_until > self._moment.wall:
             return text
         wait = f"{self._moment.doubted_s:,.0f} s"
-        return f"{text} (after a start or a jump, the balancer does not trust its clock for another {wait})"
+        return f"{text} (the balancer does not trust its clock for at least {wait}; see `dws doctor`)"
 
     def _text(self, revision: Revision) -> str:
         return f"version {format_version(revision.version)} of {self._name}"

@@ -28,8 +28,7 @@ def check_hidden_files(client: Client, releases_folder: str) -> None:
     except (IntegrityError, Refused, Unavailable):
         state = None  # A damaged state hides all files too.
     if state is None or state.hides_pages:
-        version = state.replaced_version if state else 0
-        complete(check_unpublished(calls_of(client), f"{site}/", {}, public_version=version))
+        complete(check_unpublished(calls_of(client), f"{site}/", {}, state=state))
 
 
 class Removal:

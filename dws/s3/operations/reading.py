@@ -116,7 +116,7 @@ class ObjectReader:
             body = self._bodies.cached(page, "") or (await self._bodies.load(page, ""))[0]
             request.respond(status, headers, body[start:end])
             return
-        with self._bodies.streaming():
+        with self._bodies.streaming(page.name):
             await _stream(request, status, headers, await self._bodies.open(page, start, end))
 
 

@@ -1,0 +1,149 @@
+"""An undo publishes nothing that was protected, and makes no page worse."""
+
+import json
+import shlex
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from click.testing import CliRunner
+
+import dws
+from dws.cli.program import program
+from dws.errors import Refused
+from dws.protocol.messages import DEAD, Action, Step
+from dws.sdk.undo import plan
+from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.cluster.sites.test_write_order import PASSWORD, SECRET, folder, public_secrets, run, write_tree
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    with running_cluster(tmp_path_factory.mktemp("undo")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(shared: ClusterUnderTest) -> Iterator[dws.Client]:
+    with shared.client() as connected:
+        yield connected
+
+
+@pytest.fixture
+def site(client: dws.Client) -> str:
+    return "/" + client.create_bucket(uuid4().hex, is_site=True).name
+
+
+def failure(cluster: ClusterUnderTest, *arguments: str) -> str:
+    done = CliRunner().invoke(program, ["-b", cluster.endpoint, *arguments, "--yes"], env={"DWS_CONFIG": ""})
+    assert done.exit_code == 1, done.output
+    return done.output
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_page_does_not_return_without_its_password(client: dws.Client, site: str, is_purged: bool) -> None:
+    page, headers = f"{site}/admin/pay", f"{site}/_headers"
+    version, then = client.put({page: b"1", headers: PASSWORD}).version, time.time()
+    client.remove([page, headers])
+    if is_purged:
+        client.purge(headers)
+    with pytest.raises(Refused, match=headers):
+        client.undo(site if is_purged else f"{site}/admin/", then)
+    with pytest.raises(Refused, match=headers):
+        client.restore_version(page, version)
+    client.undo(page, then, allow_public=True)
+    assert client.get(page) == b"1"
+
+
+def test_commands_from_rm_work_in_order(shared: ClusterUnderTest, client: dws.Client, site: str) -> None:
+    pages = {f"{site}/a": b"1", f"{site}/d/b": b"2", f"{site}/_headers": PASSWORD}
+    client.put(pages)
+    for command in json.loads(run(shared, "rm", "--json", *pages))["undo"]["commands"]:
+        run(shared, *shlex.split(command)[1:], "--yes")
+    assert client.get_many(list(pages)) == pages
+
+
+def test_password_stays_until_its_content_is_gone(
+    shared: ClusterUnderTest, client: dws.Client, site: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.put(before := folder(site, b"public", b"# nothing"))
+    then = time.time()
+    client.put(folder(site, SECRET, PASSWORD))
+    with pytest.raises(Refused, match="lose the protection"):
+        client.undo(f"{site}/_headers", then)
+    monkeypatch.setattr(plan, "BATCH_MAX_PAGES", 3)
+    exposed: set[str] = set()
+    with shared.client() as visitor:
+        client.undo(site, then, on_progress=lambda _: exposed.update(public_secrets(visitor)))
+    assert (exposed, client.get_many(list(before))) == (set(), before)
+
+
+def test_release_does_not_return_without_the_password_above_it(
+    client: dws.Client, site: str, tmp_path: Path
+) -> None:
+    client.put({f"{site}/_headers": b"/blog/admin" + PASSWORD})
+    dws.Site(client, f"{site}/blog").deploy(write_tree(tmp_path, {"admin/pay": b"1"}))
+    then = time.time()
+    client.remove([f"{site}/blog/_dws-releases/state", f"{site}/_headers"])
+    with pytest.raises(Refused, match="had a password"):
+        client.undo(f"{site}/blog/", then)
+
+
+def test_end_of_releases_does_not_publish_private_files(
+    shared: ClusterUnderTest, client: dws.Client, site: str, tmp_path: Path
+) -> None:
+    client.put({f"{site}/db.sql": b"1"})
+    then = time.time()
+    dws.Site(client, site).deploy(write_tree(tmp_path, {"index.html": b"2"}))
+    client.add_domain("shop.example", to=f"{site}/")
+    assert "db.sql" in failure(shared, "undo", site, "--to", f"@{then}")
+    assert "db.sql" in failure(shared, "rm", "-r", "--releases", f"{site}/_dws-releases")
+    client.remove_domain("shop.example")
+    assert client.undo(site, then).changes
+
+
+def test_page_without_its_old_version_stays(shared: ClusterUnderTest, client: dws.Client, site: str) -> None:
+    replaced, recreated, added = (f"{site}/{it}" for it in "abc")
+    old, then = client.put({replaced: b"1", recreated: b"1"}).version, time.time()
+    client.remove([recreated])
+    client.purge(recreated)
+    for content in (b"2", b"3"):
+        client.put(dict.fromkeys([replaced, recreated, added], content))
+    client.revise([Step(Action.PURGE, replaced, old)])  # Like an expiry, this leaves no audit entry.
+    assert "except for 2 pages" in failure(shared, "undo", site, "--to", f"@{then}")
+    assert [it.name for it in client.list(site)] == [replaced, recreated]
+    with pytest.raises(Refused, match="purged or has expired"):
+        client.undo(site, then)
+
+
+def test_undo_reports_only_the_settings_of_its_bucket(client: dws.Client, site: str) -> None:
+    then = time.time()
+    client.set_bucket(site[1:], public=True)
+    client.create_bucket(f"{site[1:]}-other")
+    client.add_domain("other.example", to=f"{site}-other/")
+    [text] = client.undo(site, then).changed_settings
+    assert text.endswith(f"bucket set {site[1:]} (public)")
+
+
+def test_version_on_a_dead_server_does_not_replace_a_page(
+    shared: ClusterUnderTest, client: dws.Client, site: str, tmp_path: Path
+) -> None:
+    page, blog = f"{site}/a", dws.Site(client, f"{site}/blog")
+    blog.deploy(write_tree(tmp_path, {"index.html": b"1"}))
+    old, then = client.put({page: b"1"}, copies=1).version, time.time()
+    [holder] = shared.holders(page)
+    client.put({page: b"2"})
+    blog.deploy(write_tree(tmp_path, {"index.html": b"2"}))
+    shared.pause(holder)
+    shared.wait_state(holder, DEAD)
+    result = client.undo(site, then)
+    assert result.changes and list(result.left) == [page] and client.get(page) == b"2"
+    with pytest.raises(Refused, match="no live server"):
+        client.restore_version(page, old)
+    shared.resume(holder)
+    shared.wait_alive()
+    assert not client.undo(site, then).left and client.get(page) == b"1"
