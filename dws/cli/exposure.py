@@ -1,8 +1,7 @@
 """Warnings about hidden files and likely secrets that a put or deploy is about to publish.
 
-No file is skipped automatically: scripts rely on hidden files being stored (for example, a repository for
-`git clone`) and on not being prompted. Secrets are recognized by their usual file names, and only such files
-are opened. This catches mistakes; it is not a secret scanner.
+Secrets are recognized by their usual file names, and only such files are opened. This catches mistakes; it is
+not a secret scanner.
 """
 
 import errno
@@ -16,12 +15,8 @@ from dws.cli import output, prompts
 from dws.diagnostics.findings import Finding
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.limits import KIB
-from dws.sdk.file_scan import PlannedFile
+from dws.sdk.file_scan import PlannedFile, hidden_among, names_text
 
-#: The --exclude patterns that --no-hidden stands for.
-HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")
-
-_HIDDEN: Final = re.compile(r"/\.(?!well-known(/|\Z))[^/]*/?")
 _SECRET_NAME: Final = re.compile(r"\.env(rc|[._-].*)?|.*\.(env|p12|pfx)")
 _SAMPLE_NAME: Final = re.compile(r"\b(example|sample|template|dist)\b")
 #: Names that may be private keys. Certificates, public keys and slides also match, so the content decides.
@@ -29,7 +24,6 @@ _KEY_NAME: Final = re.compile(r"^id_|(key|_rsa|_ecdsa|_ed25519|\.pem|\.ppk|\.asc
 _KEY: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY|PuTTY-User-Key-File-")
 #: How much of a file is searched for a private key. A certificate chain may precede the key.
 _KEY_WITHIN_BYTES: Final = 64 * KIB
-_NAMED_MAX: Final = 10
 _UNDO_HINTS: Final = {
     "put": "dws rm to remove a stored one",
     "deploy": "--grace 0 to stop serving one from an earlier release",
@@ -45,8 +39,9 @@ def review(
     """
     for finding in site_checks.check_files(plan, sites):
         output.warn(finding_line(finding))
-    if hidden := _hidden((page.name for page in plan), to):
-        output.warn(f"including hidden files: {_listed(hidden)}; use dws {command} --no-hidden to skip them")
+    if hidden := hidden_among((page.name for page in plan), to):
+        advice = "; use dws put --no-hidden to skip them" if command == "put" else ""
+        output.warn(f"including hidden files: {_listed(hidden)}{advice}")
     secrets = [str(page.path) for page in plan if _is_secret(page)]
     if not secrets:
         return True
@@ -68,7 +63,7 @@ def finding_line(finding: Finding) -> str:
 
 def warn_of_kept(names: Iterable[str], to: str) -> None:
     """Warn that `put --delete --no-hidden` does not remove the dotfiles that are already in the cluster."""
-    if hidden := _hidden(names, to):
+    if hidden := hidden_among(names, to):
         output.warn(f"previously stored hidden pages are kept: {_listed(hidden)}; remove them with dws rm -r")
 
 
@@ -85,12 +80,6 @@ def is_interactive() -> bool:
         return error.errno == errno.ENOTTY  # not the controlling terminal, so a read cannot suspend the job
 
 
-def _hidden(names: Iterable[str], to: str) -> list[str]:
-    """Return the dotfiles and outermost dot-directories in `names`, looking only below the folder `to`."""
-    start = len(to.rstrip("/"))
-    return sorted({name[: found.end()] for name in names if (found := _HIDDEN.search(name, start))})
-
-
 def _is_secret(page: PlannedFile) -> bool:
     name = page.path.name.lower()
     if _SECRET_NAME.fullmatch(name):
@@ -102,5 +91,4 @@ def _is_secret(page: PlannedFile) -> bool:
 
 
 def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else ""
-    return output.printable(", ".join(names[:_NAMED_MAX])) + more
+    return output.printable(names_text(names))

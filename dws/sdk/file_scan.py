@@ -6,16 +6,22 @@ together, before anything is sent.
 """
 
 import os
+import re
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from dws.errors import BadName, DwsError
 from dws.protocol.limits import GIB, PAGE_MAX_BYTES
 from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.sdk.ignore_patterns import IgnorePatterns
+
+#: The exclude patterns for hidden files: names that start with a dot, except `.well-known`.
+HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")
+_HIDDEN: Final = re.compile(r"/\.(?!well-known(/|\Z))[^/]*/?")
+_NAMED_MAX: Final = 10
 
 
 class PlannedFile(NamedTuple):
@@ -26,29 +32,44 @@ class PlannedFile(NamedTuple):
     size: int
 
 
+def hidden_among(names: Iterable[str], to: str = "") -> list[str]:
+    """Return the dotfiles and outermost dot-directories in `names`, looking only below the folder `to`."""
+    start = len(to.rstrip("/"))
+    return sorted({name[: found.end()] for name in names if (found := _HIDDEN.search(name, start))})
+
+
+def names_text(names: Sequence[str]) -> str:
+    """Return the first few names and the number of the others, for a message."""
+    more = f" and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else ""
+    return ", ".join(names[:_NAMED_MAX]) + more
+
+
 def scan_tree(
-    directory: Path, to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = ()
-) -> list[PlannedFile]:
+    directory: Path, to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = (),
+    on_excluded: Callable[[str], None] = lambda path: None,
+) -> list[PlannedFile]:  # fmt: skip
     """Return every file below `directory`, sorted by page name."""
     if not directory.is_dir():
         raise DwsError(f"{directory} is not a directory")
-    return scan([f"{directory}/"], to, follow_links=follow_links, exclude=exclude)
+    return scan([f"{directory}/"], to, follow_links=follow_links, exclude=exclude, on_excluded=on_excluded)
 
 
 def scan(
-    paths: Sequence[str], to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = ()
-) -> list[PlannedFile]:
+    paths: Sequence[str], to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = (),
+    on_excluded: Callable[[str], None] = lambda path: None,
+) -> list[PlannedFile]:  # fmt: skip
     """Return the files at these paths, sorted by page name. Raises BadName listing all unusable files.
 
     Args:
         follow_links: Follow symbolic links. Otherwise a link is an error, unless it is in `paths` with a
             trailing slash.
         exclude: Patterns in .gitignore syntax, relative to each directory. A listed file is matched by name.
+        on_excluded: Receives the relative path of each excluded entry, with a trailing slash for a directory.
     """
     prefix = to.rstrip("/")
     if prefix or not to:
         check_name(prefix)
-    scanner = _Scanner(follow_links, IgnorePatterns(exclude))
+    scanner = _Scanner(follow_links, IgnorePatterns(exclude), on_excluded)
     for path in paths:
         scanner.add(path, prefix)
     errors = scanner.errors + list(_duplicate_errors(scanner.files))
@@ -60,11 +81,14 @@ def scan(
 class _Scanner:
     """Collects the files and the errors of a scan."""
 
-    def __init__(self, follow_links: bool, excluded: IgnorePatterns) -> None:
+    def __init__(
+        self, follow_links: bool, excluded: IgnorePatterns, on_excluded: Callable[[str], None]
+    ) -> None:
         self.files: list[PlannedFile] = []
         self.errors: list[str] = []
         self._follow_links = follow_links
         self._excluded = excluded
+        self._on_excluded = on_excluded
         self._ancestors: dict[tuple[int, int], Path] = {}
         """The directories currently being walked, by (device, inode). Used to detect symlink loops."""
 
@@ -93,7 +117,9 @@ class _Scanner:
         self._ancestors[identity] = directory
         for entry in ordered:
             path = Path(entry.path)
-            if self._excluded.names(f"{inside}{entry.name}", is_directory=self._is_directory(entry)):
+            relative = inside + entry.name + ("/" if self._is_directory(entry) else "")
+            if self._excluded.names(relative):
+                self._on_excluded(relative)
                 continue
             try:
                 found = entry.stat(follow_symlinks=self._follow_links)

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from itertools import count
 from urllib.parse import urlsplit
@@ -211,6 +212,21 @@ def test_a_link_never_lets_a_browser_run_the_file(cluster, api, bucket, name):
     assert reply.headers["content-security-policy"].startswith("sandbox;")
 
 
+def test_stalled_downloads_block_no_other_file_or_customer(cluster, client, api, bucket):
+    client.put(dict.fromkeys([f"{bucket}a", f"{bucket}b"], os.urandom(16 * MIB)))
+    first, second = (api.ok("POST", "links", name=bucket + it, valid_s=600)["url"] for it in "ab")
+    other = cluster.admin.ok("POST", "links", name="/bbb/secret.txt", valid_s=600)["url"]
+    with ExitStack() as stack:
+        statuses = []
+        for url in [first] * 65 + [second] * 9:
+            visitor = HTTPConnection(urlsplit(cluster.console).netloc, timeout=60)
+            stack.enter_context(closing(visitor)).request("GET", url)
+            statuses.append(stack.enter_context(visitor.getresponse()).status)
+        assert statuses == [200] * 64 + [503] + [200] * 8 + [503]
+        assert fetch(cluster.console + other).body == SECRET
+    eventually(lambda: fetch(cluster.console + first).status == 200, "the downloads have ended")
+
+
 def test_a_link_opens_one_file_until_it_expires_or_its_key_ends(cluster, client, api, bucket):
     client.put({f"{bucket}a": b"a", f"{bucket}b": b"b"})
     brief, url = (
@@ -302,6 +318,13 @@ def test_a_write_grant_cannot_change_releases_by_undo_or_by_deleting_the_folder(
     assert dws.Site(client, site).state().shown == 2
     api.ok("POST", "undo", **moment, plan=preview["plan"])
     assert dws.Site(client, site).state().shown == 1
+
+
+def test_a_deploy_leaves_out_hidden_files_unless_they_are_included(api, bucket):
+    body = deploy_body({"/.well-known/a": b"a", "/.git/config": b"b"})
+    made = api.ok("POST", "deploys", body, site=bucket)
+    assert made["files"] == 1 and f"left out hidden files: {bucket}.git/;" in made["warnings"][0]
+    assert api.ok("POST", "deploys", body, site=bucket, include_hidden="true")["files"] == 2
 
 
 def test_a_deploy_stores_large_and_empty_files_and_reports_bad_rules(client, api, bucket):

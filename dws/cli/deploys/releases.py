@@ -20,6 +20,7 @@ from dws.errors import DwsError
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
+from dws.sdk.file_scan import HIDDEN_PATTERNS
 from dws.tenancy.records import Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60
@@ -65,27 +66,31 @@ Examples:
     " pages.  [default: unchanged; initially 3d]",
 )  # fmt: skip
 @tree_options
+@click.option("--include-hidden", is_flag=True, help="Also publish names that start with a dot, like .env.")
 @prompts.yes_option
 @gateway_option
 @client_command
 def deploy(
     session: Session, /, directory: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
-    message: str, domains: tuple[str, ...],
+    message: str, domains: tuple[str, ...], include_hidden: bool,
 ) -> int:  # fmt: skip
     """Deploy a directory as a new release of a site.
 
     Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
     the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
-    in `dws put`.
+    in `dws put`, but names that start with a dot are left out, except .well-known.
 
-    Pages previously stored under SITE with `dws put` stay in place and become its first release. Later puts
-    into the site are stored, but visitors do not see them while a deployed release is active.
+    Pages previously stored under SITE with `dws put` stay in place, and the public ones become its first
+    release. Visitors do not see later puts into the site while a deployed release is active.
     """
+    if no_hidden and include_hidden:
+        raise click.UsageError("use only one of --no-hidden and --include-hidden")
     if no_hidden:
-        exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
+        exclude = (*HIDDEN_PATTERNS, *exclude)
     with _site(session, to) as site:
-        prefix, plan = site.prefix, site.scan(directory, follow_links=follow_links, exclude=exclude)
+        prefix = site.prefix
+        plan = site.scan(directory, follow_links=follow_links, exclude=exclude, include_hidden=include_hidden)
         sites = site_checks.local_sites(session.settings.get("sites") | {"": prefix})
         if not exposure.review(plan, prefix, sites, may_ask=not (yes or session.json), command="deploy"):
             return exits.FAILED

@@ -27,6 +27,7 @@ export function hiddenFilesChoice(picked) {
   return {
     control: hidden.length > 0 && checkbox(`Leave out hidden files (${hidden.length})`, box, `They often contain secrets: ${examples}`),
     flag: () => hidden.length > 0 && box.checked && "--no-hidden",
+    areIncluded: () => !box.checked,
     chosen: () => box.checked ? picked.filter(each => !isHidden(each)) : picked,
   };
 }

@@ -28,7 +28,7 @@ function deployDialog(session, site, dropped) {
   const text = input("message", {maxlength: "1000", spellcheck: "true"}), isPreview = input("preview", {type: "checkbox"});
   const hidden = hiddenFilesChoice(picked), progress = el("progress", {value: "0", hidden: true, "aria-label": "Upload"});
   const line = () => dws("deploy", localPath(root || "."), "--to", target.value.trim() || "SITE", text.value && ["-m", text.value],
-    isPreview.checked && "--preview", hidden.flag(), gatewayFlags(session));
+    isPreview.checked && "--preview", hidden.areIncluded() ? "--include-hidden" : hidden.flag(), gatewayFlags(session));
   openDialog(site ? `Deploy to ${site}` : "Deploy a site", {
     body: [
       el("p", {}, `${files(picked.length)}, ${bytes(picked.reduce((sum, {file}) => sum + file.size, 0))}. `,
@@ -41,7 +41,7 @@ function deployDialog(session, site, dropped) {
     ],
     line, submit: "Deploy",
     run: async signal => {
-      const query = {site: target.value, message: text.value, preview: isPreview.checked};
+      const query = {site: target.value, message: text.value, preview: isPreview.checked, include_hidden: hidden.areIncluded()};
       const made = await send(query, hidden.chosen(), progress, signal);
       navigate(hrefOf("sites", {site: made.site}));
       const outcome = !made.is_new ? "already has these files" : made.state === "preview" ? "is ready as a preview" : "is live";
