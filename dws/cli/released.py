@@ -9,12 +9,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
+from dws.access.replaced_pages import was_served
 from dws.cli import output
 from dws.errors import DwsError, NotFound
 from dws.gateway.content.release_affinity import Visitor, releases_for
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
-from dws.protocol.names import RELEASES_FOLDER, name_error, site_of
+from dws.protocol.names import CONFIG_PREFIX, RELEASES_FOLDER, name_error, site_of
 from dws.protocol.namespace import RELEASES, kind_of
 from dws.protocol.releases import (
     Release,
@@ -26,6 +27,7 @@ from dws.protocol.releases import (
     read_state,
     state_name,
 )
+from dws.tenancy.config import ClusterConfig
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -124,8 +126,12 @@ def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> s
 
 def _stored_as(client: "Client", site: str, state: SiteState, release: Release, name: str) -> str | None:
     if not release.manifest:
-        [page] = client.stat([name])
-        return name if page and page.record.version <= state.replaced_version else None
+        page, state_page = client.stat([name, state_name(site)])
+        if page is None or state_page is None:
+            return None
+        config = ClusterConfig(client.list(CONFIG_PREFIX), client.private_prefixes())
+        state = state.stored_as(state_page.record.version)
+        return name if was_served(config, state, release, name, page.record.version) else None
     path = name.removeprefix(site)
     part = read_manifest(client.get(blob_name(site, release.manifest))).part_of(path)
     file = read_part(client.get(blob_name(site, part))).get(path)

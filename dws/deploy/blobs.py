@@ -16,10 +16,11 @@ from dws.protocol import releases
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, PageStat, Span
 from dws.protocol.names import check_path
-from dws.protocol.releases import File, Release, blob_name
+from dws.protocol.releases import File, Release, blob_name, claim_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.sources import SizedStream
+from dws.sdk.transfers import Source
 
 #: Manifest parts that are decoded in one go. In a gateway, visitors wait during that time.
 _PARTS_AT_ONCE: Final = 32
@@ -42,7 +43,7 @@ class ReleaseBlobs:
         self._known = known or {}
 
     async def store(self, blobs: Iterable[bytes]) -> None:
-        await self._client.put({self._name(blake3(blob).digest()): blob for blob in blobs})
+        await self._put({self._name(blake3(blob).digest()): blob for blob in blobs})
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
         """Upload a large file, named by its hash, unless it is stored. Raises Conflict if two uploads race.
@@ -52,7 +53,7 @@ class ReleaseBlobs:
         # Never replace a valid copy, because `source` may not match `digest`.
         if not (present and _is_readable_with_digest(present, digest)):
             version = present.record.version if present else ABSENT
-            await self._client.put({name: source}, conditions={name: version})
+            await self._put({name: source}, {name: version})
 
     async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
         """Save an upload by copying pages that were stored without a deploy into the site's release storage.
@@ -67,7 +68,7 @@ class ReleaseBlobs:
         }
         try:
             if spans:
-                await self._client.put(spans)
+                await self._put(spans)
         except SourceChanged:
             return list(digests.values())
         return [digest for digest in digests.values() if self._name(digest) not in spans]
@@ -100,6 +101,14 @@ class ReleaseBlobs:
         """Return True if a release has a file at one of `paths`. Raises NotFound if its file list is lost."""
         [index] = [releases.read_manifest(data) async for data in self._read([manifest])]
         return any([path in paths async for path, _ in self._files(set(map(index.part_of, paths)))])
+
+    async def _put(self, blobs: Mapping[str, Source], conditions: Mapping[str, int] | None = None) -> None:
+        """Store blobs under the deploy's claim, except those that replace one, which a release may need."""
+        claim, *pages = await self._client.stat([claim_name(self._site), *blobs])
+        new = (name for name, page in zip(blobs, pages, strict=True) if page is None)
+        claimed = dict.fromkeys(new, claim.record.modified) if claim else {}
+        conditions = {**(conditions or {}), **dict.fromkeys(claimed, ABSENT)}
+        await self._client.put(blobs, conditions=conditions, modified=claimed)
 
     async def _check(self, manifest: bytes, base: Release | None) -> ReleaseCheck:
         if lacking := await self._missing_manifest_blobs({manifest}):

@@ -1,7 +1,7 @@
 """Runs a deploy: take the deploy lock, upload missing files, publish the release, delete unused files.
 
-Visitors see no change before the atomic publish step. Files that a failed deploy uploaded are not sent again,
-unless the cluster refused the deploy, as for lack of space. It then deletes them.
+Visitors see no change before the atomic publish step. A deploy that the cluster refuses deletes its files.
+Those of an interrupted deploy wait for the next attempt until their claim expires (see claim.py).
 """
 
 import threading
@@ -201,7 +201,9 @@ class Deploy:
                     take(self._link, Sweep())
                 raise
             with not_fatal(self._report, CLEANUP_FAILED):
-                self._send(self._contents.among(take(self._link, Sweep()).lacking))
+                if lost := self._contents.among(take(self._link, Sweep()).lacking):
+                    self._send(lost)
+                    take(self._link, Sweep())  # ends any claim on the repaired files
         return before, state
 
     def _publish(self, publish: PublishRelease) -> SiteState:

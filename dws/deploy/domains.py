@@ -6,7 +6,8 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
 
-from dws.errors import BadName, Conflict, NotAllowed, NotFound
+from dws.deploy.ordinary_pages import OrdinaryPages
+from dws.errors import BadName, Conflict, NotAllowed, NotFound, Refused
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import put_audited
 from dws.sdk.client import Client, calls_of
@@ -44,6 +45,19 @@ def prepare_domains(client: Client, site: str, hosts: Sequence[str]) -> bool:
     except BadName as error:
         raise BadName(f"a new site with a domain gets a private bucket, but this is an {error}") from None
     return True
+
+
+def is_site_public(client: Client, site: str) -> bool:
+    return complete(OrdinaryPages(calls_of(client), site).public_prefixes()) == (f"{site}/",)
+
+
+def check_no_private_pages(client: Client, site: str) -> None:
+    """Raise Refused if a domain would publish private pages of a site that has no active release."""
+    if name := complete(OrdinaryPages(calls_of(client), site).first_private()):
+        raise Refused(
+            f"the domain would publish private files such as {name}, because a preview does not hide them;"
+            f" nothing was changed. Deploy a release first, or use a folder other than {site}/"
+        )
 
 
 def _check_may_configure(client: Client) -> None:

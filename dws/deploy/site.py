@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.deploy.deploy import CLEANUP_FAILED, ClientLink, Contents, Deploy, DeployLock, Link, not_fatal, take
-from dws.deploy.domains import prepare_domains
+from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains
 from dws.deploy.release_files import ReleaseFile, download_files, list_files
 from dws.deploy.store import (
     BY_MAX_CHARS,
@@ -29,7 +29,8 @@ from dws.protocol.names import checked_site
 from dws.protocol.releases import Release, SiteState, preview_path
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
-from dws.sdk.file_scan import PlannedFile, scan_tree
+from dws.sdk.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, scan_tree
+from dws.sdk.ignore_patterns import IgnorePatterns
 from dws.sdk.results import Progress
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain
@@ -122,7 +123,7 @@ class Site:
     def deploy(
         self, source: str | Path | list[PlannedFile], *, message: str = "", domains: Sequence[str] = (),
         preview: bool | str = False, keep: int | None = None, grace_s: float | None = None,
-        on_progress: Callable[[Progress], None] = lambda progress: None,
+        on_progress: Callable[[Progress], None] = lambda progress: None, include_hidden: bool = False,
     ) -> DeployResult:  # fmt: skip
         """Publish a directory as a new release. Raises Full if it does not fit in the bucket's quota.
 
@@ -134,12 +135,22 @@ class Site:
                 replace the preview of that name and take over its URL.
             keep: The number of releases to keep from now on.
             grace_s: How long the files of a replaced release are served from now on.
+            include_hidden: As in `scan`. It applies only to a directory.
         """
         if isinstance(domains, str):
             raise TypeError(f"domains: expected a list, such as [{domains[:80]!r}], not a str")
         client = self._client("adding a domain") if domains else None
-        contents = Contents(self.prefix, source if isinstance(source, list) else self.scan(source))
-        fields = (secrets.token_hex(16), self._by, contents.manifest, bool(preview), keep, grace_s)
+        if not isinstance(source, list):
+            source = self.scan(source, include_hidden=include_hidden)
+        elif include_hidden:
+            raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
+        contents = Contents(self.prefix, source)
+        # A new domain must not serve the files of releases that were private.
+        ends_grace = client is not None and not is_site_public(client, self.prefix)
+        if client is not None and preview and not take(self._link(), Look()).state.hides_pages:
+            check_no_private_pages(client, self.prefix)
+        secret = secrets.token_hex(16)
+        fields = (secret, self._by, contents.manifest, bool(preview), keep, grace_s, ends_grace)
         name = checked_preview_name(preview) if isinstance(preview, str) else ""
         step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
         _validate(step)
@@ -155,10 +166,23 @@ class Site:
         return DeployResult(release, new is not None, *sent, run.lost_front_page, before, after)
 
     def scan(
-        self, directory: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False
-    ) -> list[PlannedFile]:
-        """Return the files of a directory, for `deploy`. `exclude` has patterns in .gitignore syntax."""
-        plan = scan_tree(Path(directory), f"{self.prefix}/", follow_links=follow_links, exclude=exclude)
+        self, directory: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
+        include_hidden: bool = False,
+    ) -> list[PlannedFile]:  # fmt: skip
+        """Return the files of a directory, for `deploy`.
+
+        Args:
+            exclude: Patterns in .gitignore syntax. One such as `!.htaccess` includes a hidden file.
+            include_hidden: Include all names that start with a dot. By default, only `.well-known` is.
+        """
+        unwanted, left_out = IgnorePatterns(exclude), list[str]()
+        plan = scan_tree(
+            Path(directory), f"{self.prefix}/", follow_links=follow_links, on_excluded=left_out.append,
+            exclude=exclude if include_hidden else (*HIDDEN_PATTERNS, *exclude),
+        )  # fmt: skip
+        if hidden := [path for path in left_out if not unwanted.names(path)]:
+            advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
+            self._notify(f"left out hidden files: {names_text(hidden)}; {advice}")
         if not plan:
             raise DwsError(f"{directory} has no files to deploy; nothing was changed. Did the build fail?")
         return plan

@@ -20,6 +20,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from dws.deploy.blobs import ReleaseBlobs
+from dws.deploy.claim import DeployClaim
+from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.errors import (
     BadName,
     BadRequest,
@@ -35,12 +37,10 @@ from dws.protocol import releases
 from dws.protocol.limits import BATCH_MAX_PAGES, MIB
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import LOCKS
-from dws.protocol.namespace import FILES
 from dws.protocol.releases import Digest, Release, SiteState, state_name
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
-from dws.sdk.paging import pages_of
 from dws.sdk.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT, Domain
@@ -90,7 +90,8 @@ class Adopt(_Step, frozen=True):
 
 class PublishRelease(_Step, frozen=True, tag="Publish"):
     """A deploy request to add a release to a site. If files are still missing, the reply lists them instead.
-    Options left at None keep the site's current setting."""
+    Options left at None keep the site's current setting. `ends_grace` withdraws the files of earlier
+    deploys, this once."""
 
     secret: _Secret
     by: _By
@@ -98,6 +99,7 @@ class PublishRelease(_Step, frozen=True, tag="Publish"):
     is_preview: bool = False
     keep: Annotated[int, Meta(ge=1, le=releases.KEEP_MAX)] | None = None
     grace_s: _Grace | None = None
+    ends_grace: bool = False
 
 
 class PublishLabeled(PublishRelease, frozen=True, tag="PublishLabeled"):
@@ -188,6 +190,8 @@ class ReleaseStore:
         self._client = client
         self._site = site
         self._blobs = ReleaseBlobs(client, site, known)
+        self._claim = DeployClaim(client, site)
+        self._pages = OrdinaryPages(client, site)
         self._lock_page, self._waiter_page, self._fence = (site + each for each in LOCKS)
 
     async def take(self, step: Step) -> StepResult:
@@ -212,7 +216,9 @@ class ReleaseStore:
                 case Adopt():
                     return StepResult(lacking=await self._blobs.adopt(step.digests))
                 case Sweep():
-                    return StepResult(lacking=await self._sweep())
+                    lacking = await self._sweep()
+                    await self._claim.end()
+                    return StepResult(lacking=lacking)
         except Conflict:
             raise self._busy() from None
         return StepResult()
@@ -232,6 +238,9 @@ class ReleaseStore:
         await self._client.put(
             {name: step.secret.encode()}, conditions=conditions, extras=extras, keep_s=TURN_S
         )
+        if not other:
+            is_renewal = held is not None and _is_owned_by(held, step.secret)
+            await self._claim.renew(step.secret, may_begin=not is_renewal)
         return other
 
     async def _release_lock(self, step: EndTurn) -> str:
@@ -242,18 +251,20 @@ class ReleaseStore:
         return _other_deployer(waiting, step.secret)
 
     async def _publish(self, step: PublishRelease) -> StepResult:
+        if await self._claim.is_inherited(step.secret):
+            await self._discard_inherited(step.manifest)
         fence = await self._new_fence()
         before, _ = await self._state()
         lacking, files, size_bytes = await self._blobs.check(step.manifest, before.current)
         if lacking:
-            may_adopt = not before.hides_pages and await self._has_pages()
+            may_adopt = not before.hides_pages and await self._pages.exist()
             return StepResult(lacking=list(lacking), may_adopt=may_adopt)
         now = time.time()
         new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
         new = replace(new, key_name=self._key_name or "")
         if isinstance(step, PublishLabeled):
             new = replace(new, message=step.message, preview_name=step.preview_name)
-        earlier = None if before.shown else await self._ordinary_pages(now)
+        earlier = None if before.shown else await self._pages.as_release(now)
         lost_front_page = not await self._has_front_page(new) and await self._has_front_page(before.current)
 
         def published(state: SiteState) -> SiteState:
@@ -262,7 +273,10 @@ class ReleaseStore:
                 state = replace(state.graces_cut(step.grace_s, now), grace_s=step.grace_s)
             if earlier is not None and not state.shown:
                 state = state.deployed(earlier, now)
-            return state.deployed(new, now, is_preview=step.is_preview)
+            # Ordinary pages keep their grace period on a first deploy, as only the public ones are served.
+            ends_grace = step.ends_grace and any(it.manifest and it.shown_at for it in state.releases)
+            state = state.deployed(new, now, is_preview=step.is_preview)
+            return state.graces_cut(0, now) if ends_grace else state
 
         def detail(state: SiteState) -> str:
             made = state.with_secret(step.secret)
@@ -271,7 +285,18 @@ class ReleaseStore:
             return _release_text(made) + (f": {made.message}" if made.message else "")
 
         state = await self._change(published, step.by, "deploy", detail, fence)
+        await self._claim.end()
         return StepResult(state, lost_front_page=lost_front_page)
+
+    async def _discard_inherited(self, manifest: bytes) -> None:
+        """Delete the files of an interrupted deploy that the new release does not need.
+
+        They may take the space that it needs, and after it is published they would go into the history.
+        """
+        try:
+            await self._sweep(manifest)
+        except (NotFound, Unavailable, IntegrityError) as error:
+            _log.debug("no cleanup of %a/ while a file list is incomplete: %s", self._site, error)
 
     async def _has_front_page(self, release: Release | None) -> bool:
         """Return True if a release has an index page at its root. None stands for the ordinary pages."""
@@ -308,10 +333,9 @@ class ReleaseStore:
         return await self._change(removed, step.by, "preview rm", lambda _: detail)
 
     async def _show(self, step: Show) -> SiteState:
-        release = (await self._state())[0].kept_release(step.number)
-        if not release.manifest and await self._ordinary_pages(release.made_at) is None:
-            reason = f"its pages, stored under {self._site}/ by `dws put`, were deleted"
-            raise Refused(f"cannot activate release {release.number}: {reason}")
+        before, _ = await self._state()
+        if not (release := before.kept_release(step.number)).manifest:
+            await self._pages.check_activation(before, release, is_rollback=step.is_rollback)
         show = SiteState.rolled_back if step.is_rollback else SiteState.showing
         now = time.time()
 
@@ -322,21 +346,9 @@ class ReleaseStore:
         action = "rollback" if step.is_rollback else "release"
         return await self._change(shown, step.by, action, lambda _: f"release {step.number}")
 
-    async def _has_pages(self) -> bool:
-        """Return True if the site has pages that were stored directly, not as part of a release."""
-        return bool((await self._client.listing(f"{self._site}/", kinds=FILES)).records)
-
-    async def _ordinary_pages(self, now: float) -> Release | None:
-        """Describe the site's pages that were stored without a deploy as a release with no manifest, so that
-        a rollback can return to them. Return None if there are no such pages."""
-        files = size_bytes = 0
-        async for record in pages_of(self._client, f"{self._site}/", FILES).records():
-            files, size_bytes = files + 1, size_bytes + record.size
-        return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
-
-    async def _sweep(self) -> list[bytes]:
+    async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()
-        garbage, lacking = await self._blobs.survey(state.manifests)
+        garbage, lacking = await self._blobs.survey(state.manifests.union(new_manifests))
         at_once = BATCH_MAX_PAGES - 1  # leave space for the fence in the same atomic batch
         for start in range(0, len(garbage), at_once):
             fence = await self._new_fence()
@@ -358,7 +370,8 @@ class ReleaseStore:
         record = await self._record(state_name(self._site))
         if record is None:
             return SiteState(), ABSENT
-        return releases.read_state(await self._client.get(record.name)), record.version
+        state = releases.read_state(await self._client.get(record.name))
+        return state.stored_as(record.version), record.version
 
     async def _change(
         self, change: Callable[[SiteState], SiteState], by: str, action: str,
@@ -367,8 +380,10 @@ class ReleaseStore:
         """Store a change to the site's releases with its audit entry. `detail` describes the new state."""
         before, version = await self._state()
         state, name, fence = change(before), state_name(self._site), fence or {}
-        if state.hides_pages and not before.hides_pages:
-            state = replace(state, replaced_version=(fence or await self._new_fence())[self._fence])
+        if state.hides_pages and not before.hides_pages and not all(it.manifest for it in state.releases):
+            newest = (fence or await self._new_fence())[self._fence]
+            public = await self._pages.public_prefixes()
+            state = replace(state, replaced_version=newest, public_prefixes=public)
         pages = dict.fromkeys(fence, b"") | {name: releases.pack_state(state)}
         conditions = fence | {name: version}
         entry = AuditEntry(time.time(), self._author(by), action, f"{self._site}/", detail(state))

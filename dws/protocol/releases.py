@@ -17,12 +17,12 @@ from zlib import crc32
 
 import msgspec
 from blake3 import blake3
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from dws.errors import IntegrityError, OverBound, Refused
 from dws.protocol.limits import MIB
-from dws.protocol.names import RELEASES_FOLDER
+from dws.protocol.names import LOCKS, RELEASES_FOLDER
 
 #: The format version of the state page and of all blobs that it references.
 FORMAT: Final = 1
@@ -59,6 +59,16 @@ def is_state(name: str) -> bool:
 def blob_name(site: str, digest: bytes) -> str:
     # Blob names sort before the state page, so a restore writes the state last.
     return f"{site}{RELEASES_FOLDER}blobs/{digest.hex()}"
+
+
+def is_blob(name: str) -> bool:
+    return f"{RELEASES_FOLDER}blobs/" in name
+
+
+def claim_name(site: str) -> str:
+    """Return the page that owns the files of a site's unfinished deploy."""
+    # With this ending, every version of dws treats the page as a lock, which has no history and no backup.
+    return f"{site}{RELEASES_FOLDER}claim{LOCKS[0]}"
 
 
 def preview_path(site: str, release: "Release") -> str:
@@ -161,6 +171,8 @@ class SiteState(Struct, frozen=True):
     replaced_version: int = 0
     """The highest page version at the time of the site's first deploy. Browser tabs opened before that deploy
     may still load directly uploaded pages up to this version; later ones were never visible to visitors."""
+    public_prefixes: tuple[str, ...] | UnsetType = UNSET
+    """The name prefixes of the pages that were public at that time. A dws before 0.4.0 leaves this out."""
 
     @property
     def current(self) -> Release | None:
@@ -194,6 +206,17 @@ class SiteState(Struct, frozen=True):
         """Return the replaced releases that are still in their grace period, newest first. Their files stay
         available so that HTML loaded before the switch can still fetch its scripts and images."""
         return [each for each in self._latest_first() if now < each.grace_until]
+
+    def without_versions(self) -> Self:
+        """Return this release list without its page version, which has no meaning in another cluster."""
+        return replace(self, replaced_version=0)
+
+    def stored_as(self, version: int) -> Self:
+        """Return this release list as it applies in a state page of this version.
+
+        A page that names a later version than its own was copied from another cluster.
+        """
+        return self if self.replaced_version < version else self.without_versions()
 
     def graces_cut(self, grace_s: float, now: float) -> Self:
         """Return this release list with the files of replaced releases served for at most `grace_s` more
@@ -260,7 +283,8 @@ class SiteState(Struct, frozen=True):
         unnamed = replace(was, preview_name="", preview_secret="")  # a later release may have the name
         state = self if self.with_secret(was.secret) else self.adding(unnamed)
         [release] = (each for each in state.releases if each.secret == was.secret)
-        return state._switched(replace(release, previous=self.shown, is_retired=False), now)
+        state = state._switched(replace(release, previous=self.shown, is_retired=False), now)
+        return self if state == self else state.without_versions()
 
     def pruned(self, now: float) -> Self:
         """Return this release list without old releases. Keep the last `keep` published ones, the last `keep`

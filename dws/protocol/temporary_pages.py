@@ -15,8 +15,12 @@ from dws.protocol.names import AUDIT_PREFIX, LOCKS, MULTIPART_PARTS, MULTIPART_U
 MULTIPART_KEEP_S: Final = 7 * 86_400
 AUDIT_KEEP_S: Final = 400 * 86_400
 
+#: The keys in `extra` by which a multipart upload names its object, and a completed object its upload.
+UPLOAD_KEY: Final = "key"
+UPLOAD_ID: Final = "upload"
+
 #: An expiry in the past. Zero would mean "never".
-_EXPIRED: Final = 1
+EXPIRED: Final = 1
 
 
 def is_temporary(name: str) -> bool:
@@ -42,6 +46,6 @@ def expiry_after_rebuild(record: Record) -> int:
     if not (is_audit_entry or is_temporary(record.name)):
         return 0
     if record.name.endswith(LOCKS):
-        return _EXPIRED
+        return EXPIRED
     keep_s = AUDIT_KEEP_S if is_audit_entry else MULTIPART_KEEP_S
-    return min(max(ceil(record.modified) + keep_s, _EXPIRED), TIME_MAX)
+    return min(max(ceil(record.modified) + keep_s, EXPIRED), TIME_MAX)

@@ -515,3 +515,19 @@ def test_without_keys_a_private_bucket_is_closed(s3: Any, pages: dws.Client, buc
     assert [it["Name"] for it in s3.list_buckets(Prefix=bucket)["Buckets"]] == [bucket]
     pages.set_bucket(private, public=True)
     assert s3.get_object(Bucket=private, Key="a")["Body"].read() == b"secret"
+
+
+def test_part_that_arrives_after_the_abort_is_not_kept(s3: Any, bucket: str, pages: dws.Client) -> None:
+    upload = {"Bucket": bucket, "Key": "late"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    url = urlsplit(s3.generate_presigned_url("upload_part", upload | {"PartNumber": 1}))
+
+    def body() -> Iterator[bytes]:
+        yield bytes(32 * MIB)  # more than the sockets buffer, so the gateway has begun to store it
+        s3.abort_multipart_upload(**upload)
+        yield b"x"
+
+    with closing(HTTPConnection(url.netloc, timeout=60)) as connection:
+        connection.request("PUT", f"{url.path}?{url.query}", body(), {"content-length": str(32 * MIB + 1)})
+        assert b"NoSuchUpload" in connection.getresponse().read()
+    assert not list(pages.list(f"{PARTS}{bucket}/"))

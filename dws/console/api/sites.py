@@ -15,6 +15,7 @@ from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo
+from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.records import Domain
 from dws.tenancy.validation import checked_host, unicode_host
 
@@ -42,7 +43,7 @@ async def list_sites(call: Call) -> Document:
     caller = call.caller
     found: list[SiteInfo] = []
     warnings: list[str] = []
-    for folder in caller.principal.folders(Action.READ, Action.DEPLOY):
+    for folder in caller.folders(Action.READ, Action.DEPLOY):
         if folder[:-1].count("/") > SITE_DEPTH_MAX:
             continue
         listing = await call.client.sites(folder)
@@ -97,7 +98,12 @@ async def list_changes(call: Call) -> Document:
 
 async def traffic(call: Call) -> Document:
     prefix = call.caller.checked_site(call.query(SiteName).site)
-    return {"interval_s": INTERVAL_S, "intervals": call.services.traffic.of(prefix, time.time())}
+    intervals = call.services.traffic.of(prefix, time.time())
+    if not call.caller.may(Action.ADMINISTER):
+        # Earlier traffic is that of a removed bucket of the same name.
+        since = call.caller.config.buckets.get(top_folder(prefix), DEFAULTS).grants_since
+        intervals = [it for it in intervals if it.at >= since]
+    return {"interval_s": INTERVAL_S, "intervals": intervals}
 
 
 async def add_domain(call: Call) -> Document:

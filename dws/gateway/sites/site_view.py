@@ -14,8 +14,10 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from dws.access.basic_auth import AuthFiles, auth_rule_for, names_above, states_above
+from dws.access.replaced_pages import was_served
+from dws.access.site_rules import NO_RULES, FolderRules, Rules
 from dws.client.lookup import LocatedPage, Lookup
-from dws.gateway.auth.basic_auth import AuthFiles, auth_rule_for, names_above, states_above
 from dws.gateway.content.release_affinity import (
     Visitor,
     choice_expiry,
@@ -25,13 +27,12 @@ from dws.gateway.content.release_affinity import (
     releases_for,
     set_cookie,
 )
-from dws.gateway.content.urls import HEADERS, STATE, SUFFIXES, is_rules_file
 from dws.gateway.sites.listing import Folder, list_release_folder
-from dws.gateway.sites.rules import NO_RULES, FolderRules, Rules
 from dws.gateway.sites.site_files import SiteFiles, rules_files_of
 from dws.httpd.headers import NO_STORE, Headers, url_path
 from dws.protocol.names import name_error
 from dws.protocol.releases import PREVIEW, Release, SiteState, state_name
+from dws.protocol.urls import HEADERS, STATE, SUFFIXES, is_rules_file
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import ClusterConfig, is_in_site
 
@@ -92,7 +93,7 @@ class SiteView:
         self, batcher: LookupBatcher, files: SiteFiles, config: ClusterConfig, visitor: Visitor, root: str,
         name: str,
     ) -> None:  # fmt: skip
-        self._buckets = config.buckets
+        self._config = config
         self._batcher = batcher
         self._files = files
         self._visitor = visitor
@@ -211,7 +212,7 @@ class SiteView:
         current = state.current if state.current and releases[0].shown_at else releases[0]
         # States are processed nearest first. Only the site that owns the name falls back to other releases.
         if len(releases) > 1 and name in states_above(self._name) and self._choice(self._name) is None:
-            page = stored.get(self._name)
+            page, state = stored.get(self._name), state.stored_as(stored[name].version)
             for release in releases:
                 if release.manifest:
                     has_it = await self._files.blob_of(site, release, self._name) is not None
@@ -220,12 +221,13 @@ class SiteView:
                     has_it = release is releases[0]
                 else:
                     has_it = page is not None and (
-                        release is current or page.version <= state.replaced_version
+                        release is current
+                        or was_served(self._config, state, release, self._name, page.version)
                     )
                 if has_it:
                     return _Choice(site, release, current, state)
             if page is not None and not releases[0].manifest:
-                # The page was uploaded after a release replaced the ordinary pages.
+                # The page was private, or was uploaded after a release replaced the ordinary pages.
                 return _Choice(site, current, current, state)
         return _Choice(site, releases[0], current, state)
 
@@ -244,8 +246,8 @@ class SiteView:
     async def _look_up(self, names: tuple[str, ...]) -> Pages:
         """Return the stored pages among `names`, without the rule files of buckets that are not sites."""
         self.lookups.append(lookup := await self._batcher.locate(names[0], names[1:]))
-        pages = lookup.pages
-        return {it: pages[it] for it in pages if not is_rules_file(it) or is_in_site(self._buckets, it)}
+        pages, buckets = lookup.pages, self._config.buckets
+        return {it: pages[it] for it in pages if not is_rules_file(it) or is_in_site(buckets, it)}
 
     async def _mapped(self, stored: Pages, names: list[str], *, use_current: bool = False) -> Pages:
         """Return the pages among `names`, taking each from its site's chosen (or current) release, if any."""

@@ -19,6 +19,7 @@ from blake3 import blake3
 
 from dws.errors import Conflict, SourceChanged
 from dws.protocol.messages import ObjectLock, Record
+from dws.protocol.temporary_pages import UPLOAD_ID, UPLOAD_KEY
 from dws.s3.context.locks import sent_lock
 from dws.s3.context.request import S3Request
 from dws.s3.context.responses import ACCOUNT, OWNER, Result, respond_when_done, respond_xml
@@ -40,8 +41,6 @@ from dws.sdk.content_types import content_type
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")
 #: Keys in the `extra` of an upload page and of the completed object.
-_KEY: Final = "key"
-_UPLOAD: Final = "upload"
 _LOCK: Final = "lock"
 #: A digest of the size and checksums that were verified, so that a retry with other values does not succeed.
 _VERIFIED: Final = "verified"
@@ -54,7 +53,8 @@ async def create_upload(storage: Storage, request: S3Request) -> None:
     await storage.require_bucket(request.bucket, for_writing=True)
     # Uploads of one key are listed by id, so ids must sort by start time.
     upload_id = f"{time.time_ns():016x}{secrets.token_hex(8)}"
-    metadata = Metadata(sent.content_type or content_type(name), sent.pairs | declared | {_KEY: request.key})
+    pairs = sent.pairs | declared | {UPLOAD_KEY: request.key}
+    metadata = Metadata(sent.content_type or content_type(name), pairs)
     if (lock := sent_lock(request)) is not None:
         metadata = metadata.plus({_LOCK: msgspec.json.encode(lock).decode()})
     end = expiry_of_new_upload(request.settings, request.key)
@@ -69,7 +69,9 @@ async def upload_part(storage: Storage, request: S3Request) -> None:
     upload = await _upload(storage, request)
     if checksum_name := asked_checksum(upload.extra):
         request.body.check.also_compute(checksum_name)
-    request.respond(200, await storage.put_body(request, name, Metadata("", {}), expires=upload.expires))
+    headers = await storage.put_body(request, name, Metadata("", {}), expires=upload.expires)
+    await _discard_if_late(storage, upload, name)
+    request.respond(200, headers)
 
 
 async def copy_part(storage: Storage, request: S3Request) -> None:
@@ -85,6 +87,7 @@ async def copy_part(storage: Storage, request: S3Request) -> None:
         checksums = await checksums_for(storage, source, span, asked_checksum(upload.extra))
         metadata = Metadata("", {ETAG: etag} | checksums)
         result = await copy(storage, request, name, span, metadata, expires=upload.expires)
+        await _discard_if_late(storage, upload, name)
         return Result(result.elements + checksum_xml(checksums))
 
     await respond_when_done(request, "CopyPartResult", work(), headers=headers)
@@ -151,7 +154,7 @@ def _named_part(part: Element) -> NamedPart:
 
 async def _complete(storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart]) -> Result:
     md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts.values())), usedforsecurity=False)
-    marks = {ETAG: f"{md5.hexdigest()}-{len(parts)}", _UPLOAD: request.query["uploadId"]}
+    marks = {ETAG: f"{md5.hexdigest()}-{len(parts)}", UPLOAD_ID: request.query["uploadId"]}
     if stated := stated_values(request.headers):
         marks[_VERIFIED] = blake3(repr(sorted(stated.items())).encode()).hexdigest(16)
 
@@ -265,7 +268,7 @@ async def _first_uploads(storage: Storage, request: S3Request, count: int) -> li
     first: list[_ListedUpload] = []
     # Scan all uploads of the bucket: their page names hold only the id, as key and id may not both fit.
     async for record in storage.client.list(f"{UPLOADS}{request.bucket}/"):
-        key = record.extra.get(_KEY, "")
+        key = record.extra.get(UPLOAD_KEY, "")
         if is_overdue(request.settings, key, record):
             await _discard(storage, record.name.removeprefix(UPLOADS))
             continue
@@ -282,7 +285,7 @@ async def _upload(storage: Storage, request: S3Request) -> Record:
     # An upload without parts outlives `dws bucket rm`, and must not bring the bucket back.
     await storage.require_bucket(request.bucket)
     record = await storage.record(UPLOADS + _path(request))
-    if record is None or record.extra.get(_KEY) != request.key:
+    if record is None or record.extra.get(UPLOAD_KEY) != request.key:
         raise _no_upload()
     if is_overdue(request.settings, request.key, record):
         await _discard(storage, _path(request))
@@ -291,9 +294,16 @@ async def _upload(storage: Storage, request: S3Request) -> Record:
 
 
 async def _discard(storage: Storage, path: str) -> None:
-    # Remove the upload page first, so that no new parts start. A part in flight stays until it expires.
+    # Remove the upload page first, so that no new parts start. The balancer removes any that remain.
     await storage.client.remove([UPLOADS + path])
     await storage.remove_below(f"{PARTS}{path}/")
+
+
+async def _discard_if_late(storage: Storage, upload: Record, part: str) -> None:
+    """Remove a part and raise S3Error if its upload ended while the part was being stored."""
+    if await storage.record(upload.name) is None:
+        await storage.client.remove([part])
+        raise _no_upload()
 
 
 def _path(request: S3Request) -> str:

@@ -18,13 +18,14 @@ from click.testing import CliRunner, Result
 import dws
 from dws.auth.keys import ClusterKeys
 from dws.cli.program import program
-from dws.deploy import store
+from dws.deploy import claim, store
 from dws.deploy.deploy import ClientLink
 from dws.protocol.namespace import ALL_KINDS
-from dws.protocol.releases import DEPLOY, blob_name
+from dws.protocol.releases import DEPLOY, blob_name, claim_name, pack_state, state_name
 from dws.protocol.roles import WRITE
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.test_shown_releases import Answer
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -327,3 +328,86 @@ def test_host_rules_apply_among_the_domains_of_a_site(run: Run, get: Get) -> Non
     answer = get("http://www.apex.test/x")
     assert (answer.status, answer.headers["location"]) == (301, "http://apex.test/x")
     assert get("http://apex.test/").status == 200
+
+
+def test_deploy_leaves_out_hidden_files_unless_they_are_included(run: Run, client: dws.Client) -> None:
+    build("site", dict.fromkeys(["a", ".env", ".git/config", ".well-known/b", ".well-known/.c"], b""))
+    site = dws.Site(client, "/dots")
+    assert "left out hidden files: .env, .git/, .well-known/.c;" in run("deploy site --to /dots").stderr
+    assert [file.path for file in site.files()] == ["/.well-known/b", "/a"]
+    assert not site.deploy("site").is_new
+    assert "left out" not in run("deploy site --to /dots --no-hidden").stderr
+    assert "3 files" in run("deploy site --to /dots --exclude !.env").stdout
+    assert "5 files" in run("deploy site --to /dots --include-hidden").stdout
+    assert not site.deploy("site", include_hidden=True).is_new
+    run("deploy site --to /dots --include-hidden --no-hidden", code=2)
+
+
+def test_new_domain_serves_neither_private_pages_nor_private_releases(get: Get, client: dws.Client) -> None:
+    client.create_bucket("vault")
+    client.put({"/vault/db.sql": b"private"})
+    site, draft = dws.Site(client, "/vault"), build("draft", {"draft.pdf": b"private"})
+    with pytest.raises(dws.Refused, match="would publish private files such as /vault/db"):
+        site.deploy(draft, preview=True, domains=["vault.test"])
+    site.deploy(draft)
+    site.deploy(build("site", {"a.js": b"a"}), domains=["vault.test"])
+    statuses = [get(f"http://vault.test/{path}").status for path in ("a.js", "db.sql", "draft.pdf")]
+    assert statuses == [200, 404, 404] and len(site.releases()) == 2
+
+
+@pytest.mark.parametrize("name", ["new-state", "old-state"])
+def test_only_pages_that_were_public_are_the_previous_release(
+    get: Get, client: dws.Client, name: str
+) -> None:
+    client.create_bucket(name)
+    client.add_domain(f"www.{name}.test", to=f"/{name}/www")
+    client.put({f"/{name}/db.sql": b"private", f"/{name}/www/old.js": b"public"})
+    site = dws.Site(client, f"/{name}")
+    state = site.deploy(build("site", {"a.js": b"a"}), domains=[f"{name}.test"]).after
+    if name == "old-state":
+        state = msgspec.structs.replace(state, public_prefixes=msgspec.UNSET)
+        client.put({state_name(site.prefix): pack_state(state)})
+    assert [get(f"http://{name}.test/{path}").status for path in ("www/old.js", "db.sql")] == [200, 404]
+    with pytest.raises(dws.Refused, match="which was private"):
+        site.release(1)
+    client.remove([f"/{name}/db.sql"])
+    client.put({f"/{name}/www/later.sql": b"hidden"})
+    with pytest.raises(dws.Refused, match="while a release hid it"):
+        site.rollback()
+    assert site.release(1).shown == 1
+
+
+def test_state_from_another_cluster_publishes_no_hidden_page(get: Get, client: dws.Client) -> None:
+    client.put({"/copied/old.js": b"public"})
+    site = dws.Site(client, "/copied")
+    state = site.deploy(build("site", {"a.js": b"a"}), domains=["copied.test"]).after
+    copied = msgspec.structs.replace(state, replaced_version=dws.make_version(99, 0))
+    client.put({"/copied/db.sql": b"hidden", state_name("/copied"): pack_state(copied)})
+    assert get("http://copied.test/db.sql").status == 404
+    assert site.deploy(build("site", {"a.js": b"b"})).after.replaced_version == 0
+
+
+def test_refused_and_interrupted_deploys_give_their_quota_back(
+    client: dws.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def stored_bytes() -> int:
+        return sum(it.record.size for it in client.version_listing(blob_name("/tight", b"")).versions)
+
+    def interrupted_deploy(*blobs: bytes) -> None:
+        for step in (store.TakeTurn("0" * 32, "ann"), store.Store(list(blobs)), store.EndTurn("0" * 32)):
+            ClientLink(client, "/tight").take(step)
+
+    client.create_bucket("tight", quota_bytes=1_000_000)
+    site = dws.Site(client, "/tight")
+    with pytest.raises(dws.Full):
+        site.deploy(build("large", {str(it): bytes([it]) * 200_000 for it in range(6)}))
+    assert stored_bytes() == 0
+    interrupted_deploy(bytes(900_000), b"reused")
+    assert site.deploy(build("site", {"a": b"reused", "b": bytes(200_000)})).sent_files == 1
+    assert (released_bytes := stored_bytes()) < 201_000
+    monkeypatch.setattr(claim, "KEEP_WITH_QUOTA_S", 600.0)
+    interrupted_deploy(bytes(700_000), b"reused")
+    monkeypatch.setattr(claim, "KEEP_WITH_QUOTA_S", 0.1)
+    ClientLink(client, "/tight").take(store.TakeTurn("0" * 32, "ann"))
+    until(lambda: client.stat([claim_name("/tight")]) == [None], "the claim has expired")
+    assert stored_bytes() == released_bytes

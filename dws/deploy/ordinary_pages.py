@@ -1,0 +1,75 @@
+"""The pages below a site's prefix that were stored without a deploy.
+
+A release hides them. Neither a deploy nor a rollback publishes those that were private.
+"""
+
+import secrets
+from collections.abc import AsyncIterator
+
+from dws.access.replaced_pages import is_public, public_prefixes, was_public
+from dws.access.visibility import visibility
+from dws.errors import Refused
+from dws.protocol.messages import Record
+from dws.protocol.names import CONFIG_PREFIX
+from dws.protocol.namespace import FILES
+from dws.protocol.releases import Release, SiteState
+from dws.sdk.all_calls import AllCalls
+from dws.sdk.paging import pages_of
+from dws.tenancy.config import ClusterConfig
+
+
+class OrdinaryPages:
+    def __init__(self, client: AllCalls, site: str) -> None:
+        self._client = client
+        self._site = site
+
+    async def exist(self) -> bool:
+        return bool((await self._client.listing(f"{self._site}/", kinds=FILES)).records)
+
+    async def public_prefixes(self) -> tuple[str, ...]:
+        return public_prefixes(await self._config(), self._site)
+
+    async def as_release(self, now: float) -> Release | None:
+        """Describe the public pages as a release without a manifest. Return None if there are none."""
+        if not await self.exist() or not (prefixes := await self.public_prefixes()):
+            return None
+        files = size_bytes = 0
+        async for record in self._records():
+            if record.name.startswith(prefixes):
+                files, size_bytes = files + 1, size_bytes + record.size
+        return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
+
+    async def first_private(self) -> str:
+        """Return the name of a page that visitors cannot read, or ""."""
+        prefixes = await self.public_prefixes()
+        return await anext((it.name async for it in self._records() if not it.name.startswith(prefixes)), "")
+
+    async def check_activation(self, state: SiteState, release: Release, *, is_rollback: bool) -> None:
+        """Raise Refused if `release`, which consists of these pages, is empty or has a private page."""
+        failure, folder = f"cannot activate release {release.number}", f"{self._site}/"
+        if not await self.exist():
+            raise Refused(f"{failure}: its pages, stored under {folder} by `dws put`, were deleted")
+        if not state.hides_pages:
+            return
+        config = await self._config()
+        async for record in self._records():
+            name = record.name
+            if not is_public(config, name):
+                continue
+            if not was_public(config, state, release, name):
+                remedy = f"move the private files out of {folder}, or deploy the files that you want to serve"
+                raise Refused(f"{failure}: it would publish {name}, which was private; {remedy}")
+            # Whoever stores a page in a public folder means it to be public.
+            is_private = not visibility(config, name).is_open
+            if is_rollback and is_private and record.version > state.replaced_version:
+                raise Refused(
+                    f"{failure}: it would publish {name}, which was stored while a release hid it. To publish"
+                    f" all files in {folder}, run `dws release {folder} {release.number}`"
+                )
+
+    def _records(self) -> AsyncIterator[Record]:
+        return pages_of(self._client, f"{self._site}/", FILES).records()
+
+    async def _config(self) -> ClusterConfig:
+        records = [record async for record in pages_of(self._client, CONFIG_PREFIX).records()]
+        return ClusterConfig(records, await self._client.private_prefixes())
