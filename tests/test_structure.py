@@ -41,7 +41,7 @@ SHELLS = (
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.https.issuance",
-    "dws.https.problems", "dws.https.renewal",
+    "dws.https.problems", "dws.https.renewal", "dws.stores.catalog.rebuild_state",
     "dws.console.services.traffic",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values",

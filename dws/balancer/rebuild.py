@@ -18,8 +18,9 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.balancer.core.clock import Clock
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
-from dws.balancer.core.events import Answered, ClientAsked, Event, ServerAsked, Tick, Unanswered
+from dws.balancer.core.events import Answered, Beaten, ClientAsked, Event, ServerAsked, Tick, Unanswered
 from dws.balancer.history.rebuilding import rebuilt_pages, with_history_from
 from dws.balancer.recovery.closure import CLOSED, stamp_of
 from dws.errors import TryAgain, WrongCluster
@@ -125,6 +126,7 @@ class Rebuild:
         self._older: dict[tuple[str, int], Record] = {}
         """The versions below the highest one of their page, which a bucket's history may keep."""
         self._requests = count(1)
+        self._clock = Clock(None, 0.0, 0.0, now)
         self._news_at = now
         self._next_tick = now
         self._progress_at = now + PROGRESS_S
@@ -132,6 +134,7 @@ class Rebuild:
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
             ClientAsked: self._client_asked,
             ServerAsked: self._server_asked,
+            Beaten: self._beaten,
             Answered: self._answered,
             Unanswered: self._unanswered,
             Tick: self._tick,
@@ -168,6 +171,11 @@ class Rebuild:
         effects.append(Log("info", f"reading {hello.pages} records from {hello.name}"))
         effects.append(Connect(number, hello.pages_endpoint, hello.jobs_endpoint))
         return effects + self._start_buckets(source)
+
+    def _beaten(self, event: Beaten, now: float) -> Effects:
+        if source := self._sources.get(event.peer):
+            self._clock.hear(source.number, event.beat.wall, now)
+        return []
 
     def _number_of(self, hello: Hello) -> int:
         known = self._expected.get(hello.server)
@@ -252,8 +260,9 @@ class Rebuild:
         if awaited or not quiet or not self._read():
             return effects + self._progress(now)
         self._finished = True
+        self._clock.tick(event.wall, now)
         # Without a clock, the versions are kept for good.
-        return effects + self._summary() + self._finish(event.wall or TIME_MAX)
+        return effects + self._summary() + self._finish(self._clock.wall(now) if event.wall else TIME_MAX)
 
     def _finish(self, wall: float) -> Effects:
         highest = list(self._records.values())

@@ -294,7 +294,8 @@ class RequestRouter:
         """Decode a heartbeat. Return an event only if it comes from a web server of this cluster."""
         try:
             realm, peer, incarnation, sequence, body = parse(frame)
-            if realm != self._repliers[SERVERS].realm:
+            # A rebuild has no cluster id yet. It takes the time only from the servers that it reads.
+            if realm != self._repliers[SERVERS].realm and not isinstance(self.machine, Rebuild):
                 # This includes the first heartbeats of a new server, which has no cluster id yet.
                 self.machine.counters["beats of another cluster"] += 1
                 return None

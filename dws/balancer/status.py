@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from dws import __version__
+from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.health import Health
@@ -64,6 +65,7 @@ class BalancerComponents(Protocol):
     maintenance: Maintenance
     lookup: Lookup
     closure: Closure
+    clock: Clock
     counters: Counter[str]
     counted_elsewhere: Mapping[str, Mapping[str, int]]
     standing: Callable[[], tuple[list[BalancerStatus], str]]

@@ -88,7 +88,7 @@ def test_a_manifest_that_is_not_whole_is_told(archive: WritableArchive) -> None:
         (lines[:-1], "last line is not a valid backup manifest line"),
         (lines[:1] + lines[2:], "lists 1 pages, but its footer says 2"),
         ([lines[0], b'{"name": 7}\n', *lines[2:]], "line 2 is not a valid backup manifest line"),
-        ([b'{"dws_backup":3,"cluster":""}\n', *lines[1:]], "requires a newer dws release"),
+        ([b'{"dws_backup":4,"cluster":""}\n', *lines[1:]], "requires a newer dws release"),
         ([], "line 1 is not"),
     ):
         path.write_bytes(b"".join(changed))

@@ -11,7 +11,7 @@ from typing import Final
 from dws.balancer.metadata.catalog import Catalog
 from dws.errors import Refused
 from dws.protocol.extras import is_extra, unpack_extra
-from dws.protocol.messages import Error, PutPage, Remove, Reserve, Revise
+from dws.protocol.messages import Erase, Error, PutPage, Remove, Reserve, Revise
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.stores.catalog.rebuild_state import state_after
 from dws.stores.interface import Decision, RebuildState
@@ -25,6 +25,7 @@ CLOSED: Final = (
     " all other folders with `dws bucket set / --private` or `--public`"
 )
 _STAMP_BYTES: Final = 16
+_WRITES: Final = (Reserve, Remove, Revise, Erase)
 
 
 def stamp_of(versions: Iterable[int]) -> bytes:
@@ -71,7 +72,7 @@ class Closure:
 
     def refusal(self, request: object) -> Error | None:
         """Return an error if the cluster is closed, and the request changes more than its configuration."""
-        if self.state is None or not self.is_closed or not isinstance(request, Reserve | Remove | Revise):
+        if self.state is None or not self.is_closed or not isinstance(request, _WRITES):
             return None
         if isinstance(request, Reserve) and all(_is_allowed(page, self.state) for page in request.pages):
             return None

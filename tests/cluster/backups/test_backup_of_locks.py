@@ -175,7 +175,7 @@ def test_a_restore_can_be_interrupted_after_any_write(
         dws(source, "backup", tmp_path)
         if is_live:
             fill(new, bucket, {"removed": [live]})
-        arguments = (tmp_path, f"/{bucket}", *["--overwrite"] * is_live)
+        arguments = (tmp_path, f"/{bucket}", *["--overwrite", "--merge-bucket", bucket] * is_live)
         with monkeypatch.context() as patch:
             for method in ("put", "revise"):
                 patch.setattr(Client, method, interrupting(getattr(Client, method), writes, last))
