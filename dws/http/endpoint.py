@@ -65,6 +65,7 @@ class Endpoint(Application):
     def tick(self, now: float) -> None:
         self._report()
         self._local.tick(now)
+        self._reader.close_deleted()
 
     def _report(self) -> None:
         self._reporter.tally.lag_s = min(self._lag.lag_s, DELAY_MAX_S)

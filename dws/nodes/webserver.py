@@ -564,7 +564,7 @@ class WebServerNode:
                 self._balancers.silent(request.balancer)
             self._handle(unanswered(request))
         if now >= self._machine.wake_at():
-            self._handle(Tick(self._disk.figures(self._cpu_share.at(now), now)))
+            self._handle(Tick(self._disk.figures(self._cpu_share.at(now), now), time.time()))
             damaged = self._store.take_damaged()
             if damaged:
                 self._handle(Doubted([(each.name, each.version) for each in damaged]))

@@ -19,6 +19,7 @@ from dws.sdk.arguments import (
 from dws.sdk.calls import ClientCalls, ClientState
 from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.erase_calls import EraseCalls
 from dws.sdk.history_calls import HistoryCalls
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
@@ -206,6 +207,7 @@ class Client(ClientState, ReconnectsAfterFork):
     undo = _blocking(HistoryCalls.undo)
     restore_version = _blocking(HistoryCalls.restore_version)
     purge = _blocking(HistoryCalls.purge)
+    erase = _blocking(EraseCalls.erase)
 
     @overload
     def open(self, name: str, mode: Literal["rb"] = "rb", *, version: int = 0) -> OpenPage: ...

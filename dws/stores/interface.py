@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.protocol.messages import Change, Dropped, Record, Revision, Span
+from dws.protocol.messages import Change, Dropped, Record, Revision, Span, Wiped
 
 
 class Identity(Struct, frozen=True):
@@ -25,6 +25,7 @@ class Identity(Struct, frozen=True):
     start_epoch: int = 0
     start_nonce: int = 0
     decision: int = 0
+    buckets_stamp: bytes = b""  # as in Welcome
 
 
 class Blob(Struct):
@@ -66,6 +67,7 @@ class Remember(Struct):
     start_epoch: int
     start_nonce: int
     decision: int
+    buckets_stamp: bytes = b""
 
 
 class WriteStaged(Struct, omit_defaults=True):
@@ -122,9 +124,19 @@ class KeepCursor(Struct):
     cursor: bytes = field(name="place")  # recordings use the old field name
 
 
+class EraseStep(Struct):
+    """A store operation that does a short part of the work of removing deleted pages' bytes from the disk.
+    Its fields are those of a Wipe request, and its result has the reply."""
+
+    target: str
+    after: bytes
+    unwanted: list[Dropped]
+
+
 PageStoreOp = (
     StoreBatch | DropRecords | Remember | WriteStaged | LinkStaged | DiscardStaged | SetAside | KeepCursor
-)
+    | EraseStep
+)  # fmt: skip
 
 
 class OpResult(Struct):
@@ -133,6 +145,7 @@ class OpResult(Struct):
     change: Change | None = None
     code: str = ""
     text: str = ""
+    wiped: Wiped | None = None
 
 
 class StoreUsage(NamedTuple):
@@ -284,6 +297,15 @@ class StoredRevision(Struct, gc=False):
 CatalogEntry = Record | StoredRevision
 
 
+class SavedTime(Struct, frozen=True, array_like=True):
+    """A balancer's trusted Unix time, the time that its clock shows, and how much longer that is doubted."""
+
+    trusted: float
+    shown: float
+    doubted_s: float
+    abandoned: tuple[float, ...] = ()  # what the clock would show without each of its recent jumps
+
+
 class Decision(Struct):
     """One atomic update of the balancer's catalog: publish or remove pages, or change the server list."""
 
@@ -296,6 +318,9 @@ class Decision(Struct):
     server: KnownServer | None = None  # a server to add or update
     forget: int = 0  # the number of a server to remove; that number is never reused
     history: list[PageChange] = []
+    adopted: list[Record] = []  # kept versions that a rebuild missed; `history` has their revisions
+    reopens: bool = False  # ends the wait for `RebuildState.awaited_stamp`
+    time: SavedTime | None = None  # replaces the time in the catalog's header
 
     def page_changes(self) -> Iterator[tuple[str, PageChange]]:
         """Yield each change of a page's history, with the page's name."""
@@ -339,6 +364,22 @@ class RememberedBatch(Struct):
     forget_at: float  # wall-clock time, so that it stays valid across restarts
 
 
+class RebuildState(Struct, frozen=True):
+    """What a rebuilt catalog must know to add the pages of web servers that the rebuild did not read.
+
+    Attributes:
+        at: The Unix time of the rebuild.
+        first_version: All versions below this one were stored before the rebuild.
+        awaited_stamp: The stamp of the bucket records if the rebuild lacked some of them, or else empty.
+        tombstones: The hashes of what has been deleted since the rebuild, or None if that was too much.
+    """
+
+    at: float
+    first_version: int
+    awaited_stamp: bytes = b""
+    tombstones: frozenset[int] | None = frozenset()
+
+
 class CatalogHead(Struct):
     """The header of a balancer's page catalog, as read at startup: cluster id, counters and known web
     servers. `last_number` is the highest number ever assigned to a web server."""
@@ -350,6 +391,8 @@ class CatalogHead(Struct):
     servers: list[KnownServer]
     rebuilt: bool  # created by --rebuild: records of absent servers are dropped only if superseded
     last_number: int = 0
+    rebuild_state: RebuildState | None = None
+    time: SavedTime | None = None
 
 
 class CatalogStore(Protocol):

@@ -98,6 +98,7 @@ class HttpUp(Struct):
 
 class Tick(Struct):
     figures: ProcessMetrics
+    wall: float = 0.0  # the Unix time, or 0 if it is unknown
 
 
 Event = (

@@ -125,7 +125,7 @@ class Registration:
             identity.server, self._name, identity.incarnation, self._endpoints.pages, self._endpoints.jobs,
             self._endpoints.http, identity.cluster, identity.start_epoch, identity.start_nonce,
             identity.decision, self._store.number, pages, bytes_stored, bytes_free, LEVEL,
-            self._endpoints.place, __version__,
+            self._endpoints.place, __version__, identity.buckets_stamp,
         )  # fmt: skip
         return Report(hello, Greeting(self.epoch, identity.start_nonce), REPORT_TIMEOUT_S, index)
 
@@ -197,10 +197,11 @@ class Registration:
         self.leader = index
         self.number = message.number
         already_saved = message.epoch == self.epoch and message.decision <= self._store.identity.decision
+        already_saved &= message.buckets_stamp == self._store.identity.buckets_stamp
         if already_saved or message.epoch == self._saving_epoch:
             return []
         self._saving_epoch = message.epoch
-        op = Remember(message.cluster, message.epoch, message.nonce, message.decision)
+        op = Remember(message.cluster, message.epoch, message.nonce, message.decision, message.buckets_stamp)
         return [Write("upload", op, StartWrite(message), 0)]
 
     def _refused(self, index: int, message: Any, refusal: str, now: float) -> Effects:

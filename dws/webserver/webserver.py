@@ -47,9 +47,10 @@ from dws.protocol.messages import (
     Verify,
     Visits,
     Welcome,
+    Wipe,
 )
 from dws.protocol.names import sums_digest
-from dws.stores.interface import DropRecords, OpResult, PageStore
+from dws.stores.interface import DropRecords, EraseStep, OpResult, PageStore
 from dws.webserver.assembling import Assemblies, SourcesLookup, SpanLink, SpanWrite
 from dws.webserver.copying import ChunkWrite, CopyLink, Question
 from dws.webserver.effects import AnswerData, AskPeer, FilesDiscard, Publish, Report, Write
@@ -89,6 +90,12 @@ from patterns.jobs import Gate
 
 class PagesDrop(Purpose, frozen=True):
     """The I/O label for deleting replicas that the balancer no longer needs."""
+
+
+class WipeWrite(Purpose, frozen=True):
+    """The I/O label for one step of an erasure. `token` is the id of the balancer's request."""
+
+    token: int
 
 
 class Greeted(Purpose, frozen=True):
@@ -235,7 +242,7 @@ class WebServer:
                 return [Answer(token, Counted(self._registration.number, self.epoch)), *checks]
             case NodeStats():
                 return [Answer(token, self._stats(message, now))]
-            case Sums() | Manifest() | Changes() | Verify() | Reach() if (
+            case Sums() | Manifest() | Changes() | Verify() | Reach() | Wipe() if (
                 message.incarnation != self.store.identity.incarnation
             ):
                 return [Answer(token, Error(Stale.code, "the request predates a restart of this server"))]
@@ -252,6 +259,9 @@ class WebServer:
                 return self._integrity.verify(token, message)
             case Reach():
                 return self._ping_peer(token, message.server)
+            case Wipe():
+                step = EraseStep(message.target, message.after, message.unwanted)
+                return [Write("drop", step, WipeWrite(token), 0)]
         raise AssertionError(f"no handler for {type(message).__name__}")
 
     def _pong(self, token: int) -> Answer:
@@ -354,6 +364,8 @@ class WebServer:
             case SmallWrite():
                 self._integrity.written(tag, result)
                 return []
+            case WipeWrite(token):
+                return [Answer(token, result.wiped or Error(result.code, result.text))]
             case PagesDrop():
                 self._count_refused("dropped", result)
                 return []
@@ -414,12 +426,12 @@ class WebServer:
         if now >= self._beat_at:
             self._beat_at = max(self._beat_at + self._beat_s, now)
             self.book.turn(now)
-            effects.append(Publish(self._beat(event.figures, now)))
+            effects.append(Publish(self._beat(event.figures, event.wall, now)))
             effects += self._uploads.expire(now)
         effects += self._assemblies.poll(now)
         return effects + self._integrity.poll(self.book.waiting, now)
 
-    def _beat(self, metrics: ProcessMetrics, now: float) -> Beat:
+    def _beat(self, metrics: ProcessMetrics, wall: float, now: float) -> Beat:
         book = self.book
         if self._sums_digest[0] != self.store.number:
             number, sums = self.store.summary()
@@ -428,7 +440,7 @@ class WebServer:
         pages, bytes_stored, bytes_free = self.store.usage()
         waiting, service_s = book.sample()
         return Beat(
-            number=number, sums_digest=digest,
+            number=number, sums_digest=digest, wall=wall,
             served=book.served, failed=book.failed, waiting=waiting, service_s=service_s, workers=1,
             bytes_stored=bytes_stored, bytes_free=bytes_free, pages=pages,
             visits=book.visits, visits_last=book.visits_last, period_left_s=book.left_s(now),
@@ -436,7 +448,7 @@ class WebServer:
             last_write_age_s=metrics.write_age_s, last_read_age_s=metrics.read_age_s,
             write_wait_s=metrics.write_wait_s, read_wait_s=metrics.read_wait_s,
             damaged=self._integrity.suspects.set_aside, refuses=metrics.refuses, disk_full=metrics.disk_full,
-            http_lag_s=self._http_lag.lag_s(now),
+            http_lag_s=self._http_lag.lag_s(now), uploads=self._uploads.staging.receiving(now),
         )  # fmt: skip
 
     def check(self) -> None:

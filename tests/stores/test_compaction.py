@@ -1,11 +1,14 @@
 """Space comes back: however often pages are stored anew, segments hold little that nobody wants."""
 
+import os
 import random
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
 from dws.errors import Refused
-from dws.stores.pages import segments
+from dws.stores.pages import page_store, segments
 from tests.stores.pages import Opener, blob, content, dropping, storing
 
 SEGMENT = 50_000
@@ -41,3 +44,20 @@ def test_pages_stored_anew_take_the_space_of_the_old_ones(
         if killed:
             store._failure = Refused("killed")
             store = opener()
+
+
+def test_full_disk_finishes_a_segment_that_needs_most_of_the_reserve(
+    opener: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("DISK_RESERVE_BYTES", "_MOVED_FOR_SPACE_BYTES", "_MOVED_IDLE_BYTES", "_INDEX_RESERVE_BYTES"):
+        monkeypatch.setattr(page_store, name, getattr(page_store, name) // 64)
+    store = opener(clock=count().__next__)
+    names = [f"/{number}" for number in range(20)]
+    store.commit([storing(store, *(blob(name, 1, 50_000) for name in names))])
+    store.commit([dropping(store, *((name, 1) for name in names[::4]))])
+    log = store._segment_log
+    full_bytes = log.bytes
+    disk_bytes = full_bytes + page_store.DISK_RESERVE_BYTES
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=disk_bytes - log.bytes, f_frsize=1))
+    assert any(store.rest() is None for _ in range(100))
+    assert log.bytes < 0.8 * full_bytes

@@ -24,6 +24,9 @@ from dws.stores.interface import CatalogHead
 #: The maximum garbage candidates examined per server at a time. This limits how long the balancer is busy.
 _SWEEP_MAX = 20_000
 
+#: A page's name and one of its versions.
+StoredVersion = tuple[str, int]
+
 
 class GarbageCollector:
     """Deletes page versions that web servers store but the catalog does not list."""
@@ -43,7 +46,7 @@ class GarbageCollector:
         # Tests whether the upload with this version may still commit.
         self._is_open = is_open
         self._serial = 0
-        self._dropping: dict[int, dict[int, list[tuple[str, int]]]] = {}  # server → serial → (name, version)
+        self._dropping: dict[int, dict[int, list[StoredVersion]]] = {}  # by server and serial
         self._reached: dict[int, tuple[int, int]] = {}  # server → strays (skipped, kept) so far in this pass
         self._deleted: Counter[int] = Counter()  # server → strays deleted since their dict was compacted
         self.spared: dict[int, int] = {}
@@ -53,9 +56,9 @@ class GarbageCollector:
     def sweep(self, server: Server, decision: int, now: float) -> None:
         """Send a job to delete one web server's garbage. The server's page list must be in sync."""
         number = server.number
-        if self._dropping.get(number) or not self._dispatcher.has_room(number):
+        if self._is_busy(number):
             return
-        due: list[tuple[str, int]] = []
+        due: list[StoredVersion] = []
         begin, spared = self._reached.get(number, (0, 0))
         strays = islice(self._catalog.inventories[number].strays.items(), begin, begin + _SWEEP_MAX)
         looked_at = 0
@@ -64,9 +67,9 @@ class GarbageCollector:
                 break
             looked_at += 1
             name, version = copy
-            if epoch_of(version) > self._head.epoch or self._from_before_rebuild(server, name, version):
+            if self.is_spared(server, name, version):
                 spared += 1
-            elif not self._is_open(version) and not self._is_in_catalog(name, version):
+            elif not self.is_wanted(name, version):
                 due.append(copy)
         if looked_at == _SWEEP_MAX:
             # Resume here next time, so that strays which are kept do not block those behind them.
@@ -74,7 +77,11 @@ class GarbageCollector:
         else:
             self._reached.pop(number, None)
             self.spared[number] = spared
-        if due:
+        self.drop(number, due, decision)
+
+    def drop(self, number: int, due: list[StoredVersion], decision: int) -> None:
+        """Send a job to delete this garbage, unless the web server is still busy with the previous one."""
+        if due and not self._is_busy(number):
             self._serial += 1
             self._dropping.setdefault(number, {})[self._serial] = due
             records = [Dropped(*copy) for copy in due]
@@ -96,10 +103,17 @@ class GarbageCollector:
             inventory.strays = dict(inventory.strays)
             del self._deleted[number]
 
-    def _is_in_catalog(self, name: str, version: int) -> bool:
-        """Return True if `version` is current or kept. Its replicas are never deleted as garbage, even if
-        their digest differs from the catalog's, because the catalog may be the one that is corrupt."""
-        return self._catalog.key_of(name, version) is not None
+    def is_wanted(self, name: str, version: int) -> bool:
+        """Return True if `version` is current, kept or being uploaded. Its replicas are never garbage, even
+        if their digest differs from the catalog's, because the catalog may be the one that is corrupt."""
+        return self._is_open(version) or self._catalog.key_of(name, version) is not None
+
+    def is_spared(self, server: Server, name: str, version: int) -> bool:
+        """Return True if a version that the catalog lacks must stay, because it may still be valid."""
+        return epoch_of(version) > self._head.epoch or self._from_before_rebuild(server, name, version)
+
+    def _is_busy(self, number: int) -> bool:
+        return bool(self._dropping.get(number)) or not self._dispatcher.has_room(number)
 
     def _from_before_rebuild(self, server: Server, name: str, version: int) -> bool:
         catalog = self._catalog

@@ -1,8 +1,8 @@
-"""`dws history --purge`, which deletes kept versions for good."""
+"""`dws history --purge`, which deletes kept versions for good, and can erase them from the disks."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from dws.cli import exits, output, prompts, released
 from dws.cli.history_text import first_lines, lock_json, lock_text
@@ -12,28 +12,37 @@ from dws.errors import Conflict, NotFound
 from dws.protocol.messages import GOVERNANCE, PageVersion
 from dws.protocol.names import format_version
 from dws.protocol.namespace import RELEASES, kind_of
+from dws.sdk.erase_calls import EraseResult
 from dws.sdk.history_calls import PurgeResult
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
 
+_NOT_ERASED: Final = (
+    "--erase does not reach backups, copies in a site's releases or under other names, forgotten servers,"
+    " names and metadata, or the free blocks and snapshots of file systems; if this was a secret, change it"
+)
+
 
 def purge_versions(
-    session: Session, name: str, version: int, bypass_governance: bool, *, yes: bool, dry_run: bool
+    session: Session, name: str, version: int, bypass_governance: bool, *, yes: bool, dry_run: bool, erase: bool
 ) -> int:
     """Show, confirm and purge the kept versions of a page or folder. Return the exit code."""
     asks = not (yes or dry_run)
     if asks:
         prompts.require_terminal("history --purge")
     with session.client() as client:
-        purge = partial(client.purge, name, version=version, bypass_governance=bypass_governance)
+        delete: Callable[..., PurgeResult | EraseResult] = client.erase if erase else client.purge
+        purge = partial(delete, name, version=version, bypass_governance=bypass_governance)
         with exits.looking_in_history(), ProgressBar("find the versions"):
             result = purge(dry_run=True)
         remaining = _remaining_text(client, name)
         if kind_of(name) not in RELEASES:
             released.note_deployed_file(client, name + "index.html" * name.endswith("/"))
         if not (result.purged or result.locked or remaining):
-            raise NotFound(f"{name} has no pages and no kept versions")
+            if not erase:
+                raise NotFound(f"{name} has no pages and no kept versions")
+            output.warn(output.printable(f"{name} has no pages and no kept versions left"))
         prompts.preview(session, _preview(result.purged), asks=asks)
         if result.purged and asks:
             if not prompts.confirm(f"delete {_amount(result.purged)} for good? This cannot be undone"):
@@ -41,7 +50,7 @@ def purge_versions(
             # A page that was removed while the user read the preview must not be purged unseen.
             if _ids(purge(dry_run=True).purged) - _ids(result.purged):
                 raise Conflict(f"{name} has changed since the preview; nothing was purged; run it again")
-        if result.purged and not dry_run:
+        if (result.purged or erase) and not dry_run:
             del result  # or millions of versions would be in memory twice
             with ProgressBar("purge", unit="version") as bar:
                 result = purge(on_progress=bar)
@@ -49,6 +58,14 @@ def purge_versions(
     if remaining and not version:
         output.say(f"dws: {output.printable(remaining)}")
     _report_locked(result.locked)
+    if isinstance(result, EraseResult):
+        output.say(f"dws: {_NOT_ERASED}")
+        for server, text in result.remains:
+            output.say(output.printable(f"dws: error: deleted versions may remain on {server}: {text}"))
+        if result.remains:
+            return exits.FAILED
+    elif result.purged and not dry_run:
+        output.say("dws: the bytes can stay in the web servers' files; to remove them, repeat with --erase")
     return exits.FAILED if result.locked else exits.OK
 
 
@@ -80,14 +97,21 @@ def _remaining_text(client: "Client", name: str) -> str:
     return f"the current pages below {folder} remain" if client.listing(folder, limit=1).records else ""
 
 
-def _report(session: Session, result: PurgeResult, dry_run: bool) -> None:
+def _report(session: Session, result: PurgeResult | EraseResult, dry_run: bool) -> None:
     for warning in result.warnings:
         output.warn(output.printable(warning))
+    text = f"{'would purge' if dry_run else 'purged'} {_amount(result.purged)}"
+    erasure: dict[str, object] = {}
+    if isinstance(result, EraseResult):
+        servers = output.counted(len(result.erased), "web server")
+        text += f"; {'would erase' if dry_run else 'erased'} the deleted versions from {servers}"
+        remains = [{"server": server, "text": why} for server, why in result.remains]
+        erasure = {"erased": result.erased, "remains": remains}
     if session.json:
         purged, locked = (list(map(_version_json, each)) for each in (result.purged, result.locked))
-        output.emit_json({"dry_run": dry_run, "purged": purged, "locked": locked})
+        output.emit_json({"dry_run": dry_run, "purged": purged, "locked": locked, **erasure})
     else:
-        output.data(f"{'would purge' if dry_run else 'purged'} {_amount(result.purged)}")
+        output.data(text)
 
 
 def _report_locked(locked: Sequence[PageVersion]) -> None:

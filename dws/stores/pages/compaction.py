@@ -5,13 +5,16 @@ the segments with the most garbage, in steps whose size the caller chooses. Page
 2 keeps inside LMDB are moved to segments too.
 """
 
+import logging
 from collections.abc import Iterator
 from typing import Final
 
 from dws.stores.pages import segments
 from dws.stores.pages.page_index import Edits, LiveBytes
-from dws.stores.pages.page_log import FrameMetadata, PageLocation, pages_in
+from dws.stores.pages.page_log import UNREADABLE_FRAME, FrameMetadata, PageLocation, pages_in
 from dws.stores.pages.segments import Draft, Segments, unpack_extent
+
+_log = logging.getLogger("dws.store")
 
 #: The tolerated fraction of garbage in all segments together.
 WASTE_SHARE: Final = 1 / 3
@@ -21,7 +24,7 @@ _SCAN_COST_BYTES: Final = 256
 
 class Compactor:
     """Reclaims disk space by moving live pages out of segment files that contain deleted pages. Only the
-    `waste` method may be called outside the writer thread."""
+    methods `waste` and `bytes_to_move` may be called outside the writer thread."""
 
     def __init__(self, of: Segments, live: LiveBytes, *, has_inline: bool) -> None:
         self._segments = of
@@ -33,11 +36,17 @@ class Compactor:
         self._victim = 0
         self._left: Iterator[PageLocation] | None = None
         # Segments that cannot be emptied because part of them is unreadable.
-        self._stuck: set[int] = set()
+        self.stuck: set[int] = set()
+        self.required: set[int] = set()
+        """Segments to empty next, however little garbage they have. They must not be the active one."""
 
     def waste(self) -> int:
         """Return the number of bytes that compaction could reclaim."""
         return max(0, self._segments.bytes - self._live.bytes)
+
+    def bytes_to_move(self) -> int | None:
+        """Return the live bytes in the segment that is being emptied, or None if there is no such segment."""
+        return None if self._left is None else self._live.by_segment.get(self._victim, 0)
 
     def is_wanted(self, *, all_waste: bool = False) -> bool:
         return (
@@ -53,6 +62,7 @@ class Compactor:
     def restart_scan(self) -> None:
         """Restart the search for pages to compact. Call this after a compacting transaction was aborted."""
         self._left = None
+        self.required.clear()
         self._inline_after = b""
 
     def move(
@@ -70,7 +80,8 @@ class Compactor:
             located = next(self._left, None)
             if located is None:
                 if edits.live_in(self._victim):
-                    self._stuck.add(self._victim)
+                    self.stuck.add(self._victim)
+                self.required.discard(self._victim)
                 self._left = None
                 continue
             left_bytes -= _SCAN_COST_BYTES
@@ -104,20 +115,25 @@ class Compactor:
     def _choose(self, edits: Edits | None, *, all_waste: bool) -> int | None:
         """Return the segment (data file) with the highest share of deleted data, or None if compaction is not
         worthwhile. Skip segments that have no live pages left after the pending changes in `edits`."""
+        if self.required:
+            return min(self.required)
         if self.waste() <= (0 if all_waste else self._segments.bytes * WASTE_SHARE + segments.SEGMENT_BYTES):
             return None
         sizes, last = self._segments.sizes, self._segments.end.segment
         shares = [
             (live / sizes[segment], segment)
             for segment, live in self._live.by_segment.items()
-            if segment not in self._stuck and segment != last and (edits is None or edits.live_in(segment))
+            if segment not in self.stuck and segment != last and (edits is None or edits.live_in(segment))
         ]
         share, victim = min(shares, default=(1.0, 0))
         return victim if share < 1 - WASTE_SHARE / 2 else None
 
     def _pages(self, segment: int) -> Iterator[PageLocation]:
-        for frame in self._segments.frames(segment):
-            yield from pages_in(frame)
+        try:
+            for frame in self._segments.frames(segment):
+                yield from pages_in(frame)
+        except UNREADABLE_FRAME as error:
+            _log.error("cannot compact %s: %s", self._segments.path(segment), error)
 
     def _read(self, extent: bytes) -> bytes | None:
         """Return a page's content, or None if it cannot be read completely and so cannot be moved."""

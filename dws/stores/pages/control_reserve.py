@@ -12,9 +12,8 @@ from typing import Final
 
 from dws.protocol.control import is_control_record, reserve_cost
 from dws.protocol.limits import MIB
-from dws.protocol.names import CONFIG_PREFIX
+from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX
 from dws.stores.interface import Blob
-from dws.tenancy.records import KEYS
 
 _log = logging.getLogger("dws.store")
 
@@ -37,7 +36,7 @@ class ControlReserve:
         """Charge a batch that does not fit into the store. Return False if it must be refused."""
         if not all(is_control_record(blob.record.name, blob.record.size) for blob in blobs):
             return False
-        if any(blob.record.name.startswith(KEYS) for blob in blobs):
+        if any(blob.record.name.startswith(KEYS_PREFIX) for blob in blobs):
             self._used_bytes = 0  # only an admin changes keys, and nothing may prevent a revocation
         has_config = any(blob.record.name.startswith(CONFIG_PREFIX) for blob in blobs)
         cost = sum(reserve_cost(blob.record.size, blob.record.packed_extra) for blob in blobs)

@@ -28,6 +28,7 @@ from dws.errors import Refused
 from dws.stores.atomic_files import write_atomic
 from dws.stores.pages.consistency_check import CheckResult
 from dws.stores.store_directory import (
+    ASIDE_NAME,
     CATALOG_NAME,
     SEGMENTS_NAME,
     STORE_NAME,
@@ -45,7 +46,6 @@ FAULTS_WITHIN_S: Final = 60.0
 ASIDE_MAX: Final = 16
 _MARKER: Final = "life.json"
 _FAULTS: Final = "faults.log"
-_ASIDE: Final = "aside"
 _REASON: Final = "reason.json"
 _UNFINISHED: Final = ".part"
 #: A store's files, in the order in which they are moved. The index goes last, because the next open would
@@ -182,7 +182,7 @@ class StoreLifecycle:
         return log.st_mtime
 
     def _set_aside(self, reason: str) -> None:
-        directory = self.path / _ASIDE
+        directory = self.path / ASIDE_NAME
         make_directory(directory)
         names = [each.name.removesuffix(_UNFINISHED) for each in directory.iterdir()]
         numbers = [int(each) for each in names if each.isdecimal()]
@@ -205,7 +205,7 @@ class StoreLifecycle:
 
     def _finish_setting_aside(self) -> None:
         """Finish moving a damaged store to `aside/` if the server was killed while doing so."""
-        for target in (self.path / _ASIDE).glob(f"*{_UNFINISHED}"):
+        for target in (self.path / ASIDE_NAME).glob(f"*{_UNFINISHED}"):
             if (target / _REASON).exists():
                 self._move_into(target)
             else:

@@ -20,6 +20,11 @@ OPEN_FILES_MAX: Final = 64  # others are reopened on demand
 _FILE_NAME: Final = re.compile(r"(?P<page>[0-9a-f]{32})-(?P<version>[0-9a-f]{16})")
 
 
+def file_name(key: bytes) -> str:
+    """Return the name of the file of the page with this record key."""
+    return f"{key[9:].hex()}-{key[1:9].hex()}"
+
+
 class _Open:
     """An open page file, with the number of threads that are reading it."""
 
@@ -52,7 +57,7 @@ class PageFiles:
         sync_directory(directory)
 
     def path(self, key: bytes) -> Path:
-        return self._fanout[key[0]] / f"{key[9:].hex()}-{key[1:9].hex()}"
+        return self._fanout[key[0]] / file_name(key)
 
     def reconcile(self, number: int, held: set[bytes]) -> set[bytes]:
         """Compare one page directory with the keys in the index (`held`) after a crash. Delete the files that

@@ -4,13 +4,13 @@ A commit's data holds the small pages that it added, followed by the pages that 
 """
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
 
 from dws.protocol.limits import INLINE_MAX_BYTES
-from dws.protocol.messages import Change, decode_change, encode
+from dws.protocol.messages import Change, MalformedMessage, decode_change, encode
 from dws.stores.pages.page_index import Edits
 from dws.stores.pages.page_tables import inline_key, record_key
 from dws.stores.pages.segments import Frame, pack_extent
@@ -28,6 +28,8 @@ class FrameMetadata(Struct, array_like=True):
 
 encode_entry = msgspec.msgpack.encode
 _decode = msgspec.msgpack.Decoder(FrameMetadata).decode
+#: What reading the pages of a damaged frame can raise.
+UNREADABLE_FRAME: Final = (OSError, *MalformedMessage)
 
 
 class PageLocation(NamedTuple):
@@ -35,6 +37,7 @@ class PageLocation(NamedTuple):
 
     key: bytes
     extent: bytes
+    name: str | None = None  # a frame does not record the name of a page that compaction moved
 
 
 def pages_in(frame: Frame) -> Iterator[PageLocation]:
@@ -57,7 +60,7 @@ def replay_frame(frame: Frame, edits: Edits) -> FrameMetadata:
         for gone in change.dropped:
             edits.drop(record_key(gone.name, gone.version))
         edits.log(raw)
-    for key, extent in located:
+    for key, extent, _ in located:
         edits.move(key, extent)
     return entry
 
@@ -68,7 +71,7 @@ def _locations(frame: Frame, entry: FrameMetadata, changes: list[Change]) -> Ite
         for record in change.added:
             if record.size <= INLINE_MAX_BYTES:
                 key = inline_key(record_key(record.name, record.version))
-                yield PageLocation(key, pack_extent(segment, offset, record.size))
+                yield PageLocation(key, pack_extent(segment, offset, record.size), record.name)
                 offset += record.size
     for key, size in entry.moved:
         yield PageLocation(key, pack_extent(segment, offset, size))

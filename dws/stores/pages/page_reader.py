@@ -436,3 +436,7 @@ class SharedPageReader(PageReader):
         except BaseException:
             environment.close()
             raise
+
+    def close_deleted(self) -> None:
+        """Release the disk space of files that the web server has deleted. Call this regularly."""
+        self._segments.close_deleted()

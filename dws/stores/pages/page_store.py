@@ -27,6 +27,7 @@ from dws.stores.interface import (
     GOOD,
     DiscardStaged,
     DropRecords,
+    EraseStep,
     Identity,
     KeepCursor,
     LinkStaged,
@@ -39,6 +40,8 @@ from dws.stores.interface import (
     WriteStaged,
 )
 from dws.stores.pages.compaction import Compactor
+from dws.stores.pages.control_reserve import ControlReserve
+from dws.stores.pages.erasing import Eraser
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import Edits, IndexCounters, LiveBytes, PendingIndex
 from dws.stores.pages.page_reader import PageReader
@@ -77,6 +80,10 @@ _IDLE_S: Final = 0.05
 _MOVED_IDLE_BYTES: Final = MIB
 #: The most that a commit compacts to make space for its own data. More would look like a hung disk.
 _MOVED_FOR_SPACE_BYTES: Final = 16 * MIB
+#: The size of each step that rewrites a segment for an erasure.
+_MOVED_ERASING_BYTES: Final = 2 * MIB
+#: The part of the reserve that emptying a segment leaves for the index.
+_INDEX_RESERVE_BYTES: Final = 4 * MIB
 #: A full disk accepts writes again only with this much free space, so that its state does not flap.
 _FULL_RECOVERY_BYTES: Final = 4 * MIB
 #: Hard links to a damaged file that are reported at once. The rest follow when these are quarantined.
@@ -106,7 +113,7 @@ class OpGroup:
 
     def must_commit_before(self, op: PageStoreOp) -> bool:
         """Return True if this group must commit before `op` runs, because both may use the same files."""
-        if isinstance(op, LinkStaged):
+        if isinstance(op, LinkStaged | EraseStep):
             return bool(self.ops)
         if isinstance(op, WriteStaged):
             return op.handle in self._handles
@@ -178,14 +185,17 @@ class LmdbPageStore(PageReader):
             set_store_format = partial(set_format, environment, self._tables)
             self._staged = StagedFiles(path / "staging", partial(set_store_format, has_fragments=True))
             self.quarantine = Quarantine(path / "quarantine", set_aside_bytes)
+            reserve = ControlReserve(path / "reserve")
+            reserve.free_blocks()
             self._recover(random_bytes)
             with environment.begin() as txn:
                 has_inline = txn.stat(self._tables.inline)["entries"] > 0
             compactor = Compactor(segments, self._live, has_inline=has_inline)
             self._parts = StoreParts(
                 segments, compactor, self._files, self._staged, self.quarantine, self.check,
-                self._report_links,
+                self._report_links, reserve,
             )  # fmt: skip
+            self._eraser = Eraser(path, segments, self.quarantine, self._has_small_page, self._rewrite)
             self._reconcile_files()
             set_store_format(has_fragments=self._files.found_fragments or self.quarantine.has_fragments())
             sync_directory(path)
@@ -253,6 +263,9 @@ class LmdbPageStore(PageReader):
         with self._stop_on_failure():
             free = self._disk_free()
             is_short = free < self._parts.compactor.waste()
+            is_large = self._segment_log.end.offset > _MOVED_IDLE_BYTES
+            if is_short and is_large and self._can_move(free) and self._parts.compactor.ends_in_waste():
+                self._segment_log.rotate()  # the active segment is never compacted
             if self._can_move(free) and self._parts.compactor.is_wanted(all_waste=is_short):
                 self._transact([], _MOVED_IDLE_BYTES, all_waste=is_short)
                 self._checkpoint_if_due()
@@ -287,6 +300,8 @@ class LmdbPageStore(PageReader):
                 results[index] = self._stage(op)
             elif isinstance(op, LinkStaged):
                 results[index] = self._link(op)
+            elif isinstance(op, EraseStep):
+                results[index] = self._eraser.step(op)
             else:
                 group.add(index, op)
         self._commit_group(group, results)
@@ -302,6 +317,7 @@ class LmdbPageStore(PageReader):
     ) -> list[OpResult]:
         """Run the operations in one transaction, or one by one if there is no space for all of them."""
         space = self._make_space_for(ops) if ops else self._free_space()
+        self._parts.reserve.refill(*space)
         # This transaction only reads. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as held:
             edits = Edits(self._tables, held, self._pending, self._counters, self._live)
@@ -438,6 +454,27 @@ class LmdbPageStore(PageReader):
         for record in filter(None, map(self._record, links)):
             self.note_damage(record)
 
+    def _has_small_page(self, key: bytes) -> bool:
+        with self._environment.begin() as txn:
+            return self._get("places", key, self._pending, txn) is not None
+
+    def _rewrite(self, segment: int) -> str:
+        """Move some live pages out of a segment, and delete it if none are left. Return any obstacle."""
+        compactor, live = self._parts.compactor, self._live.by_segment
+        if segment == self._segment_log.end.segment:
+            self._segment_log.rotate()
+        if segment in live and segment not in compactor.stuck and _fits(live[segment], self._disk_free()):
+            compactor.required.add(segment)
+            self._transact([], _MOVED_ERASING_BYTES)
+            if segment in compactor.required:
+                return ""
+        self._checkpoint()
+        if segment not in self._segment_log.sizes:
+            return ""
+        if segment in compactor.stuck:
+            return "it is damaged; drain the server and delete its data directory"
+        return f"the disk is full; free {SEGMENT_BYTES // MIB} MiB, and erase again"
+
     # -- free space ----------------------------------------------------------------------
 
     def _free_space(self) -> FreeSpace:
@@ -461,6 +498,10 @@ class LmdbPageStore(PageReader):
 
     def _can_move(self, free_bytes: int) -> bool:
         """Return True if the disk has enough free space for the copies that compaction writes."""
+        # A segment frees no space until it is empty, so stopping halfway would leave the disk full for good.
+        left_bytes = self._parts.compactor.bytes_to_move()
+        if left_bytes is not None and _fits(left_bytes, free_bytes):
+            return True
         return free_bytes + DISK_RESERVE_BYTES > 2 * _MOVED_FOR_SPACE_BYTES
 
     def _quota_free(self) -> int:
@@ -501,6 +542,11 @@ class LmdbPageStore(PageReader):
                     raw = txn.get(key, db=self._tables.records)
                     if raw is not None:
                         self.note_damage(decode_record(raw))
+
+
+def _fits(moved_bytes: int, free_bytes: int) -> bool:
+    """Return True if compaction can copy this many bytes, with the help of the disk's reserve."""
+    return moved_bytes + _INDEX_RESERVE_BYTES < free_bytes + DISK_RESERVE_BYTES
 
 
 def _is_out_of_space(error: Exception) -> bool:

@@ -30,6 +30,7 @@ from dws.stores.interface import (
     StoreBatch,
 )
 from dws.stores.pages.compaction import Compactor
+from dws.stores.pages.control_reserve import ControlReserve
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import Edits
 from dws.stores.pages.page_log import FrameMetadata, encode_entry
@@ -55,6 +56,7 @@ class StoreParts(NamedTuple):
     quarantine: Quarantine
     check: Callable[[Sequence[Part]], list[int]]  # verifies pages as they were before the transaction
     report_links: Callable[[bytes], None]  # gets the record key of a damaged file before it is quarantined
+    reserve: ControlReserve
 
 
 class FreeSpace(NamedTuple):
@@ -162,6 +164,7 @@ class PageTransaction:
             cluster=operation.cluster,
             start_epoch=operation.start_epoch,
             start_nonce=operation.start_nonce,
+            buckets_stamp=operation.buckets_stamp,
             decision=max(operation.decision, self._identity.decision),
         )
         return OpResult()
@@ -179,6 +182,7 @@ class PageTransaction:
         return OpResult(change=self._log([blob.record for blob in missing.values()], []))
 
     def _drop(self, operation: DropRecords) -> OpResult:
+        self._parts.reserve.free_blocks()
         dropped = [each for each in operation.records if self._delete(record_key(each.name, each.version))]
         return OpResult(change=self._log([], dropped)) if dropped else OpResult()
 
@@ -262,9 +266,10 @@ class PageTransaction:
         inline = sum(blob.record.size for blob in blobs if blob.record.size <= INLINE_MAX_BYTES)
         extras = sum(len(blob.record.packed_extra) for blob in blobs)
         written = inline + len(blobs) * _RECORD_BYTES + extras * _RECORD_WRITES
-        if needed and needed > self._quota_free:
-            return full(needed, self._quota_free, "under the quota")
-        if written > self._disk_free:
+        is_over_quota = needed > max(0, self._quota_free)
+        if (is_over_quota or written > self._disk_free) and not self._parts.reserve.take(blobs):
+            if is_over_quota:
+                return full(needed, self._quota_free, "under the quota")
             return full(written, self._disk_free, "on the disk")
         self._quota_free -= needed
         self._disk_free -= written

@@ -4,7 +4,7 @@
     quarantine/<key, 32 hex>-<version, 16 hex>.page    the damaged content, if any was left: a file, or a
                                                        directory of fragments
 
-The store never reads these files again. They are for operators: if no other server had the page, this is the
+The store never serves these files. They are for operators: if no other server had the page, this is the
 only copy left.
 """
 
@@ -12,18 +12,27 @@ import json
 import os
 import time
 from collections import Counter, OrderedDict
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dws.protocol.messages import Record
+import msgspec
+
+from dws.protocol.messages import Dropped, MalformedMessage, Record
 from dws.protocol.names import format_version
 from dws.stores.interface import Damaged
+from dws.stores.pages.page_files import file_name
 from dws.stores.pages.page_layout import delete, files_of
+from dws.stores.pages.page_tables import record_key
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
 
 #: The limit on quarantined pages, regardless of their size. Beyond it, the oldest are deleted.
 PAGES_MAX: Final = 10_000
+
+
+class _Details(msgspec.Struct):
+    name: str
 
 
 class Quarantine:
@@ -79,6 +88,34 @@ class Quarantine:
         self._note(stem, size)
         self._evict()
 
+    def entries(self, after: str, limit: int) -> dict[str, Dropped | None]:
+        """Return up to `limit` pages whose content is here, by the stems of their files that follow `after`.
+        A page is None if its details are missing or damaged."""
+        files = os.listdir(self.directory)
+        stems = sorted(name.removesuffix(".page") for name in files if name.endswith(".page"))
+        return {stem: self._page_of(stem) for stem in [each for each in stems if each > after][:limit]}
+
+    def erase(self, pages: Sequence[Dropped]) -> None:
+        """Durably delete these pages, if they are here."""
+        for page in pages:
+            self._delete(_stem_of(page))
+        if pages:
+            sync_directory(self.directory)
+
+    def _page_of(self, stem: str) -> Dropped | None:
+        try:
+            details = msgspec.json.decode((self.directory / f"{stem}.json").read_bytes(), type=_Details)
+            page = Dropped(details.name, int(stem[-16:], 16))
+            return page if _stem_of(page) == stem else None
+        except (OSError, OverflowError, ValueError, *MalformedMessage):
+            return None
+
+    def _delete(self, stem: str) -> None:
+        for suffix in (".page", ".json"):
+            delete(self.directory / (stem + suffix))
+        self.counters["bytes"] -= self._sizes.pop(stem, 0)
+        self.counters["pages"] = len(self._sizes)
+
     def _note(self, stem: str, size: int) -> None:
         self.counters["bytes"] += size - self._sizes.pop(stem, 0)
         self._sizes[stem] = size
@@ -88,10 +125,12 @@ class Quarantine:
         while len(self._sizes) > 1 and (
             self.counters["bytes"] > self._bytes_max or len(self._sizes) > PAGES_MAX
         ):
-            stem, size = self._sizes.popitem(last=False)
-            self.counters.update(bytes=-size, pages=-1, evicted=1)
-            for suffix in (".page", ".json"):
-                delete(self.directory / (stem + suffix))
+            self._delete(next(iter(self._sizes)))
+            self.counters["evicted"] += 1
+
+
+def _stem_of(page: Dropped) -> str:
+    return file_name(record_key(page.name, page.version))
 
 
 def _size_of(page: Path) -> int:

@@ -135,6 +135,12 @@ class SegmentReader:
         self._open.pop(segment, None)
         evict_from_cache(self.path(segment))
 
+    def close_deleted(self) -> None:
+        """Close the segments that another process has deleted. An open file keeps its data on the disk."""
+        for segment, found in list(self._open.items()):
+            if not os.fstat(found.descriptor).st_nlink:
+                self._open.pop(segment, None)
+
     def close(self) -> None:
         self._open.clear()
 
@@ -173,10 +179,15 @@ class Segments(SegmentReader):
     def draft(self, *, rotate: bool = False) -> Draft:
         """Start building the next commit. With `rotate`, it goes to a new segment file even if it would fit.
         """
-        if self.end.offset >= SEGMENT_BYTES or (rotate and self.end.offset):
+        if rotate or self.end.offset >= SEGMENT_BYTES:
+            self.rotate()
+        return Draft(self.end)
+
+    def rotate(self) -> None:
+        """End the active segment, unless it is empty."""
+        if self.end.offset:
             self._end_segment()
             self.end = FramePosition(self.end.segment + 1, 0, self.end.number)
-        return Draft(self.end)
 
     def append(self, draft: Draft, metadata: bytes) -> None:
         """Durably append a commit to the segment file. On SyncFailed or OSError, the partial write is
@@ -238,9 +249,9 @@ class Segments(SegmentReader):
         self._check_no_gap(position)
         self._truncate_log(position)
 
-    def frames(self, segment: int) -> Iterator[Frame]:
+    def frames(self, segment: int, offset: int = 0) -> Iterator[Frame]:
         """Yield the commits (frames) stored in a segment file, without verifying their checksums."""
-        position = FramePosition(segment, 0, _ANY)
+        position = FramePosition(segment, offset, _ANY)
         while frame := self._frame(position, checked=False):
             yield frame
             position = frame.end
