@@ -77,7 +77,27 @@ groups:
           severity: warning
         annotations:
           summary: "The web server {{ $labels.server }} has {{ $value | humanizePercentage }} of its storage space left"
-          description: Free up disk space, raise its quota, or add a web server and run dws rebalance.
+          description: Run dws doctor. Purge history, free up disk space, raise the quota, or add a web server.
+
+      - alert: DwsHistoryFillsDisks
+        expr: >-
+          max without (instance) (dws_kept_bytes * dws_copies_wanted > sum without (server) (dws_server_free_bytes))
+          / max without (instance) (dws_copies_wanted)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "History keeps {{ $value | humanize1024 }}B, and its copies take more space than is left"
+          description: Run dws bucket ls to find the largest history, and dws history /BUCKET/ --purge to delete it.
+
+      - alert: DwsBucketNearlyFull
+        expr: max without (instance) (dws_bucket_size_bytes / dws_bucket_quota_bytes) >= 0.9
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The bucket {{ $labels.bucket }} uses {{ $value | humanizePercentage }} of its quota"
+          description: Its history counts too. Run dws doctor for the size of the history and the remedy.
 
       - alert: DwsCertificateEndsSoon
         expr: min without (instance) (dws_certificate_end_timestamp_seconds) - time() < 21 * 86400 > 0

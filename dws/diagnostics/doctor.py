@@ -1,6 +1,6 @@
 """The rules of `dws doctor`, which turn observations of a cluster into findings. They perform no I/O.
 
-The rules for balancers are in doctor_balancers.py, and those for rejected keys are in doctor_keys.py.
+The rules for balancers, rejected keys, free space and buckets are in the other modules named doctor_*.py.
 """
 
 import shlex
@@ -10,6 +10,7 @@ from typing import Final
 from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor_balancers import FOREIGN_SERVERS, balancer_findings
 from dws.diagnostics.doctor_keys import COPY_KEYS, key_findings, may_be_locked_out
+from dws.diagnostics.doctor_space import cluster_space_findings, server_space_findings
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice, problem
 from dws.protocol.addresses import host_port, is_loopback, split_list
 from dws.protocol.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S
@@ -28,8 +29,6 @@ from dws.protocol.places import is_configured
 
 __all__ = ["Finding", "Observations", "ServerProbe", "examine", "is_emptied"]
 
-#: A server is full (a problem) if its free space is below both this fraction of its capacity and one batch.
-FREE_SHARE: Final = 0.05
 #: A notice suggests rebalancing if a server's data differs from its fair share by more than this fraction.
 UNEVEN_SHARE: Final = 0.5
 #: An app is reported if more than this fraction of its responses, and at least `_FAILED_MIN`, are 5xx.
@@ -60,8 +59,15 @@ def examine(seen: Observations) -> list[Finding]:
     found = [
         *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen),
         *balancer_findings(seen), *_hosts(seen), *seen.site_findings, *_places(seen.later), *_no_keys(seen),
+        *_closed(seen),
     ]  # fmt: skip
     return sorted(found, key=lambda finding: finding.level != "problem")
+
+
+def _closed(seen: Observations) -> Iterator[Finding]:
+    if seen.later.closed:
+        cause, _, remedy = seen.later.closed.partition(". ")
+        yield problem("closed-after-rebuild", "cluster", cause, remedy)
 
 
 def _no_keys(seen: Observations) -> Iterator[Finding]:
@@ -94,6 +100,7 @@ def _servers(seen: Observations) -> Iterator[Finding]:
         # The keys explain why such a server is absent; its state would suggest another cause.
         if not (probe and probe.rejects_key and server.state in (DEAD, JOINING)):
             yield from _state(server, is_name_reused, seen)
+        yield from server_space_findings(server, status)
         yield from _server_health(server)
         # Without a leader, the probe cannot look up the server's endpoint, so its failure means nothing.
         if probe and not probe.rejects_key and not (seen.status.log or status.log):
@@ -108,15 +115,7 @@ def _servers(seen: Observations) -> Iterator[Finding]:
             step = "none has connected since the balancer started: check their --balancer address"
         text = f"too few live web servers ({len(live)}) for {status.copies} copies of each page: puts fail"
         yield problem("too-few-servers", "cluster", text, step)
-    elif sum(_has_space(server) for server in live) < status.copies:
-        free = sorted((server.bytes_free for server in live), reverse=True)[status.copies - 1]
-        full = [server for server in live if not _has_space(server)]
-        quotas = "" if all(server.disk_full for server in full) else "raise --quota where disks have space, "
-        yield problem(
-            "no-room", "cluster",
-            f"at most {free:,} more bytes fit on {status.copies} web servers: larger puts fail",
-            f"remove pages, {quotas}free disk space, or add web servers",
-        )  # fmt: skip
+    yield from cluster_space_findings(status, live)
     yield from _spread(status, live)
 
 
@@ -261,14 +260,6 @@ def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:
 
 
 def _server_health(server: ServerStatus) -> Iterator[Finding]:
-    if server.state in (ALIVE, SUSPECT, DRAINING) and not _has_space(server):
-        quota = "" if server.disk_full else "raise its --quota if the disk has space, "
-        yield problem(
-            "disk-full", server.name,
-            f"{'its disk' if server.disk_full else 'it'} is full: {server.bytes_free:,} bytes are left for "
-            "uploads, and larger uploads skip this server",
-            f"free disk space, {quota}or add another server and drain this one",
-        )  # fmt: skip
     if server.damaged:
         yield problem(
             "damaged", server.name, f"{server.damaged:,} damaged records were quarantined since it started",
@@ -277,11 +268,6 @@ def _server_health(server: ServerStatus) -> Iterator[Finding]:
         )  # fmt: skip
     if server.note and server.state in (ALIVE, DRAINING):
         yield notice("note", server.name, server.note, "see the balancer's log for details")
-
-
-def _has_space(server: ServerStatus) -> bool:
-    whole = server.bytes_free + server.bytes_stored
-    return server.bytes_free > min(FREE_SHARE * whole, BATCH_MAX_BYTES)
 
 
 def _endpoints(
@@ -453,6 +439,8 @@ def _hosts(seen: Observations) -> Iterator[Finding]:
             if probe.clock_s is not None:
                 clocks.append((server.name, probe.clock_s, False))
     yield from _clocks(clocks, seen.keyed)
+    if seen.later.clock:
+        yield notice("clock", "cluster", seen.later.clock, "check the date on every host, and sync it (NTP)")
 
 
 def _files(name: str, probe: ServerProbe) -> Iterator[Finding]:
@@ -500,7 +488,7 @@ def _impact(ahead_s: float, is_leader: bool, keyed: bool) -> str:
     when = "early" if ahead_s > 0 else "late"
     harm = "browsers get wrong dates"
     if is_leader:
-        harm = f"pages that were put with --keep before the clock drifted expire too {when}"
+        harm = f"pages that were put with --keep before the clock drifted may expire too {when}"
     if not keyed:
         return harm
     wrong = "valid ones are rejected" if ahead_s > 0 else "expired ones are accepted"

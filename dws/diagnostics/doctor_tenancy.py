@@ -11,6 +11,7 @@ from math import ceil
 from typing import Final
 
 from dws.access.visibility import Visibility, stored_visibility, visibility
+from dws.diagnostics.doctor_space import purge_command
 from dws.diagnostics.findings import Finding, notice, problem
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import DEFAULTS, ClusterConfig, quota_of
@@ -79,9 +80,9 @@ def quota_findings(
             free = "remove files"
             if kept_bytes := kept.get(name):
                 text += f", of which its history keeps {kept_bytes:,}"
-                free = "purge kept versions with `dws history NAME --purge`, shorten its --history"
+                free = f"purge kept versions with `{purge_command(name)}`, shorten its --history"
             elif history_of(config.buckets, name).keeps_versions:
-                free = "remove files and purge them from its history with `dws history NAME --purge`"
+                free = f"remove files and purge them from its history with `{purge_command(name)}`"
             remedy = f"{free}, or raise the quota: dws bucket set {shlex.quote(name)} --quota SIZE"
             yield notice("bucket-full", name, text, remedy)
     for name, bucket in config.buckets.items():

@@ -131,7 +131,8 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
         [("problem", "disk-full", "web-1")],
     ),
     "room for a batch, which is little of a large disk": (
-        status(server(1, bytes_free=65 << 20, bytes_stored=1 << 40), server(2), server(3)), [],
+        status(server(1, bytes_free=65 << 20, bytes_stored=1 << 40), server(2), server(3)),
+        [("notice", "disk-low", "web-1")],
     ),
     "no room": (
         status(server(1), server(2, bytes_free=0), server(3, bytes_free=0)),

@@ -16,6 +16,7 @@ DAY_S = 86_400
 ALIVE = 'dws_server_state{server="web-1",state="alive"}'
 AWAY = 'dws_balancer_state{balancer="b",state="away"}'
 FREE = 'dws_server_free_bytes{server="web-1"}'
+BUCKET = 'dws_bucket_size_bytes{bucket="shop"}'
 NO_COPY = 'dws_pages_by_copies{copies="0"}'
 ONE_COPY = 'dws_pages_by_copies{copies="1"}'
 END = 'dws_certificate_end_timestamp_seconds{node="web-1"}'
@@ -39,6 +40,10 @@ CASES: list[tuple[dict[str, int], dict[str, int]]] = [
     ({ONE_COPY: 3}, {"DwsPagesWithOneCopy": 1}),
     ({ONE_COPY: 3, "dws_copies_wanted{}": 1}, {}),
     ({FREE: 9}, {"DwsDiskLow": 1}),
+    ({"dws_kept_bytes{}": 5}, {}),
+    ({"dws_kept_bytes{}": 6}, {"DwsHistoryFillsDisks": 1}),
+    ({BUCKET: 89, BUCKET.replace("size", "quota"): 100}, {}),
+    ({BUCKET: 90, BUCKET.replace("size", "quota"): 100}, {"DwsBucketNearlyFull": 1}),
     ({END: 20 * DAY_S}, {"DwsCertificateEndsSoon": 1}),
     ({END: 0}, {"DwsCertificateExpired": 1}),
     ({HOST.replace("valid", "pending"): 1, HOST.replace("valid", "none"): 1}, {}),
