@@ -17,12 +17,12 @@ from dws.errors import BadRequest
 from dws.primitives.years import longest_years_s, years_after
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import COMPLIANCE, Record
-from dws.protocol.names import CONFIG_PREFIX, page_key, record_hash
+from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX, page_key, record_hash
 
 #: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
 ROOT: Final = "/"
 BUCKETS: Final = f"{CONFIG_PREFIX}buckets/"
-KEYS: Final = f"{CONFIG_PREFIX}keys/"
+KEYS: Final = KEYS_PREFIX
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
 CERTIFICATES: Final = f"{CONFIG_PREFIX}certificates/"
 _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"

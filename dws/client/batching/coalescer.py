@@ -25,7 +25,7 @@ from dws.client.outbox import PutItem
 from dws.errors import DwsError
 from dws.protocol.limits import LOCATE_MAX_NAMES, SLOW_BYTES_S
 from dws.protocol.messages import ANY
-from dws.protocol.names import check_sendable
+from dws.protocol.names import LOCKS, check_sendable
 
 #: With this many lookups in flight, the next lookup is delayed.
 _LOOKUPS_IN_FLIGHT: Final = 2
@@ -43,9 +43,12 @@ def can_share(items: list[PutItem]) -> bool:
     """Return True if these pages may be written in one atomic batch with other callers' pages.
 
     Conditional writes and values that might not be encodable are excluded: they could fail the whole batch.
+    So are the locks of sites, which need only one web server unless their batch has ordinary pages.
     """
     size_bytes = 0
     for item in items:
+        if item.name.endswith(LOCKS):
+            return False
         size_bytes += item.size
         is_encodable = (
             type(item.modified) in (int, float)

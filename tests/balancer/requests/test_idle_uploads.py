@@ -3,7 +3,8 @@
 from msgspec.structs import replace
 
 from dws.balancer.core.events import Tick
-from dws.protocol.messages import Reserved, Status
+from dws.protocol.messages import Reserved, Stage, Status
+from dws.webserver.staging import Staging
 from tests.balancer.desk import HASTY, Desk, page, record
 from tests.balancer.requests.test_quotas import Shop
 
@@ -30,6 +31,12 @@ def test_quota_claim_ends_when_the_upload_stops_and_cannot_exceed_the_quota_late
     assert shop.desk.get(Status()).open_batches == 0 and shop.put("/shop/other", 70)
     shop.upload("/shop/film", 70, reserved, number)
     assert shop.desk.outcome(number).reason == "quota"
+
+
+def test_web_server_reports_an_upload_only_while_data_arrives() -> None:
+    staging = Staging(HASTY)
+    staging.stage(b"peer", Stage(bytes(16), 7, 1, []), memoryview(b""), 10.0)
+    assert (staging.receiving(11.0), staging.receiving(20.0)) == ([7], [])
 
 
 def test_idle_upload_can_continue() -> None:

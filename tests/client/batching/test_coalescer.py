@@ -478,6 +478,10 @@ def test_what_is_put_alone(page: PutItem) -> None:
     assert can_share([item("/a")]) and not can_share([item("/a"), page])
 
 
+def test_fence_of_a_site_shares_no_batch_with_ordinary_pages() -> None:
+    assert not can_share([item("/shop/_dws-releases/fence")])
+
+
 @pytest.mark.parametrize(("bound", "value"), [("CALLERS_MAX", 2), ("CALLERS_MAX_BYTES", 10)])
 def test_what_waits_is_bounded(
     program: Program, monkeypatch: pytest.MonkeyPatch, bound: str, value: int
