@@ -4,6 +4,7 @@ The methods are coroutines that await only their I/O driver (the runner). The as
 them. The blocking client's driver blocks the thread instead, and needs no event loop.
 """
 
+import logging
 import secrets
 import time
 from collections import Counter, deque
@@ -76,7 +77,7 @@ from dws.sdk.content_types import content_type
 from dws.sdk.file_scan import scan_tree
 from dws.sdk.paging import Pager, pages_of
 from dws.sdk.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
-from dws.sdk.stored_guards import local_guards, pages_before_guards
+from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 from dws.sdk.transfers import (
     BatchWriter,
     ChunkReader,
@@ -96,6 +97,8 @@ _UPLOAD_WINDOW: Final = 4
 _UPLOAD_BATCH_BYTES: Final = 8 * MIB
 #: Expiry times are whole seconds, and pages with the same time are removed in the order of their names.
 _HEADERS_EXTRA_KEEP_S: Final = 1.0
+
+_log = logging.getLogger("dws.client")
 _EMPTY_REPLIES_MAX: Final = 1_000
 
 _Setting = TypeVar("_Setting", bound=records.Setting)
@@ -419,9 +422,13 @@ class ClientCalls(ClientState):
         """Split an upload into the files that precede its `_headers` files, those files, and later stages."""
         if len(list(upload_batches(files, itemgetter(2)))) == 1:
             return [files, []]  # A single batch is atomic, so it needs no order.
-        guards = await self._runner.offload(local_guards, files)
-        reader = ClientCalls(self._runner, timeout_s=timeout_s)
-        early = await pages_before_guards(reader, guards, [name for name, _, _ in files])
+        early: set[str] = set()
+        if guards := await self._runner.offload(local_guards, files):
+            reader, names = ClientCalls(self._runner, timeout_s=timeout_s), [name for name, _, _ in files]
+            stored = await reader.stat(guards_above(names))
+            change = await upload_transition(stored, guards, reader.get_many, _log.warning)
+            # A page whose password only changes must wait, or the old password would open its new content.
+            early = set(filter(change.exposes, names))
         first, *others = storing_stages(lambda: (it for it in files if it[0] not in early), itemgetter(0))
         return [[*first, *(it for it in files if it[0] in early)], *map(list, others)]
 

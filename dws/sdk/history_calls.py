@@ -39,14 +39,12 @@ from dws.sdk.paging import Ask, OnSkip, Pager, VersionPager, versions_of
 from dws.sdk.results import OnProgress, Progress
 from dws.sdk.undo.audit import PURGE_ACTION, time_text
 from dws.sdk.undo.plan import UndoChange, fences_for, stages_of
-from dws.sdk.undo.survey import UndoResult, UndoSurvey, check_version_restore
+from dws.sdk.undo.survey import SKEW_S, UndoResult, UndoSurvey, check_version_restore
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket
 
-#: How far a time may lie in the future, because the clocks of two hosts differ.
-_SKEW_S: Final = 60.0
 _PURGE_STEPS: Final = 500
 
 
@@ -86,7 +84,7 @@ class _Coverage:
         self._at = at
         self._now = time.time()
         self._known: dict[str, bool] = {}
-        if at > self._now + _SKEW_S:
+        if at > self._now + SKEW_S:
             raise BadRequest(f"{time_text(at)} is in the future")
 
     def covers(self, folder: str) -> bool:

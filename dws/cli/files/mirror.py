@@ -17,11 +17,9 @@ from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
-from dws.sdk.client import calls_of
 from dws.sdk.file_scan import PlannedFile
 from dws.sdk.ignore_patterns import IgnorePatterns
-from dws.sdk.stored_guards import local_guards, pages_before_guards
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 
 #: Reads that are part of a put wait as long as a put does, for example during a failover.
 _PUT_TIMEOUT_S: Final = 60.0
@@ -64,9 +62,20 @@ class Difference(NamedTuple):
 
     def losing_protection(self, session: Session) -> set[str]:
         """Return the pages to remove first, because the new `_headers` files would open them to others."""
+        # Imported late, so that `--help` does not load zmq.
+        from dws.sdk.transport.thread_runner import complete
+
         names = [record.name for record in self.surplus]
+        if not (names and (guards := local_guards(self.plan))):
+            return set()
         with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
-            return complete(pages_before_guards(calls_of(client), local_guards(self.plan), removed=names))
+
+            async def get_many(files: list[str]) -> dict[str, bytes]:
+                return client.get_many(files)
+
+            stored = client.stat(guards_above(names))
+            change = complete(upload_transition(stored, guards, get_many, output.warn))
+        return set(filter(change.widens, names))
 
     def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
         """Remove the stored pages in `names` that have no local file, and return how many were removed.

@@ -63,7 +63,9 @@ def history(
     if purge:
         if summary or limit is not None:
             raise click.UsageError("--limit and --summary cannot be combined with --purge")
-        return purge_versions(session, name, version, bypass_governance, yes=yes, dry_run=dry_run, erase=erase)
+        return purge_versions(
+            session, name, version, bypass_governance, yes=yes, dry_run=dry_run, erase=erase
+        )
     if erase:
         raise click.UsageError("--erase requires --purge")
     if version or bypass_governance or yes or dry_run:

@@ -28,6 +28,9 @@ from dws.tenancy.records import ROOT, Bucket
 _FORGOTTEN: Final = "the version of that time was purged or has expired; `dws history` lists the others"
 _UNCERTAIN: Final = "a version of that time may have been purged or expired; if there was none, use `dws rm`"
 _NO_COPY: Final = "no live server has the version of that time; repeat the undo when its servers are back"
+_MISDATED: Final = "a wrong clock has dated it in the future; if the page is new, use `dws rm`"
+#: How far a time may lie in the future, because the clocks of two hosts differ.
+SKEW_S: Final = 60.0
 _NAMES_SHOWN: Final = 3
 
 
@@ -103,12 +106,16 @@ class UndoSurvey:
         return UndoResult(changes, now, skipped, warnings, left, trail.changed_settings)
 
     async def _differences(self) -> tuple[list[UndoChange], dict[str, str], float]:
-        """Return the pages that have changed, those whose old version is gone, and the balancer's time."""
+        """Return the pages that have changed, those that must stay, and the balancer's time."""
         changes: list[UndoChange] = []
         left, now = {}, 0.0
         async for reply in self._replies(View.CHANGED):
             now, self._is_balancer_old = reply.now, reply.forgotten is None
-            changes += (change_for(it) for it in reply.versions if self._covers(folder_of(it.name)))
+            for page in (it for it in reply.versions if self._covers(folder_of(it.name))):
+                if page.revision.is_current and page.revision.since > now + SKEW_S:
+                    left[page.name] = _MISDATED
+                else:
+                    changes.append(change_for(page))
             left.update({it: _FORGOTTEN for it in reply.forgotten or () if self._is_own(folder_of(it))})
             self._check_count(len(changes) + len(left))
         return changes, left, now

@@ -143,6 +143,12 @@ def test_upload_replaces_a_secret_before_it_takes_the_password_off(
     assert (exposed, contents(client)) == (set(), after)
 
 
+def test_upload_changes_a_password_before_its_pages(client: dws.Client, tmp_path: Path) -> None:
+    client.put(folder("/x", b"old", b"/*\n  Basic-Auth: bob:old\n"))
+    client.upload(write_tree(tmp_path, folder("/x", SECRET, PASSWORD)))
+    assert min(client.list(), key=lambda record: record.version).name == "/x/_headers"
+
+
 def test_fsspec_stores_a_password_before_its_pages(
     running: ClusterUnderTest, client: dws.Client, tmp_path: Path
 ) -> None:
