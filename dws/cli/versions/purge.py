@@ -25,8 +25,9 @@ _NOT_ERASED: Final = (
 
 
 def purge_versions(
-    session: Session, name: str, version: int, bypass_governance: bool, *, yes: bool, dry_run: bool, erase: bool
-) -> int:
+    session: Session, name: str, version: int, bypass_governance: bool, *, yes: bool, dry_run: bool,
+    erase: bool,
+) -> int:  # fmt: skip
     """Show, confirm and purge the kept versions of a page or folder. Return the exit code."""
     asks = not (yes or dry_run)
     if asks:
