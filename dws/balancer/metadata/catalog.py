@@ -20,6 +20,8 @@ from typing import ClassVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from dws.access.exposure import guarded_prefix
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.balancer.metadata.entries import (
     PageEntry,
     Pages,
@@ -34,7 +36,13 @@ from dws.balancer.metadata.entries import (
 from dws.balancer.metadata.expiry_index import ExpiryIndex
 from dws.balancer.metadata.history_index import HistoryIndex
 from dws.balancer.metadata.name_index import NameIndex
-from dws.balancer.metadata.placement_groups import EVERYWHERE, GroupKey, PlacementGroup, PlacementGroups
+from dws.balancer.metadata.placement_groups import (
+    CONFIG_COPIES,
+    GUARD_COPIES,
+    GroupKey,
+    PlacementGroup,
+    PlacementGroups,
+)
 from dws.balancer.metadata.tenants import Tenants
 from dws.protocol.limits import MANIFEST_BUCKETS
 from dws.protocol.messages import Record
@@ -51,9 +59,13 @@ _Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
 _Holders = Callable[[list[str], list[Record]], list[tuple[int, ...]]]
 
 
-def _copies_of(name: str, copies: int) -> int:
-    """Return the replica count of the placement group for a page that was put with `copies`."""
-    return copies or (EVERYWHERE if name.startswith(CONFIG_PREFIX) else 0)
+def _copies_of(record: Record) -> int:
+    """Return the replica count of a page's placement group."""
+    if record.copies or "/_" not in record.name:
+        return record.copies
+    if record.name.startswith(CONFIG_PREFIX):
+        return CONFIG_COPIES
+    return GUARD_COPIES if record.size <= FILE_MAX_BYTES and guarded_prefix(record.name) else 0
 
 
 class SavedCopy(Struct, array_like=True, gc=False):
@@ -205,7 +217,7 @@ class Catalog:
             return
         by_group: defaultdict[tuple[int, tuple[int, ...]], list[int]] = defaultdict(list)
         for index, servers in enumerate(holders(keys, records)):
-            by_group[_copies_of(keys[index], records[index].copies), servers].append(index)
+            by_group[_copies_of(records[index]), servers].append(index)
         for (copies, servers), indexes in by_group.items():
             group = self.groups.of(copies, servers)
             own_keys, own = [keys[index] for index in indexes], [records[index] for index in indexes]
@@ -295,7 +307,7 @@ class Catalog:
 
     def _insert(self, name: str, record: Record, holders: tuple[int, ...]) -> None:
         is_new = name not in self.packed
-        group = self.groups.of(_copies_of(name, record.copies), holders)
+        group = self.groups.of(_copies_of(record), holders)
         self.packed[name] = pack(record, group.number, self.groups.add(name, record.size, group))
         self.bytes_visible += record.size
         self.tenants.add(record)

@@ -13,12 +13,15 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
-#: The replica count of configuration records: the cluster default is enough, but every server gets a copy.
-EVERYWHERE: Final = -1
+#: The replica counts of configuration records, and of pages that protect others. The cluster default is
+#: enough, but every server gets a copy, so that a rebuild from any server finds them.
+CONFIG_COPIES: Final = -1
+GUARD_COPIES: Final = -2
+EVERYWHERE: Final = (CONFIG_COPIES, GUARD_COPIES)
 
 
 class GroupKey(NamedTuple):
-    copies: int  # the requested replica count, 0 for the cluster default, or EVERYWHERE
+    copies: int  # the requested replica count, 0 for the cluster default, or one of EVERYWHERE
     holders: tuple[int, ...]  # server numbers, ascending
 
 

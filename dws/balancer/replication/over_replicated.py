@@ -100,7 +100,7 @@ class SurplusReplicas:
     def groups(self) -> dict[GroupKey, int]:
         """Return the groups of pages that have too many replicas, each with the excess per page."""
         wanted, found = self._replicas.wanted, self._replicas.found
-        keys = (key for key in self._catalog.groups if key.copies != EVERYWHERE)
+        keys = (key for key in self._catalog.groups if key.copies not in EVERYWHERE)
         more = ((key, found(key.holders) - wanted(key.copies)) for key in keys)
         groups, hot = self._catalog.groups, self._hot.kept()
         return {key: count for key, count in more if count > 0 and groups[key].pages > hot[key]}

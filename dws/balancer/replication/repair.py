@@ -19,7 +19,7 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import PageEntry, kept_key, name_in
-from dws.balancer.metadata.placement_groups import GroupKey
+from dws.balancer.metadata.placement_groups import CONFIG_COPIES, GroupKey
 from dws.balancer.replication.copy_queues import Budget, CopyQueue, QueueItem
 from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.requests.placement import Placement
@@ -28,6 +28,7 @@ from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import MIB
 from dws.protocol.messages import CopyFailed, Record, RepairStatus, Verify
+from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.places import nearness
 
 #: The maximum pages per job. A server stores them with one fsync, and a failed job is repeated as a whole.
@@ -100,7 +101,7 @@ class Repair:
         background = Budget(config.spread_bytes_s, config.repair_job_bytes)
         self._budgets = urgent, background
         self._missing = CopyQueue(urgent)
-        self._everywhere = CopyQueue(urgent)  # configuration records, which even full servers accept
+        self._everywhere = CopyQueue(urgent)  # configuration records and guards, for every server
         # Queues for extra replicas. They are served in this order, and only while no replica is missing.
         self.hot = CopyQueue(background)
         self.too_near = CopyQueue(background)
@@ -228,7 +229,7 @@ class Repair:
         failure = self._failed.get(names[-1])
         source = sources[failure.tries % len(sources) if failure else 0]
         free_bytes = self._config.repair_job_bytes
-        if queue is not self._everywhere:
+        if key.copies != CONFIG_COPIES:
             free_bytes = min(free_bytes, self._loads.bytes_free(target))
         strays = self._catalog.inventories[target].strays
         pages: dict[str, PageEntry] = {}
@@ -262,7 +263,7 @@ class Repair:
         inventories = self._catalog.inventories
         candidates = [
             number
-            for number in self._placement.candidates(entry.size, with_reserve=queue is self._everywhere)
+            for number in self._placement.candidates(entry.size, with_reserve=name.startswith(CONFIG_PREFIX))
             # A stray or disowned replica on the server must be deleted first.
             if to in (0, number)
             and number not in entry.holders

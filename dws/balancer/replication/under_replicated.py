@@ -156,7 +156,7 @@ class ReplicaCounts:
             return []
         self._review_at = now + _REVIEW_S
         missing = {key: len(self.live(key.holders)) for key in self._to_copy()}
-        self._everywhere.pending = list(self._lacking_config())
+        self._everywhere.pending = list(self._not_everywhere())
         hot = self._hot_of(missing)
         self._queue.pending = []
         for live in sorted(set(missing.values()), reverse=True):
@@ -165,12 +165,12 @@ class ReplicaCounts:
             self._queue.pending += [QueueItem(key, hot[key]) for key in level if key in hot]
         return self._ask_for_hot(now) if missing else []
 
-    def _lacking_config(self) -> Iterator[QueueItem]:
-        """Yield an item for each group of configuration records and each server that lacks it."""
+    def _not_everywhere(self) -> Iterator[QueueItem]:
+        """Yield an item for each group of configuration records or guards, and each server that lacks it."""
         servers = self._members.by_id.values()
         takers = [it.number for it in servers if it.accepts_writes and it.level >= CONFIG_LEVEL]
         for key in self._catalog.groups:
-            if key.copies == EVERYWHERE:
+            if key.copies in EVERYWHERE:
                 yield from (QueueItem(key, to=number) for number in takers if number not in key.holders)
 
     def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
