@@ -6,6 +6,7 @@ from typing import Final
 from dws.console.api.call import Call, Services
 from dws.console.api.routes import handler_for
 from dws.console.assets import Assets
+from dws.console.requests.owners import owner_of
 from dws.console.requests.responses import INERT, send_error, send_json
 from dws.console.services.links import LINKS
 from dws.errors import DwsError
@@ -20,8 +21,6 @@ _log = logging.getLogger("dws.console")
 
 _API: Final = "/api/"
 _REQUESTS_MAX: Final = 256
-#: Links have a limit of their own, so that slow downloads by strangers cannot lock users out.
-_LINKS_MAX: Final = 64
 
 
 class Console:
@@ -30,7 +29,7 @@ class Console:
         self._assets = assets
         busy = "the console has too many requests in progress; retry later"
         self._requests = SharedBudget(_REQUESTS_MAX, busy)
-        self._links = SharedBudget(_LINKS_MAX, busy)
+        self._unverified = SharedBudget(_REQUESTS_MAX, busy)
 
     async def handle(self, request: Exchange) -> None:
         reader = BodyReader(request, -1, BodyLimits())
@@ -58,16 +57,18 @@ class Console:
         services, path = self._services, request.path
         services.authenticator.check_host(request)
         if path.startswith(_API):
-            with Claim(self._requests, 1):
+            with Claim(self._unverified, 1):
                 caller = await services.authenticator.caller_of(request)
+            with Claim(self._requests, 1, owner_of(caller.principal)):
                 handler = handler_for(request.method, path)
                 if (document := await handler(Call(request, reader, caller, services))) is not None:
                     send_json(request, document)
         elif request.method not in READS:
             raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))
         elif path.startswith(f"{LINKS}/"):
-            with Claim(self._links, 1):
-                await services.links.send(request)
+            with Claim(self._unverified, 1):
+                download = await services.links.verified(request)
+            await services.links.send(request, download)
         elif path in self._assets:
             self._assets.send(request)
         else:

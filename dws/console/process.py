@@ -24,6 +24,7 @@ from dws.http.monitoring.routes import MonitoringRoutes
 from dws.http.uploads import UploadHandler
 from dws.httpd.exchange import Exchange
 from dws.protocol.addresses import is_loopback
+from dws.protocol.limits import MIB
 from dws.sdk.client import Client
 
 _log = logging.getLogger("dws.console")
@@ -40,6 +41,7 @@ class ConsoleSettings(ProcessSettings, frozen=True, kw_only=True):
     """
 
     port: int = 9001
+    cache_bytes: int = 128 * MIB  # only for the read-ahead of downloads
     console_hosts: tuple[str, ...] = ()
     gateway_url: str = ""
 

@@ -25,6 +25,7 @@ from dws.protocol.names import checked_site
 from dws.protocol.releases import DEPLOY
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.sources import SizedStream
+from dws.tenancy.history import folder_of
 
 _REQUESTS_MAX: Final = 16
 _STEP_MAX_BYTES: Final = STORE_MAX_BYTES + MIB
@@ -47,8 +48,8 @@ class DeployHandler:
             site = checked_site(path.removeprefix(DEPLOY))
             # A step whose client has disconnected must not undo a release that was made since.
             store = ReleaseStore(self._client, site, is_wanted=request.is_awaited, key_name=key_name)
-            with Claim(self._requests, 1):
-                result = await self._run_step(store, request, reader)
+            with Claim(self._requests, 1, folder_of(f"{site}/")) as claim:
+                result = await self._run_step(store, request, reader, claim.owner)
         except HttpError as error:
             status, failure = error.status, DwsError(error.text)
         except DwsError as error:
@@ -61,7 +62,9 @@ class DeployHandler:
         headers = [*TEXT_HEADERS, (ERROR_FIELD, failure.code), (REASON_FIELD, str(failure.reason))]
         request.response_str(status, headers, f"{failure}\n")
 
-    async def _run_step(self, store: ReleaseStore, request: Exchange, reader: BodyReader) -> StepResult:
+    async def _run_step(
+        self, store: ReleaseStore, request: Exchange, reader: BodyReader, bucket: str
+    ) -> StepResult:
         if request.method == "PUT":
             if not re.fullmatch("[0-9a-f]{64}", request.query_string):
                 raise BadRequest("the query string must be the file's BLAKE3 digest in hex")
@@ -70,7 +73,7 @@ class DeployHandler:
                 # the file is already stored, but the client reads no response until it has sent the body
                 pass
             return StepResult()
-        with Claim(self._collected_bytes) as collected:
+        with Claim(self._collected_bytes, 0, bucket) as collected:
             body = b"".join(await reader.up_to(_STEP_MAX_BYTES, collected.add))
             if len(body) > _STEP_MAX_BYTES:
                 raise OverBound(f"deploy step too large (limit: {_STEP_MAX_BYTES:,} bytes)")

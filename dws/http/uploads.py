@@ -10,11 +10,9 @@ waits for 100 Continue sends nothing unnecessarily.
 If a client disconnects before the response, its write never undoes later writes by other clients.
 """
 
-import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from typing import Final
 from urllib.parse import quote
 
@@ -36,6 +34,7 @@ from dws.protocol.names import is_content_type, site_name_error
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.content_types import content_type
 from dws.sdk.sources import SizedStream
+from dws.tenancy.history import folder_of
 
 _log = logging.getLogger(__name__)
 
@@ -93,7 +92,7 @@ class UploadHandler:
         self._ending_text = f"{name} is shutting down"
         self._calls = SharedBudget(self._bounds.calls, self._busy_text)
         self._collected_bytes = SharedBudget(self._bounds.collected_bytes, self._busy_text)
-        self._streams = asyncio.Semaphore(self._bounds.streams)
+        self._streams = SharedBudget(self._bounds.streams, self._busy_text)
         self._bodies: set[BodyReader] = set()
         self._is_ending = False
         self._skip_stat_until = 0.0
@@ -137,7 +136,7 @@ class UploadHandler:
         self._send_error(request, status, text, headers)
 
     async def _visible(self, name: str) -> Record | None:
-        with Claim(self._calls, 1):
+        with Claim(self._calls, 1, folder_of(name)):
             [stat] = await self._client.stat([name])
         return stat.record if stat is not None else None
 
@@ -169,7 +168,7 @@ class UploadHandler:
         if condition == ABSENT:
             # A page that is stored from now on has not been checked against the conditions.
             raise missing
-        with Claim(self._calls, 1):
+        with Claim(self._calls, 1, folder_of(head.name)):
             result = await self._client.remove(
                 [head.name],
                 conditions={head.name: condition},
@@ -184,13 +183,14 @@ class UploadHandler:
         condition = await self._condition(head)
         hasher = blake3()
         # Claim memory as bytes arrive, so that a large Content-Length alone cannot starve other requests.
-        with Claim(self._collected_bytes) as collected:
+        with Claim(self._collected_bytes, 0, folder_of(head.name)) as collected:
             first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))
             hasher.update(first)
             if len(first) <= CHUNK_BYTES:
                 copies, is_new = await self._store(head, first, condition, request)
             else:
-                async with self._stream_slot():
+                with Claim(self._streams, 0, collected.owner) as slot:
+                    await slot.wait_for_one(self._bounds.wait_s)
                     stream = SizedStream(_chunks(first, reader, hasher), head.length)
                     copies, is_new = await self._store(head, stream, condition, request)
         headers = [NO_STORE, ("etag", f'"{hasher.hexdigest()}"'), ("content-location", head.url)]
@@ -210,7 +210,7 @@ class UploadHandler:
             # An older balancer does not report whether the page is new. Also, if the balancer is down, this
             # lookup fails sooner than a put would.
             is_new = await self._visible(head.name) is None
-        with Claim(self._calls, 1):
+        with Claim(self._calls, 1, folder_of(head.name)):
             result = await self._client.put(
                 {head.name: body},
                 conditions=None if condition == ANY else {head.name: condition},
@@ -221,18 +221,6 @@ class UploadHandler:
         if condition == ANY and result.new is not None:
             is_new, self._skip_stat_until = bool(result.new), time.monotonic() + _SKIP_STAT_S
         return result.copies, is_new
-
-    @asynccontextmanager
-    async def _stream_slot(self) -> AsyncIterator[None]:
-        try:
-            async with asyncio.timeout(self._bounds.wait_s):
-                await self._streams.acquire()
-        except TimeoutError:
-            raise TryAgain(self._busy_text) from None
-        try:
-            yield
-        finally:
-            self._streams.release()
 
 
 async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIterator[bytes]:

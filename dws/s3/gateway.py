@@ -67,13 +67,13 @@ class S3Gateway:
         bucket = self._addressing.host_bucket(exchange)
         try:
             # Only a bucket in the host name can need a lookup in the cluster.
-            with Claim(self._requests, 1) if bucket else nullcontext():
+            with Claim(self._requests, 1, bucket) if bucket else nullcontext():
                 target = await self._addressing.target_of(exchange)
             bucket = target.bucket
             if exchange.method == "OPTIONS":
                 await self._preflight(exchange, request_id, bucket)
                 return
-            with closing(RawBody(exchange, self._limits)) as body:
+            with closing(RawBody(exchange, self._limits, bucket)) as body:
                 await self._dispatch(exchange, request_id, target, body)
             return
         except S3Error as raised:
@@ -91,9 +91,9 @@ class S3Gateway:
 
     async def _dispatch(self, exchange: Exchange, request_id: str, target: Target, body: RawBody) -> None:
         if (form := form_of(exchange, target)) is not None:
-            with Claim(self._unverified_forms, 1):
+            with Claim(self._unverified_forms, 1, target.bucket):
                 await form.read_fields(body.next)
-        with Claim(self._requests, 1):
+        with Claim(self._requests, 1, target.bucket):
             sender = await self._authenticator.authenticate(exchange, target, form)
             await self._addressing.check(exchange, target, sender.permissions)
             rules = _rules_of(sender.permissions.config, target.bucket)
@@ -105,7 +105,7 @@ class S3Gateway:
             await self._operate(S3Request(exchange, request_id, target, sender, body, form))
 
     async def _preflight(self, exchange: Exchange, request_id: str, bucket: str) -> None:
-        with Claim(self._requests, 1):
+        with Claim(self._requests, 1, bucket):
             rules = _rules_of(await self._authenticator.current_config(), bucket)
         if not rules:
             self._check_origin(exchange, rules)

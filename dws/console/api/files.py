@@ -8,6 +8,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from dws.access.basic_auth import states_above
+from dws.access.exposure import guarded_prefix
 from dws.access.principal import Action
 from dws.console.api.buckets import folder_document
 from dws.console.api.call import Call, Document
@@ -19,7 +20,6 @@ from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import OBJECTS, Kind
 from dws.protocol.releases import read_state
 from dws.sdk.async_client import AsyncClient
-from dws.sdk.write_order import protects_pages
 
 _log = logging.getLogger("dws.console")
 
@@ -97,6 +97,7 @@ async def create_link(call: Call) -> Document:
     new = await call.body(_NewLink)
     call.caller.check_file(new.name)
     key, version = call.caller.principal.key, version_in(new.version)
+    call.caller.check_version(new.name, version)
     async with await call.client.open(new.name, version=version):
         expires = ceil(min(time.time() + new.valid_s, call.caller.principal.expires_at))
         return {"url": call.services.links.url_for(key, new.name, version, expires), "expires_at": expires}
@@ -134,7 +135,7 @@ async def _remove_all(call: Call, path: str, *, with_headers: bool) -> int:
     removed = 0
     batch: list[str] = []
     async for record in call.client.list(path, kinds=OBJECTS):
-        if with_headers or not protects_pages(record.name):
+        if with_headers or not guarded_prefix(record.name):
             call.caller.check(Action.WRITE, record.name)
             batch.append(record.name)
         if len(batch) == BATCH_MAX_PAGES:

@@ -5,7 +5,7 @@ Bodies are cached by digest, so an entry is never stale, and pages with the same
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from typing import Final
 
 from dws.client.lookup import LocatedPage
@@ -13,6 +13,7 @@ from dws.errors import TryAgain
 from dws.gateway.content.conditional import is_utf8, with_charset
 from dws.gateway.content.encodings import compress
 from dws.gateway.content.local_store import LocalStore
+from dws.httpd.budget import Claim, SharedBudget
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
 from dws.sdk.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, image_type, is_text
@@ -20,6 +21,7 @@ from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
 from dws.stores.pages.page_layout import FileSlice
+from dws.tenancy.history import folder_of
 
 #: Pages up to this size are always sent from memory. A connection's socket buffers can hold more than that.
 PAGE_MAX: Final = 256 * KIB
@@ -46,7 +48,8 @@ class Bodies:
         self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
         self._image_types: Section[bytes, str] = Section(cache)
-        self._streams = 0
+        busy = f"too many concurrent large downloads (limit: {STREAMS_MAX}); retry later"
+        self._streams = SharedBudget(STREAMS_MAX, busy)
 
     def cached(self, page: LocatedPage, compression: str) -> bytes | None:
         return self._bodies.get((page.digest, compression))
@@ -100,16 +103,12 @@ class Bodies:
         page.check_available()
         return self._fetcher.open(await self._lookups.replicas(page), start, end)
 
-    @contextmanager
-    def streaming(self) -> Iterator[None]:
-        """Count one response that is streamed from a web server. Raises TooManyStreams at the limit."""
-        if self._streams >= STREAMS_MAX:
-            raise TooManyStreams(f"too many concurrent large downloads (limit: {STREAMS_MAX}); retry later")
-        self._streams += 1
-        try:
-            yield
-        finally:
-            self._streams -= 1
+    def streaming(self, name: str) -> Claim:
+        """Count one response that streams a page from a web server. Raises TooManyStreams at the limit."""
+        claim = Claim(self._streams, 0, folder_of(name))
+        if not claim.try_add(1):
+            raise TooManyStreams(self._streams.when_full)
+        return claim
 
     async def served_type(self, page: LocatedPage, name: str, content_type: str) -> str:
         """Complete a page's content type from its first bytes: add the charset of text, or recognize an image

@@ -20,7 +20,7 @@ async def open_span(link: ClusterLink, span: Span) -> AsyncIterator[RangeReader]
     runner, deadline = link.runner, time.monotonic() + _LOOKUP_S
     try:
         [page] = await runner.result(LocatePages(runner.directory, deadline, [span.name], [span.version]))
-        with link.bodies.streaming():
+        with link.bodies.streaming(span.name):
             yield link.fetcher.open(page, span.start, span.end)
     except NotFound:
         raise replaced(span.name) from None

@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from dws.errors import TryAgain
 from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
@@ -40,7 +39,7 @@ class UploadLimits:
     """
 
     def __init__(self, streams: int = 32, wait_s: float = 20.0, collected_bytes: int = 128 * MIB) -> None:
-        self.streams = asyncio.Semaphore(streams)
+        self.streams = SharedBudget(streams, _BUSY)
         self.wait_s = wait_s
         self.collected = SharedBudget(collected_bytes, _BUSY)
         self.readers: set[BodyReader] = set()
@@ -57,12 +56,13 @@ class RawBody:
     Reads raise S3Error, or TryAgain if the gateway is overloaded.
     """
 
-    def __init__(self, exchange: Exchange, limits: UploadLimits) -> None:
+    def __init__(self, exchange: Exchange, limits: UploadLimits, bucket: str) -> None:
         fields = exchange.headers
         self.has_length = "content-length" in fields or "transfer-encoding" in fields
         self._limits = limits
         self._reader = BodyReader(exchange, int(fields.get("content-length", -1)), _LIMITS)
-        self._collected = Claim(limits.collected)
+        self._collected = Claim(limits.collected, 0, bucket)
+        self._slot = Claim(limits.streams, 0, bucket)
         self._has_slot = False
         limits.readers.add(self._reader)
 
@@ -80,17 +80,13 @@ class RawBody:
 
     async def start_streaming(self) -> None:
         """Wait for one of the slots for large bodies. Further reads then count towards no memory limit."""
-        try:
-            async with asyncio.timeout(self._limits.wait_s):
-                self._has_slot = await self._limits.streams.acquire()
-        except TimeoutError:
-            raise TryAgain(_BUSY) from None
+        await self._slot.wait_for_one(self._limits.wait_s)
+        self._has_slot = True
 
     def close(self) -> None:
         self._limits.readers.remove(self._reader)
         self._collected.release()
-        if self._has_slot:
-            self._limits.streams.release()
+        self._slot.release()
 
     async def _up_to(self, size_bytes: int) -> list[bytes]:
         try:
