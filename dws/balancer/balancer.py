@@ -533,10 +533,10 @@ class Balancer:
         effects += self.batches.tick(now)
         effects += self.late.tick(now)
         if event.wall and self.clock.is_checked and not self.closure.is_closed:
-            writes = self.batches.open_batches
+            writes = self.batches.uncommitted
             effects += self.timekeeping.tick(now) + self.expiry.tick(writes, now)
             effects += self.purging.tick(now) + self.lifecycle.tick(writes, now)
-            effects += self.ended_uploads.tick(now) + self.old_releases.tick(now)
+            effects += self.ended_uploads.tick(now) + self.old_releases.tick(now) + self.removals.tick(now)
         effects += self.erasures.tick(self.decisions.durable, now)
         for server in self.members.by_id.values():
             effects += self.sync.retry(server, now)

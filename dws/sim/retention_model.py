@@ -122,6 +122,8 @@ class RetentionModel:
                 require(after.get(step.name) == step.version, "acknowledged", text)
             elif version is None:
                 continue  # a delete marker, or a version that is already gone
+            elif step.action is Action.RELIST:
+                version.dropped_at = inf
             elif step.action is Action.HOLD:
                 version.legal_hold = step.lock.legal_hold
             elif step.action is Action.RETAIN:

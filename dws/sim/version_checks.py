@@ -126,8 +126,8 @@ class VersionChecks:
                 continue
             revision = world.catalog.history[key].revision
             lock_end = revision.lock.retain_until if revision.lock else 0.0
-            # A period that begins while the clock is ahead is counted from the time that the clock shows.
-            is_prolonged = (revision.dropped_at or max(revision.until, lock_end)) > now + YEAR_S / 2
+            # A default retention that begins while the clock is ahead counts from the time that it shows.
+            is_prolonged = revision.is_listed and lock_end > now + YEAR_S / 2
             if not (is_prolonged and CLOCK in world.faults.counts):
                 return f"{version} is still kept, {now - version.next_change_at:+,.1f} s from its deadline"
         return ""

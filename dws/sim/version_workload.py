@@ -24,8 +24,8 @@ from dws.tenancy.records import extra_of, page_of
 
 #: The fraction of calls that concern versions. The others are those of the ordinary workload.
 _SHARE: Final = 0.5
-_ACTIONS: Final = (Action.RESTORE, Action.DELETE, Action.PURGE, Action.REMOVE, Action.TAG)
-_ACTION_WEIGHTS: Final = (3, 3, 2, 1, 1)
+_ACTIONS: Final = (Action.RESTORE, Action.DELETE, Action.PURGE, Action.REMOVE, Action.TAG, Action.RELIST)
+_ACTION_WEIGHTS: Final = (3, 3, 2, 1, 1, 1)
 _LOCK_ACTIONS: Final = (Action.RETAIN, Action.RETAIN, Action.HOLD)
 #: Retention periods. The longest outlasts every run, but not a clock that is a year ahead.
 _RETAIN_S: Final = (0.5, 3.0, 10.0, 30 * 86_400.0)

@@ -15,7 +15,7 @@ from dws.errors import Stale
 from dws.protocol.messages import Record
 from dws.sim.environment.disks import CatalogDisk
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.interface import CatalogStore, Decision, KnownServer, RememberedBatch
+from dws.stores.interface import CatalogStore, Decision, KnownServer, RememberedBatch, SavedTime
 from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record
 
 #: Opens the same catalog each time.
@@ -150,6 +150,13 @@ def test_a_batch_is_remembered_as_long_as_its_decision_says(opener: Opener, cloc
     clock.now = NOW + 6
     store = opener()
     assert (store.outcome(batch_id(1)), store.outcome(batch_id(2))) == (None, RememberedBatch(2, NOW + 7))
+
+
+def test_catalog_keeps_the_last_saved_time(opener: Opener) -> None:
+    timed = decision(1)
+    timed.time = SavedTime(1.0, 2.0, 3.0)
+    opener().commit([timed, decision(2)], 1)
+    assert opener().head.time == timed.time
 
 
 def test_one_thread_reads_while_another_commits(store: CatalogStore) -> None:

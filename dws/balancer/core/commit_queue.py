@@ -9,7 +9,7 @@ from typing import Final
 
 from dws.balancer.core.effects import Persist
 from dws.protocol.effects import Effects
-from dws.stores.interface import CatalogHead, Decision
+from dws.stores.interface import CatalogHead, Decision, SavedTime
 
 #: A callback that runs when a catalog change is durable: (change number, now) → effects.
 Done = Callable[[int, float], Effects]
@@ -26,6 +26,8 @@ class CommitQueue:
         """The number of the last catalog change that is both on disk and visible to readers."""
         self.handed = head.decision
         """The number of the last catalog change that was submitted for writing to disk."""
+        self.unsaved_time: SavedTime | None = None
+        """The time that the next catalog change saves."""
         self._writing: deque[tuple[int, list[str], Done]] = deque()
         self._remembered: deque[tuple[int, list[str]]] = deque()
         """The most recent committed catalog changes, as (change number, affected page names)."""
@@ -41,6 +43,7 @@ class CommitQueue:
         """Number a catalog change and queue it for writing. Return its number and the I/O to perform."""
         self.handed = number = self.handed + 1
         decision.number = number
+        decision.time, self.unsaved_time = self.unsaved_time, None
         # Pages in `conditions` (name → version) count as written: putting unchanged content is a write too.
         versions = dict(conditions)
         for record in decision.puts:

@@ -1,6 +1,7 @@
 """Catalog changes that the balancer makes on its own, such as removing expired pages."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.versions import VersionCounter
@@ -9,8 +10,11 @@ from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import BATCH_MAX_PAGES
-from dws.protocol.messages import Step
-from dws.stores.interface import Decision
+from dws.protocol.messages import Revision, Step
+from dws.stores.interface import Decision, PageChange
+
+#: The most pages that a background task examines in one tick.
+NAMES_PER_STEP: Final = 1_000
 
 
 class BackgroundWriter:
@@ -52,7 +56,17 @@ class BackgroundWriter:
         )
         if error := self._planner.plan(decision, now, steps=steps):
             return [Log("error", f"a background change of the catalog was refused: {error.text}")]
+        return self._commit(decision, done)
 
+    def amend(self, revisions: Mapping[str, list[Revision]]) -> Effects:
+        """Commit new times for some revisions, by page name. Like any change, this saves the time."""
+        decision = Decision(0, bytes(16), 0, [], [], 0.0)
+        for name, amended in revisions.items():
+            current, _ = self._catalog.visible(name) or (0, b"")
+            decision.history.append(PageChange(name, current, amended, []))
+        return self._commit(decision, [])
+
+    def _commit(self, decision: Decision, done: Effects) -> Effects:
         def persisted(number: int, now: float) -> Effects:
             self._catalog.apply(decision, (), now)
             return done

@@ -2,17 +2,22 @@
 
 One step of one walk is made per tick. A rule takes the same steps as an S3 client would, so what it removes
 stays in the bucket's history, and it cannot delete a locked version. The S3 gateway applies `abort_s`.
+
+The age of a version is the time since it became current. If that is unknown, the first walk starts its age.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import islice
 from math import inf
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from dws.access.exposure import guarded_prefix
 from dws.balancer.core.clock import Clock
-from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
+from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.version_listing import names_from, order_names, revisions_of
 from dws.protocol.effects import Effects
@@ -20,7 +25,6 @@ from dws.protocol.messages import Action, Revision, Step
 from dws.protocol.namespace import RELEASES, kind_of
 from dws.tenancy.records import LifecycleRule
 
-_NAMES_PER_STEP: Final = 1_000
 #: A walk is repeated after this share of the rule's shortest age, within the two limits that follow.
 _PAUSE_SHARE: Final = 1 / 24
 _PAUSE_MIN_S: Final = 1.0
@@ -45,12 +49,16 @@ class Lifecycle:
         self._config_checksum = 0
         self._due = inf
 
-    def tick(self, now: float) -> Effects:
+    def tick(self, writes: Collection[Write], now: float) -> Effects:
+        """Make one step of a walk. `writes` are the clients' writes that are not visible yet."""
         self._follow_settings()
         if now < self._due or not self._writer.is_ready or not order_names(self._catalog):
             return []
         (bucket, rule), walk = min(self._walks.items(), key=lambda item: item[1].due)
-        steps = self._advance(bucket, rule, walk, now)
+        names = names_from(self._catalog, f"/{bucket}/{rule.prefix}", walk.after, NAMES_PER_STEP)
+        if rule.expire_s and (noticed := self._start_ages(names, now)):
+            return self._writer.amend(noticed)
+        steps = self._advance(names, rule, walk, writes, now)
         self._due = min(each.due for each in self._walks.values())
         return self._writer.submit([], steps, [], now)
 
@@ -67,28 +75,47 @@ class Lifecycle:
         }
         self._due = min((walk.due for walk in self._walks.values()), default=inf)
 
-    def _advance(self, bucket: str, rule: LifecycleRule, walk: _Walk, now: float) -> list[Step]:
+    def _start_ages(self, names: list[str], now: float) -> dict[str, list[Revision]]:
+        """Return new revisions for some of the current versions whose age is unknown."""
+        _, latest = self._clock.bounds(now)
+        noticed: dict[str, list[Revision]] = {}
+        for name in filter(self._writer.is_free, names):
+            newest = next(revisions_of(self._catalog, name))
+            if newest.is_current and not (newest.since or newest.noticed_at or kind_of(name) in RELEASES):
+                noticed[name] = [replace(newest, noticed_at=latest)]
+                if len(noticed) == self._writer.pages_max:
+                    break
+        return noticed
+
+    def _advance(
+        self, names: list[str], rule: LifecycleRule, walk: _Walk, writes: Collection[Write], now: float
+    ) -> list[Step]:
         """Examine a rule's next pages, and return the steps that are due for them."""
         earliest, _ = self._clock.bounds(now)
-        limit, walk.due = self._writer.pages_max, now
-        names = names_from(self._catalog, f"/{bucket}/{rule.prefix}", walk.after, _NAMES_PER_STEP)
+        limit, guards, walk.due = self._writer.pages_max, 0, now
         steps: list[Step] = []
         for name in names:
+            guards += bool(guarded_prefix(name))
+            if guards > GUARDS_PER_STEP:
+                return steps
             if self._writer.is_free(name):
-                steps += islice(self._due_steps(name, rule, earliest), limit - len(steps))
+                steps += islice(self._due_steps(name, rule, writes, earliest), limit - len(steps))
             if len(steps) == limit:
                 return steps  # this page may have more, so the walk continues with it
             walk.after = name
-        if len(names) < _NAMES_PER_STEP:
+        if len(names) < NAMES_PER_STEP:
             walk.after, walk.due = "", now + _pause_s(rule, earliest)
         return steps
 
-    def _due_steps(self, name: str, rule: LifecycleRule, at: float) -> Iterator[Step]:
+    def _due_steps(
+        self, name: str, rule: LifecycleRule, writes: Collection[Write], at: float
+    ) -> Iterator[Step]:
         listed = (each for each in revisions_of(self._catalog, name) if each.is_listed)
         latest = next(listed, None)
         if latest is None:
             return
-        if latest.is_current and self._has_expired(name, latest, rule, at):
+        has_expired = latest.is_current and _has_expired(name, latest, rule, at)
+        if has_expired and not (guarded_prefix(name) and is_needed(name, self._catalog, writes)):
             yield Step(Action.REMOVE, name)
             return
         is_alone = True
@@ -103,12 +130,12 @@ class Lifecycle:
         if latest.is_marker and is_alone and (rule.expire_markers or is_old):
             yield Step(Action.DELETE, name, latest.version)
 
-    def _has_expired(self, name: str, current: Revision, rule: LifecycleRule, at: float) -> bool:
-        # A site that lost some files of its releases would be broken. Deploys remove old releases.
-        if kind_of(name) in RELEASES:
-            return False
-        stored_at = current.since or self._catalog.pages[name].modified
-        return 0 < rule.expire_at <= at or 0 < rule.expire_s <= at - stored_at
+
+def _has_expired(name: str, current: Revision, rule: LifecycleRule, at: float) -> bool:
+    # A site that lost some files of its releases would be broken. Deploys remove old releases.
+    if kind_of(name) in RELEASES:
+        return False
+    return 0 < rule.expire_at <= at or 0 < rule.expire_s <= at - (current.since or current.noticed_at or at)
 
 
 def _pause_s(rule: LifecycleRule, at: float) -> float:

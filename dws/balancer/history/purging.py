@@ -9,7 +9,7 @@ from typing import Final
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.metadata.catalog import Catalog
-from dws.protocol.effects import Effects, Log
+from dws.protocol.effects import Effects
 from dws.protocol.messages import Action, Step
 
 #: The pause after a search that found nothing to purge.
@@ -23,20 +23,15 @@ class Purging:
         self._clock = clock
         self._search_at = -inf
 
-    def tick(self, jump_s: float, now: float) -> Effects:
-        """Purge some versions that are due. `jump_s` is how far the clock has just jumped."""
-        effects: Effects = []
-        if jump_s and self._clock.is_doubted and self._catalog.tenants.tracked:
-            text = f"the clock jumped by {jump_s:,.0f} s; in case it is wrong, history periods and locks"
-            wait_s = self._clock.doubted_s(now)
-            effects.append(Log("warning", f"{text} end by the earlier of its two times for {wait_s:,.0f} s"))
+    def tick(self, now: float) -> Effects:
+        """Purge some versions that are due."""
         if now < self._search_at or not self._writer.is_ready:
-            return effects
+            return []
         due = self._due(now)
         if not due:
             self._search_at = now + _IDLE_S
         steps = [Step(Action.PURGE, name, version) for name, version in due if self._writer.is_free(name)]
-        return effects + self._writer.submit([], steps, [], now)
+        return self._writer.submit([], steps, [], now)
 
     def _due(self, now: float) -> list[tuple[str, int]]:
         history, limit = self._catalog.history, self._writer.pages_max

@@ -20,6 +20,12 @@ _SLACK: Final = 4
 _Dropped = tuple[float, str, int]
 
 
+def latest_time(revision: Revision) -> float:
+    """Return the latest time at which something happened to a version."""
+    own = max(revision.since, revision.until, revision.dropped_at, revision.noticed_at)
+    return max(own, revision.page_since or 0.0, revision.earlier[-1].until if revision.earlier else 0.0)
+
+
 class HistoryIndex:
     def __init__(self) -> None:
         self.current: dict[str, Revision] = {}
@@ -28,6 +34,8 @@ class HistoryIndex:
         """Page name → its kept versions and delete markers by version, in the order of `Revision.order`."""
         self.trusted_at = 0.0
         """The latest time in any revision that was recorded while the balancer trusted its clock."""
+        self.latest_at = 0.0
+        """The latest time in any revision that was added since the last search for future times began."""
         self.dropped: Counter[str] = Counter()
         """The number of versions whose history period is running, by top-level folder."""
         self._queues: dict[str, list[_Dropped]] = {}
@@ -38,7 +46,11 @@ class HistoryIndex:
         """Sort the revisions that `add` has received in any order."""
         for name, past in self.past.items():
             if len(past) > 1:
-                self.past[name] = dict(sorted(past.items(), key=lambda item: (item[1].order, item[0])))
+                self.sort_past(name)
+
+    def sort_past(self, name: str) -> None:
+        """Sort the revisions of one page, after `add` has received an older one."""
+        self.past[name] = dict(sorted(self.past[name].items(), key=lambda item: (item[1].order, item[0])))
 
     def update(self, name: str, change: PageChange) -> None:
         before = self.current.get(name)
@@ -51,6 +63,7 @@ class HistoryIndex:
 
     def add(self, name: str, revision: Revision) -> None:
         """Add or replace one revision of a page."""
+        self.latest_at = max(self.latest_at, latest_time(revision))
         if not revision.is_clock_doubted:
             self.trusted_at = max(self.trusted_at, revision.until or revision.since)
         if revision.is_current:
@@ -62,12 +75,14 @@ class HistoryIndex:
             past = self.past[name] = {}
             if self._order is not None:
                 self._order.note(name, True)
-        # A version in the history period never changes: it is either restored or purged.
+        before = past.get(revision.version)
         past[revision.version] = revision
         if revision.dropped_at:
             folder = folder_of(name)
             self.dropped[folder] += 1
             heappush(self._queues.setdefault(folder, []), (revision.dropped_at, name, revision.version))
+        if before is not None and before.dropped_at:
+            self._uncount(folder_of(name))
 
     def _remove_past(self, name: str, version: int) -> None:
         past = self.past.get(name)

@@ -1,50 +1,94 @@
 """Removes pages whose expiry time has passed, by committing an ordinary removal.
 
-A page does not expire while a write to it is pending, since that may set a new version or expiry time.
-Nothing expires while the catalog may be outdated, or for a while after the clock has jumped ahead.
+A page does not expire while a write to it is pending, since that may set a new version or expiry time. A
+guard stays until the pages that it protects are gone. Nothing expires while the catalog may be outdated.
+
+Expiry times are checked against the clock's earlier reading. A time to live that begins while the clock is
+doubted is also measured with the monotonic clock, so it ends on time whichever reading is right.
 """
 
-from math import ceil, inf
+from collections.abc import Collection, Iterable
+from heapq import heappop, heappush
+from math import ceil
+from typing import Final
 
-from dws.balancer.core.clock import HOLD_MAX_S, Clock
+from dws.access.exposure import guarded_prefix
+from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.history.deploy_claims import ExpiredClaims
+from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
 from dws.balancer.metadata.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import TIME_MAX
+from dws.protocol.names import LOCKS
+
+#: A running deploy renews its locks much more often than this.
+_LOCK_MAX_S: Final = 60.0
+#: With this many timers, a new time to live depends on the clock alone.
+_TIMERS_MAX: Final = 100_000
+_RETRY_S: Final = 0.05
+#: A guard that is still needed is examined again after a tenth of its delay so far, within these limits.
+_GUARD_PAUSE_MIN_S: Final = 1.0
+_GUARD_PAUSE_MAX_S: Final = 600.0
 
 
 class Expiry:
-    def __init__(self, catalog: Catalog, writer: BackgroundWriter, clock: Clock) -> None:
+    def __init__(self, catalog: Catalog, writer: BackgroundWriter, clock: Clock, now: float) -> None:
         self._catalog = catalog
         self._writer = writer
         self._clock = clock
-        self._held_until = -inf
+        self._claims = ExpiredClaims(catalog, writer.is_free)
+        self._timers: list[tuple[float, str, int]] = []
+        """A heap of (monotonic time, page name, the expiry time that the page must still have)."""
+        # The previous balancer's timers are lost, and its clock may have been ahead.
+        for name, expires in catalog.expiries.by_name.items():
+            if name.endswith(LOCKS):
+                heappush(self._timers, (now + _LOCK_MAX_S, name, expires))
 
     @property
     def knows_time(self) -> bool:
         return self._clock.is_set
 
-    def expiry_after(self, keep_s: float, now: float) -> int:
-        """Return the Unix time `keep_s` seconds from now. A timer tick must have supplied the wall clock."""
-        return min(TIME_MAX, ceil(self._clock.wall(now) + keep_s))
+    def expiry_after(self, keep_s: float, names: Iterable[str], now: float) -> int:
+        """Start the time to live of some pages, and return its end as Unix time. The time must be known."""
+        earliest, latest = self._clock.bounds(now)
+        expires = min(TIME_MAX, ceil(latest + keep_s))
+        if earliest != latest and len(self._timers) < _TIMERS_MAX:
+            for name in names:
+                heappush(self._timers, (now + expires - latest, name, expires))
+        return expires
 
-    def tick(self, jump_s: float, now: float) -> Effects:
-        """Remove expired pages. `jump_s` is how far the clock has just jumped ahead."""
-        return self._hold(jump_s, now) + self._remove_due(now)
-
-    def _hold(self, jump_s: float, now: float) -> Effects:
-        if jump_s <= 0 or not self._catalog.expiries.by_name:
-            return []
-        self._held_until = max(self._held_until, now + min(jump_s, HOLD_MAX_S))
-        text = f"the clock jumped ahead by {jump_s:,.0f} s; in case it is wrong, no page expires"
-        return [Log("warning", f"{text} for {self._held_until - now:,.0f} s")]
-
-    def _remove_due(self, now: float) -> Effects:
-        if now < self._held_until or not self._writer.is_ready:
-            return []
-        due = self._catalog.expiries.due(self._clock.wall(now), self._writer.pages_max)
-        names = list(filter(self._writer.is_free, due))
-        if not names:
+    def tick(self, writes: Collection[Write], now: float) -> Effects:
+        """Remove expired pages. `writes` are the clients' writes that are not visible yet."""
+        if not self._writer.is_ready or not (names := self._removable(writes, now)):
             return []
         more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
         return self._writer.submit(names, (), [Log("info", f"expired: {names[0]!r}{more}")], now)
+
+    def _removable(self, writes: Collection[Write], now: float) -> list[str]:
+        expiries, limit = self._catalog.expiries, self._writer.pages_max
+        earliest, _ = self._clock.bounds(now)
+        self._end_timers(earliest, now)
+        names, guards = [], 0
+        for name in filter(self._writer.is_free, expiries.due(earliest, limit)):
+            is_guard = bool(guarded_prefix(name))
+            guards += is_guard
+            if is_guard and guards > GUARDS_PER_STEP:
+                continue
+            if is_guard and is_needed(name, self._catalog, writes):
+                pause_s = max(_GUARD_PAUSE_MIN_S, (earliest - expiries.by_name[name]) / 10)
+                expiries.reschedule(name, earliest + min(pause_s, _GUARD_PAUSE_MAX_S))
+            else:
+                names.append(name)
+        return self._claims.with_files(names, limit)
+
+    def _end_timers(self, earliest: float, now: float) -> None:
+        expiries = self._catalog.expiries
+        for _ in range(self._writer.pages_max):
+            if not self._timers or self._timers[0][0] > now:
+                break
+            _, name, expires = heappop(self._timers)
+            if not self._writer.is_free(name):
+                heappush(self._timers, (now + _RETRY_S, name, expires))
+            elif expiries.by_name.get(name) == expires:
+                expiries.reschedule(name, earliest)

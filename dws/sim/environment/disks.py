@@ -17,8 +17,9 @@ from msgspec.structs import replace
 from dws.balancer.core.effects import Rebuilt
 from dws.errors import Full, Stale
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS
-from dws.protocol.messages import Change, Dropped, Record
+from dws.protocol.messages import Change, Dropped, Record, Wiped
 from dws.protocol.names import bucket_of, page_key, record_hash
+from dws.stores.catalog.rebuild_state import state_after
 from dws.stores.interface import (
     GOOD,
     NOT_THERE,
@@ -28,6 +29,7 @@ from dws.stores.interface import (
     Decision,
     DiscardStaged,
     DropRecords,
+    EraseStep,
     Identity,
     KeepCursor,
     KnownServer,
@@ -36,8 +38,10 @@ from dws.stores.interface import (
     PageChange,
     PageStoreOp,
     Part,
+    RebuildState,
     Remember,
     RememberedBatch,
+    SavedTime,
     SetAside,
     StoreBatch,
     StoredRevision,
@@ -175,7 +179,7 @@ class PageDisk:
                 decision = max(op.decision, self.identity.decision)
                 self.identity = replace(
                     self.identity, cluster=op.cluster, start_epoch=op.start_epoch,
-                    start_nonce=op.start_nonce, decision=decision,
+                    start_nonce=op.start_nonce, decision=decision, buckets_stamp=op.buckets_stamp,
                 )  # fmt: skip
                 return OpResult()
             case WriteStaged():
@@ -189,6 +193,8 @@ class PageDisk:
             case KeepCursor():
                 self._cursor = op.cursor
                 return OpResult()
+            case EraseStep():
+                return OpResult(wiped=Wiped(b""))
             case SetAside():
                 return self._set_aside(op)
         if (op.incarnation, op.epoch) != (self.identity.incarnation, self.identity.start_epoch):
@@ -314,6 +320,7 @@ class CatalogDisk:
         self.cluster = rng.randbytes(16)
         self.epoch = 0
         self.rebuilt = False
+        self.rebuild_state: RebuildState | None = None
         self.full = False
         self.decision = 0
         self.starts: set[tuple[int, int]] = set()
@@ -322,6 +329,7 @@ class CatalogDisk:
         self.batches: dict[bytes, RememberedBatch] = {}
         self.servers: list[KnownServer] = []
         self.last_number = 0
+        self.time: SavedTime | None = None
         self.decisions: list[Decision] = []
         """All changes that were committed to this catalog, oldest first."""
         self.head: CatalogHead
@@ -336,7 +344,7 @@ class CatalogDisk:
     def _renew_head(self, nonce: int) -> CatalogHead:
         self.head = CatalogHead(
             self.cluster, self.epoch, nonce, self.decision, list(self.servers), self.rebuilt,
-            self.last_number,
+            self.last_number, self.rebuild_state, time=self.time,
         )  # fmt: skip
         return self.head
 
@@ -356,6 +364,7 @@ class CatalogDisk:
         disk.cluster = effect.cluster
         disk.epoch = effect.epoch
         disk.rebuilt = True
+        disk.rebuild_state = effect.state
         disk.decision = effect.decision
         disk.starts = set(effect.starts)
         disk.servers = list(effect.servers)
@@ -401,8 +410,13 @@ class CatalogDisk:
         assert decision.number == self.decision + 1, "catalog changes must be numbered consecutively"
         self.decision = decision.number
         self.decisions.append(decision)
+        self.time = decision.time or self.time
         for name, change in decision.page_changes():
             self._change_history(name, change)
+        for record in decision.adopted:
+            self.history[record.name, record.version].record = record
+        if self.rebuild_state is not None:
+            self.rebuild_state = state_after(self.rebuild_state, decision)
         self.pages |= {record.name: record for record in decision.puts}
         for name in decision.removes:
             self.pages.pop(name, None)

@@ -9,6 +9,7 @@ from dws.protocol import messages
 from dws.protocol.effects import Answer, Log
 from dws.protocol.messages import Error, Fetch, Read, encode
 from dws.sim.environment.disks import PageDisk
+from dws.sim.environment.wall_clock import true_time
 from dws.sim.processes.nodes import (
     BEATS_PORT,
     SERVERS_PORT,
@@ -136,7 +137,9 @@ class ServerNode(Node):
         for asked in self.calls.expire(self.now, self.machine.hoped_until):
             self.handle(unanswered(asked))
         if self.now >= self.machine.wake_at():
-            self.handle(Tick(_FIGURES))
+            # In the other runs, the balancer has to notice a wrong clock by itself.
+            is_witness = self.world.has_wall_clock and self.world.seed % 3 == 0
+            self.handle(Tick(_FIGURES, true_time(self.now) if is_witness else 0.0))
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by

@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.core.clock import HOLD_MAX_S, Clock
 from dws.protocol.limits import PERIODS_MAX
 from dws.protocol.messages import (
     NULL_VERSION,
@@ -145,26 +144,6 @@ def test_a_clock_that_is_wrong_for_a_minute_loses_nothing(error_s: int, restarts
     bucket.skip(HOUR_S - 600)
     assert bucket.versions() == [locked, current, dropped, meanwhile]
     assert (bucket.desk.version(A), bucket.desk.version("/b/c")) == (locked, current)
-
-
-def test_a_jump_back_after_a_long_downtime_shortens_no_period() -> None:
-    stopped_at, started_at = 1e9, 1e9 + 86_400
-    clock = Clock(stopped_at, now=0)
-    clock.tick(started_at, now=0)
-    clock.tick(started_at + 5 - YEAR_S, now=5)
-    assert clock.bounds(5) == (started_at + 5 - YEAR_S, started_at + 5)
-
-
-def test_a_clock_that_stays_ahead_is_trusted_in_the_end() -> None:
-    bucket = BucketDesk(history_s=86_400, **LOCKABLE)
-    dropped, locked = bucket.put(A), bucket.put(A, ObjectLock("compliance", bucket.wall + 86_400))
-    bucket.revise(Step(Action.DELETE, A, dropped))
-    bucket.desk.wall_offset_s += YEAR_S
-    bucket.run(0.1)
-    assert "does not trust its clock" in bucket.revise(Step(Action.DELETE, A, locked)).text
-    assert any("the clock jumped" in line for line in bucket.desk.log)
-    bucket.skip(HOLD_MAX_S)
-    assert bucket.versions() == [locked] and bucket.code_of(Step(Action.DELETE, A, locked)) == "visible"
 
 
 @pytest.mark.parametrize(

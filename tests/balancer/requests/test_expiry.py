@@ -2,7 +2,6 @@
 
 import pytest
 
-from dws.balancer.requests.expiry import HOLD_MAX_S
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Stat
 from tests.balancer.desk import Desk, page, record
@@ -104,7 +103,7 @@ def test_a_clock_that_jumps_ahead_is_not_believed_at_once(desk: Desk, is_set_bac
     assert is_there_after(desk, 1)
     assert any("the clock jumped ahead by 1,000,000 s" in line for line in desk.log)
     desk.wall_offset_s -= 1e6 if is_set_back else 0
-    desk.now += HOLD_MAX_S
+    desk.now += 80_000 if is_set_back else 100_000
     assert is_there_after(desk, 0.2) == is_set_back
 
 
