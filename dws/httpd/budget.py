@@ -6,11 +6,12 @@ customer can have any number of those.
 """
 
 import asyncio
+from math import ceil
 from typing import Final, Self
 
 from dws.errors import TryAgain
 
-#: An owner may use the reserve while it holds less than this share of what is left of the reserve.
+#: An owner may use the reserve while it holds at most this share of what is left of the reserve.
 _RESERVE_SHARE: Final = 1 / 4
 
 
@@ -28,10 +29,8 @@ class SharedBudget:
     def take(self, amount: int, owner: str) -> bool:
         """Take an amount for an owner, or return False if the owner may not have it now."""
         held = self._held.get(owner, 0)
-        if amount > self._free:
-            left = self._reserve + self._free
-            if amount > left or held >= left * _RESERVE_SHARE:
-                return False
+        if amount > self._free and held + amount > ceil((self._reserve + self._free) * _RESERVE_SHARE):
+            return False
         self._free -= amount
         self._held[owner] = held + amount
         return True
