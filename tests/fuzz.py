@@ -2,9 +2,9 @@
 
     python -P tests/fuzz.py SECONDS [PYTEST ARGUMENTS]
 
-Without pytest arguments, the simulator and the fast randomized tests get half of the time each. Each part
-stops at its first failure, so that one bug does not fill the list. This module is also the pytest plugin
-that selects the randomized tests and records their failures.
+Without pytest arguments, the simulator, the fast randomized tests and the test of feature pairs get a third
+of the time each. Each part stops at its first failure, so that one bug does not fill the list. This module is
+also the pytest plugin that selects the randomized tests and records their failures.
 """
 
 import json
@@ -110,7 +110,8 @@ def main(seconds: float, selection: Sequence[str]) -> int:
     if selection:
         passed = [fuzz_tests(seconds, selection)]
     else:
-        passed = [fuzz_simulator(seconds / 2), fuzz_tests(seconds / 2, ["-m", "not slow"])]
+        passed = [fuzz_simulator(seconds / 3)]
+        passed += [fuzz_tests(seconds / 3, tests) for tests in (["-m", "not slow"], ["tests/pairs"])]
     new = recorded()[known:]
     for line in new:
         print(f"added to {FIXED_SEEDS.relative_to(ROOT)}:", *line)

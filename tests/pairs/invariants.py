@@ -1,0 +1,106 @@
+"""What must hold after every step, whichever operations came before."""
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import product
+
+import dws
+from tests.pairs.cluster import Cluster
+from tests.pairs.model import PATHS, PLAIN_FILES, RELEASE_PAGE, Bucket, Credential, Files, Model, Route
+from tests.pairs.readers import answer_to, gateways_accepting, new_key, read
+
+#: The routes that accept a credential.
+SIGNED_ROUTES = (Route.HTTP, Route.S3, Route.CONSOLE)
+#: How many of a bucket's former keys and inherited versions are tried.
+SAMPLE_SIZE = 3
+
+
+def revocation_succeeds(cluster: Cluster, model: Model) -> None:
+    """A key that all gateways accept can be revoked, and then none accepts it."""
+    if key := model.stolen_key:
+        assert all(gateways_accepting(cluster, key).values()), "a valid key is refused"
+        cluster.admin.revoke_access_key(key.name)
+        accepting = gateways_accepting(cluster, key)
+        assert not any(accepting.values()), f"a revoked key is accepted: {accepting}"
+    model.stolen_key = new_key(cluster, "stolen", "/")
+
+
+def nothing_is_lost(cluster: Cluster, model: Model) -> None:
+    """The cluster has the expected files and all locked versions, and serves the files to their readers."""
+    for bucket in model.buckets.values():
+        files = current_files(cluster, model, bucket)
+        for path in PATHS:
+            accepted = {bucket.files.get(path), *bucket.alternatives.get(path, ())}
+            assert files.get(path) in accepted, f"{bucket.folder}{path} is {files.get(path)}, not {accepted}"
+        bucket.settle(files)
+
+        if bucket.locked:
+            stored = {model.contents.get(body) for body in stored_bodies(cluster, bucket)}
+            assert bucket.locked <= stored, f"locked versions are gone: {bucket.locked - stored}"
+
+        public_route = Route.DOMAIN if bucket.has_domain else Route.HTTP
+        reads = [(public_route, None, content) for content in bucket.shown_to_visitors()]
+        if not bucket.is_removed:
+            own = [files[path] for path in PLAIN_FILES if path in files]
+            reads += product((Route.S3, Route.CONSOLE), [bucket.key], own)
+        for route, reader, content in reads:
+            reply = answer_to(partial(read, cluster, route, reader, bucket, content.path))
+            assert reply.body == content.body, f"{route} answers {reply.status} {reply.body} for {content}"
+
+
+def nothing_is_exposed(cluster: Cluster, model: Model) -> None:
+    """No gateway serves protected content to a visitor, to a former key or to another customer."""
+    for bucket in model.buckets.values():
+        for route, reader, path, version in attempted_reads(model, bucket):
+            content = model.contents.get(read(cluster, route, reader, bucket, path, version).body)
+            is_allowed = content is None or bucket.may_serve(content, route, reader)
+            assert is_allowed, f"{route} serves {content} to {reader.name if reader else 'anyone'}"
+
+
+def quota_matches_storage(cluster: Cluster, model: Model) -> None:
+    """A bucket is charged for exactly the versions that it stores, and stores nothing that it refused."""
+    for bucket in model.buckets.values():
+        if bucket.is_removed:
+            continue
+        bodies = stored_bodies(cluster, bucket)
+        refused = {model.contents[body] for body in bodies if body in model.contents} - bucket.acknowledged
+        assert not refused, f"{bucket.name} is charged for refused uploads: {refused}"
+        stored_bytes, used_bytes = sum(map(len, bodies)), cluster.admin.bucket(bucket.name).size_bytes
+        assert used_bytes == stored_bytes, f"{bucket.name} stores {stored_bytes} bytes, but uses {used_bytes}"
+
+
+#: `nothing_is_lost` tells the model which outcome the step had, so it comes before `nothing_is_exposed`.
+INVARIANTS = (revocation_succeeds, nothing_is_lost, nothing_is_exposed, quota_matches_storage)
+
+
+def attempted_reads(model: Model, bucket: Bucket) -> Iterator[tuple[Route, Credential | None, str, int]]:
+    """Yield the route, reader, path and version of each read that might reveal something."""
+    yield from product((Route.HTTP, Route.DOMAIN, Route.S3), [None], PATHS, [0])
+    neighbours = [other.key for other in model.buckets.values() if other is not bucket]
+    strangers = neighbours + bucket.former_keys[-SAMPLE_SIZE:]
+    yield from product(SIGNED_ROUTES, strangers, sorted(bucket.files)[:1], [0])
+    for name, version in sorted(bucket.inherited)[-SAMPLE_SIZE:]:
+        path = name.removeprefix(bucket.folder)
+        yield from product((Route.S3, Route.CONSOLE), [bucket.key], [path], [version])
+
+
+def current_files(cluster: Cluster, model: Model, bucket: Bucket) -> Files:
+    """Return what an admin finds in a bucket, and in its active release."""
+    names = {bucket.folder + path: path for path in PATHS}
+    pages = {names[each.name]: each.name for each in cluster.admin.list(bucket.folder) if each.name in names}
+    site = dws.Site(cluster.admin, bucket.folder)
+    if any(release.state == "shown" and release.message for release in site.releases()):
+        pages[RELEASE_PAGE] = next(file.page for file in site.files() if file.path.endswith(RELEASE_PAGE))
+    bodies = cluster.admin.get_many(list(pages.values()))
+    return {path: model.contents[bodies[name]] for path, name in pages.items()}
+
+
+def stored_bodies(cluster: Cluster, bucket: Bucket) -> list[bytes]:
+    """Download the current and kept versions that count towards a bucket's quota."""
+    # A site's current list of releases is free, so that a full bucket can be rolled back.
+    state = f"{bucket.folder}_dws-releases/state"
+    return [
+        cluster.admin.get(name, version=version)
+        for (name, version), page in cluster.versions(bucket.folder).items()
+        if (name, version) not in bucket.inherited and not (name == state and page.revision.is_current)
+    ]

@@ -1,0 +1,150 @@
+"""What the cluster should hold, and who may read it. The model uses none of the product's code."""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+#: The file with the password of MEMBERS_PAGE. No operation asks for that page to be served without it.
+HEADERS = "_headers"
+MEMBERS_PAGE = "members/pay.txt"
+#: A lifecycle rule for the prefix "_" covers this file and HEADERS, but not MEMBERS_PAGE.
+DRAFT = "_draft.txt"
+PLAIN_FILES = ("a.txt", "docs/b.txt", DRAFT)
+#: Every deployed directory has these two files.
+RELEASE_PAGE = "release.txt"
+DOT_FILE = ".env"
+PATHS = (*PLAIN_FILES, MEMBERS_PAGE, HEADERS, RELEASE_PAGE, DOT_FILE)
+QUOTA_BYTES = 20 << 20
+
+
+class Route(StrEnum):
+    HTTP = "the HTTP gateway"
+    DOMAIN = "the bucket's domain"
+    S3 = "the S3 gateway"
+    CONSOLE = "the console"
+
+
+@dataclass(frozen=True)
+class Content:
+    """The content of one write. No two writes have the same body, so a body reveals where it came from."""
+
+    customer: str
+    path: str
+    step: int
+
+    def __repr__(self) -> str:
+        return f"<{self.path} of {self.customer} from step {self.step}>"
+
+    @property
+    def body(self) -> bytes:
+        rules = "/members/*\n  Basic-Auth: ann:secret\n" if self.path == HEADERS else ""
+        return f"# {self}\n{rules}".encode()
+
+
+@dataclass(frozen=True)
+class Credential:
+    """A bearer token for HTTP and the console, with the equivalent access key id and secret for S3."""
+
+    name: str
+    token: str
+    s3_key: tuple[str, str]
+
+
+#: The current content by path. RELEASE_PAGE stands for the active release.
+Files = dict[str, Content]
+
+
+@dataclass
+class Bucket:
+    """One customer's bucket. The next customer with the same bucket name gets a new object.
+
+    Attributes:
+        former_keys: Revoked keys, and the keys and tokens of earlier customers.
+        alternatives: Other contents that the last step may have left at a path. None means no file.
+        acknowledged: Everything that the cluster has ever accepted.
+        inherited: The names and versions that earlier customers left in the folder's history.
+        published: What visitors could read at some time.
+        moments: The Unix time and the files after each step that changed the files, by step.
+        history_from: The first step whose moment the history must still reach.
+    """
+
+    name: str
+    customer: str
+    key: Credential
+    is_public: bool
+    has_history: bool
+    is_removed: bool = False
+    has_domain: bool = False
+    has_object_lock: bool = False
+    tokens: list[Credential] = field(default_factory=list)
+    former_keys: list[Credential] = field(default_factory=list)
+    files: Files = field(default_factory=dict)
+    alternatives: dict[str, set[Content | None]] = field(default_factory=dict)
+    acknowledged: set[Content] = field(default_factory=set)
+    inherited: set[tuple[str, int]] = field(default_factory=set)
+    locked: set[Content] = field(default_factory=set)
+    published: set[Content] = field(default_factory=set)
+    moments: dict[int, tuple[float, Files]] = field(default_factory=dict)
+    history_from: int = 0
+
+    @property
+    def folder(self) -> str:
+        return f"/{self.name}/"
+
+    @property
+    def domain(self) -> str:
+        return f"{self.name}.test"
+
+    def expect(self, path: str, content: Content | None) -> None:
+        """Require that a path has this content from now on."""
+        if content is None:
+            self.files.pop(path, None)
+        else:
+            self.files[path] = content
+
+    def allow(self, path: str, content: Content | None) -> None:
+        """Accept one more outcome of the current step, where the documentation promises no single one."""
+        self.alternatives.setdefault(path, set()).add(content)
+
+    def shown_to_visitors(self) -> set[Content]:
+        """Return what anyone must be able to read over HTTP. An active release hides the plain files."""
+        if self.is_removed or not (self.is_public or self.has_domain):
+            return set()
+        paths = [RELEASE_PAGE] if RELEASE_PAGE in self.files else PLAIN_FILES
+        return {self.files[path] for path in paths if path in self.files}
+
+    def may_serve(self, content: Content, route: Route, reader: Credential | None) -> bool:
+        if content.customer != self.customer:
+            return False
+        if reader == self.key:
+            return True
+        if content.path in (MEMBERS_PAGE, HEADERS, DOT_FILE) or route is Route.CONSOLE:
+            return False
+        if route is Route.DOMAIN:
+            is_hidden = RELEASE_PAGE in self.files and content.path in PLAIN_FILES
+            return self.has_domain and (self.is_public or not is_hidden or content in self.published)
+        return self.is_public
+
+    def settle(self, files: Files) -> None:
+        """Continue from `files`, which are one of the accepted outcomes of the step."""
+        self.files, self.alternatives = files, {}
+        self.published |= self.shown_to_visitors()
+
+    def record_moment(self, step: int, now: float) -> None:
+        if not self.moments or self.moments[max(self.moments)][1] != self.files:
+            self.moments[step] = (now, dict(self.files))
+
+
+@dataclass
+class Model:
+    """The expected state of the cluster.
+
+    Attributes:
+        backup: The state at the time of the latest backup.
+        contents: Every content that was sent to the cluster, even if it was refused, by its body.
+        stolen_key: A key from before the current step, which is revoked after the step.
+    """
+
+    buckets: dict[str, Bucket] = field(default_factory=dict)
+    backup: "Model | None" = None
+    contents: dict[bytes, Content] = field(default_factory=dict)
+    stolen_key: Credential | None = None

@@ -1,0 +1,113 @@
+"""Operations on the whole cluster: dead servers, full disks, rebuilds, backups and restores."""
+
+from copy import deepcopy
+from pathlib import Path
+
+from dws.cli import exits
+from tests.pairs.invariants import nothing_is_exposed
+from tests.pairs.model import Model
+from tests.pairs.step import Step, accepts_uploads, operation
+from tests.waiting import until
+
+
+def is_healthy(step: Step) -> bool:
+    return step.cluster.is_healthy
+
+
+def has_backup(step: Step) -> bool:
+    return bool(step.model.backup)
+
+
+def open_buckets(step: Step) -> set[str]:
+    return {it.name for it in step.cluster.admin.buckets() if it.settings and not it.settings.removed_at}
+
+
+def backups(step: Step) -> Path:
+    return step.cluster.directory / "backups"
+
+
+@operation(1.5, is_healthy)
+def kill_server(step: Step) -> None:
+    """Only a healthy cluster is sure to have a second copy of everything."""
+    step.cluster.kill_servers([step.pick("server", step.cluster.servers)])
+
+
+@operation(10, lambda step: step.cluster.dead_servers)
+def start_dead_server(step: Step) -> None:
+    step.cluster.start_servers(step.cluster.dead_servers)
+
+
+@operation(1.5, lambda step: not step.cluster.is_full)
+def fill_disks(step: Step) -> None:
+    step.cluster.set_full(True)
+
+
+@operation(10, lambda step: step.cluster.is_full)
+def free_disks(step: Step) -> None:
+    step.cluster.set_full(False)
+
+
+@operation(0.5, is_healthy)
+def restart_balancer(step: Step) -> None:
+    step.cluster.restart_balancer()
+
+
+@operation(1.5, is_healthy)
+def rebuild(step: Step) -> None:
+    """Rebuild the catalog, perhaps before all web servers are up.
+
+    A rebuild forgets removals and undos, so a path may get any content that its customer has stored there.
+    """
+    cluster, buckets = step.cluster, step.model.buckets.values()
+
+    def versions() -> set[tuple[str, int]]:
+        return {each for it in buckets for each in cluster.versions(it.folder).keys() - it.inherited}
+
+    cluster.await_garbage_collection()
+    before = versions()
+    late = cluster.servers[: step.pick("late_servers", range(len(cluster.servers)))]
+    cluster.kill_servers(late)
+    cluster.rebuild()
+    nothing_is_exposed(cluster, step.model)
+    cluster.start_servers(late)
+    until(lambda: before <= versions() and not cluster.admin.status().closed, "all versions to be back")
+    for bucket in buckets:
+        bucket.history_from = step.number
+        for content in bucket.acknowledged:
+            bucket.allow(content.path, content)
+
+
+@operation(2.5)
+def back_up(step: Step) -> None:
+    step.cluster.command("backup", backups(step))
+    step.model.backup = Model(deepcopy(step.model.buckets), stolen_key=step.model.stolen_key)
+
+
+@operation(3, has_backup, accepts_uploads)
+def restore(step: Step) -> None:
+    """A restore brings back files, but changes no setting and gives nothing to a later customer."""
+    overwrites = step.flip("overwrite")
+    flags = ["--overwrite"] if overwrites else []
+    step.cluster.command("restore", backups(step), *flags, exit_codes=(exits.OK, exits.CONFLICT))
+    for name, saved in step.model.backup.buckets.items():
+        bucket = step.model.buckets[name]
+        if bucket.customer != saved.customer:
+            continue
+        if bucket.is_removed:  # a restore reopens the bucket if it brings back any of its pages
+            bucket.is_removed = name not in open_buckets(step)
+        is_more_open = bucket.is_public > saved.is_public or bucket.has_domain > saved.has_domain
+        update = bucket.allow if is_more_open else bucket.expect
+        for path, content in saved.files.items():
+            if overwrites or path not in bucket.files:
+                update(path, content)
+
+
+@operation(1.5, has_backup)
+def restore_into_new_cluster(step: Step) -> None:
+    step.cluster.close()
+    step.cluster.start()
+    step.cluster.command("restore", backups(step))
+    model = step.model
+    model.buckets, model.stolen_key = deepcopy(model.backup.buckets), model.backup.stolen_key
+    for bucket in model.buckets.values():
+        bucket.history_from, bucket.inherited = step.number, set()

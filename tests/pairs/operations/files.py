@@ -1,0 +1,147 @@
+"""Operations on a bucket's files and their history."""
+
+import signal
+import subprocess
+import sys
+import time
+from http import HTTPStatus
+
+from dws.errors import Full, Refused, TooFewServers
+from dws.runtime.processes import node_environment
+from dws.tenancy.records import LifecycleRule
+from tests.pairs.cluster import WITHIN_S
+from tests.pairs.model import DRAFT, HEADERS, MEMBERS_PAGE, PATHS, PLAIN_FILES, QUOTA_BYTES, RELEASE_PAGE
+from tests.pairs.readers import s3_client
+from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
+from tests.waiting import until
+
+DAY_S = 86_400
+#: A program that starts to upload a page with a name and a size, and dies once the cluster has admitted it.
+KILLED_UPLOAD = """
+import os, signal, sys
+from dws.cli.session import Session
+from dws.sdk.sources import SizedStream
+
+class FatalStream:
+    def read(self, length):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+Session().client().put({sys.argv[1]: SizedStream(FatalStream(), int(sys.argv[2]))})
+"""
+
+
+def store(step: Step, path: str) -> None:
+    """Put a file whose own date is a year ago."""
+    bucket, content = step.bucket, step.new_content(path)
+    name = bucket.folder + path
+    with step.may_fail(Full, TooFewServers, when=not step.cluster.accepts_uploads):
+        step.cluster.admin.put({name: content.body}, modified={name: time.time() - 365 * DAY_S})
+        bucket.acknowledged.add(content)
+        bucket.expect(path, content)
+        if bucket.has_object_lock:
+            bucket.locked.add(content)
+
+
+def delete(step: Step, path: str) -> None:
+    step.cluster.admin.remove([step.bucket.folder + path])
+    step.bucket.expect(path, None)
+
+
+def removable_paths(step: Step) -> list[str]:
+    return sorted(step.bucket.files.keys() - {RELEASE_PAGE})
+
+
+@operation(12, bucket_exists)
+def put(step: Step) -> None:
+    store(step, step.pick("path", PLAIN_FILES))
+
+
+@operation(6, bucket_exists, accepts_uploads)
+def put_with_password(step: Step) -> None:
+    if HEADERS not in step.bucket.files:
+        store(step, HEADERS)
+    store(step, MEMBERS_PAGE)
+
+
+@operation(6, bucket_exists, removable_paths)
+def remove(step: Step) -> None:
+    path = step.pick("path", removable_paths(step))
+    if path == HEADERS:
+        delete(step, MEMBERS_PAGE)
+    delete(step, path)
+
+
+@operation(1, bucket_exists, accepts_uploads)
+def abort_multipart_upload(step: Step) -> None:
+    send, content = s3_client(step.cluster, step.bucket.key), step.new_content(PLAIN_FILES[0])
+    upload = send.start_upload(step.bucket.folder + content.path)
+    assert send(f"PUT {upload}&partNumber=1", content.body).status == HTTPStatus.OK
+    assert send(f"DELETE {upload}").status == HTTPStatus.NO_CONTENT
+
+
+@operation(0.7, bucket_exists, accepts_uploads)
+def kill_upload_twice(step: Step) -> None:
+    """Each upload claims most of the quota, so the second is admitted only if the first claim has ended."""
+    name, size_bytes = f"{step.bucket.folder}video.mp4", QUOTA_BYTES * 2 // 3
+    command = [sys.executable, "-P", "-c", KILLED_UPLOAD, name, str(size_bytes)]
+    environment = node_environment() | step.cluster.environment
+
+    def is_admitted() -> bool:
+        result = subprocess.run(command, env=environment, timeout=WITHIN_S, capture_output=True, check=False)
+        was_killed = result.returncode == -signal.SIGKILL
+        assert was_killed or b"quota exceeded" in result.stderr, result.stderr
+        return was_killed
+
+    until(is_admitted, "room in the quota")
+    until(is_admitted, "the killed upload to release its quota")
+
+
+@operation(10, bucket_exists, lambda step: step.bucket.has_history and len(step.bucket.moments) > 1)
+def undo(step: Step) -> None:
+    """An undo brings back the files of an earlier moment, or is refused and changes nothing."""
+    bucket = step.bucket
+    target = step.pick("target", ("", "", "members/", HEADERS))
+    to_step = step.pick("to_step", list(bucket.moments)[-6:-1])
+    then, files = bucket.moments[to_step]
+    is_in_history = to_step >= bucket.history_from
+    # Undoing only a part can separate a page from its password, and undoing a first deploy uncovers files.
+    may_expose = bool(target) or (RELEASE_PAGE in bucket.files and RELEASE_PAGE not in files)
+    with step.may_fail(Refused, when=may_expose or not is_in_history):
+        left_alone = step.cluster.admin.undo(bucket.folder + target, then).left
+        assert not (left_alone and is_in_history), f"the undo left out {left_alone}"
+        for path in PATHS:
+            if path.startswith(target) and bucket.folder + path not in left_alone:
+                if path not in bucket.files and not is_in_history:
+                    bucket.allow(path, None)  # a page that was removed and purged leaves no trace
+                bucket.expect(path, files.get(path))
+
+
+@operation(1, bucket_exists)
+def purge_history(step: Step) -> None:
+    step.cluster.admin.purge(step.bucket.folder)
+    step.bucket.history_from = step.number
+
+
+@operation(3, bucket_exists, accepts_uploads)
+def expire_after_90_days(step: Step) -> None:
+    """The rule stays in force and must remove nothing, because no upload is that old."""
+    step.cluster.admin.set_bucket(step.bucket.name, lifecycle=[LifecycleRule(expire_s=90 * DAY_S)])
+
+
+@operation(4, bucket_exists, accepts_uploads)
+def expire_now(step: Step) -> None:
+    """Apply a rule whose date has passed, until the files with its prefix are gone."""
+    admin, bucket = step.cluster.admin, step.bucket
+    store(step, DRAFT)  # its removal shows that the rule has examined HEADERS
+    paths = [path for path in removable_paths(step) if path != HEADERS]
+    prefix = step.pick("prefix", ["", "_", *(path[0] for path in paths)])
+    due = [path for path in paths if path.startswith(prefix)]
+    admin.set_bucket(bucket.name, lifecycle=[LifecycleRule(prefix=prefix, expire_at=DAY_S)])
+    until(lambda: not any(admin.stat([bucket.folder + path for path in due])), f"{due} to expire")
+    admin.set_bucket(bucket.name, lifecycle=[])
+    for path in due:
+        bucket.expect(path, None)
+    if HEADERS.startswith(prefix):
+        bucket.allow(HEADERS, None)
+        if MEMBERS_PAGE not in bucket.files:
+            delete(step, HEADERS)  # whether the rule has reached it yet depends on timing

@@ -1,0 +1,70 @@
+"""Operations on a bucket's releases and its domain."""
+
+from pathlib import Path
+
+import dws
+from dws.errors import Full, TooFewServers
+from tests.pairs.model import DOT_FILE, HEADERS, MEMBERS_PAGE, QUOTA_BYTES, RELEASE_PAGE, Content, Files
+from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
+
+
+def site_of(step: Step) -> dws.Site:
+    return dws.Site(step.cluster.admin, step.bucket.folder)
+
+
+def build_site(step: Step) -> tuple[Path, Files]:
+    """Write a directory to deploy, and return it with its contents."""
+    directory = step.cluster.directory / f"site-{step.number}"
+    paths = [RELEASE_PAGE, DOT_FILE, *([HEADERS, MEMBERS_PAGE] if step.flip("password") else [])]
+    files = {path: step.new_content(path) for path in paths}
+    for path, content in files.items():
+        (directory / path).parent.mkdir(parents=True, exist_ok=True)
+        (directory / path).write_bytes(content.body)
+    return directory, files
+
+
+def earlier_releases(step: Step) -> dict[int, int]:
+    """Return the numbers of the replaced releases by the step that deployed them, which is their message."""
+    releases = site_of(step).releases()
+    return {int(each.message): each.number for each in releases if each.state == "earlier" and each.message}
+
+
+@operation(6, bucket_exists)
+def deploy(step: Step) -> None:
+    bucket, (directory, files) = step.bucket, build_site(step)
+    adds_domain = step.cluster.accepts_uploads and not bucket.has_domain and step.flip("domain")
+    with step.may_fail(Full, TooFewServers, when=not step.cluster.accepts_uploads):
+        site_of(step).deploy(directory, message=str(step.number), domains=[bucket.domain] * adds_domain)
+        bucket.acknowledged |= set(files.values())
+        bucket.expect(RELEASE_PAGE, files[RELEASE_PAGE])
+        bucket.has_domain |= adds_domain
+
+
+@operation(2, bucket_exists, accepts_uploads)
+def deploy_over_quota(step: Step) -> None:
+    """The small files fit, and only the large one, which is uploaded separately, exceeds the quota."""
+    directory, _ = build_site(step)
+    (directory / "video.mp4").write_bytes(bytes(QUOTA_BYTES + 1))
+    with step.may_fail(Full, when=True):
+        site_of(step).deploy(directory, message=str(step.number))
+        raise AssertionError("a deploy exceeded the quota")
+
+
+@operation(5, bucket_exists, earlier_releases)
+def rollback(step: Step) -> None:
+    releases = earlier_releases(step)
+    to_step = step.pick("to_step", sorted(releases))
+    site_of(step).rollback(releases[to_step])
+    step.bucket.expect(RELEASE_PAGE, Content(step.bucket.customer, RELEASE_PAGE, to_step))
+
+
+@operation(2, bucket_exists, accepts_uploads, lambda step: not step.bucket.has_domain)
+def add_domain(step: Step) -> None:
+    step.cluster.admin.add_domain(step.bucket.domain, to=step.bucket.folder)
+    step.bucket.has_domain = True
+
+
+@operation(1, lambda step: step.bucket.has_domain)
+def remove_domain(step: Step) -> None:
+    step.cluster.admin.remove_domain(step.bucket.domain)
+    step.bucket.has_domain = False

@@ -1,0 +1,75 @@
+"""How visitors and customers reach the cluster: their credentials, and a read through each gateway."""
+
+import json
+from collections.abc import Callable
+from functools import partial
+from http import HTTPStatus
+
+from botocore.credentials import Credentials
+
+import dws
+from tests.console.cluster import Api, Reply, fetch
+from tests.pairs.cluster import Cluster
+from tests.pairs.model import Bucket, Credential, Route
+from tests.s3.keyed_cluster import Response, Sender
+from tests.waiting import until
+
+RETRIED = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
+REFUSALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+
+
+def new_key(cluster: Cluster, name: str, folder: str) -> Credential:
+    made = cluster.admin.create_access_key(name, write=[folder])
+    return Credential(name, made.token, (made.key.id, made.secret))
+
+
+def new_token(cluster: Cluster, name: str, folder: str) -> Credential:
+    """Return a credential from `dws token`, of which the cluster has no record."""
+    http, s3 = (
+        json.loads(cluster.command("token", grant, folder, "--for", "1d", "--json"))
+        for grant in ("--read", "--s3-read")
+    )
+    return Credential(name, http["token"], (s3["access_key"], s3["secret_key"]))
+
+
+def s3_client(cluster: Cluster, reader: Credential) -> Sender:
+    return Sender(cluster.endpoint("s3").removeprefix("http://"), Credentials(*reader.s3_key))
+
+
+def answer_to(request: Callable[[], Reply | Response]) -> Reply | Response:
+    """Repeat a request while its gateway is still reconnecting after a fault."""
+    return until(lambda: (reply := request()).status not in RETRIED and reply, "a gateway to be available")
+
+
+def gateways_accepting(cluster: Cluster, key: Credential) -> dict[Route, bool]:
+    """Send each gateway a request that needs a key but changes nothing, and return whether it accepted."""
+    console = Api(cluster.endpoint("console"), key.token)
+    requests = {
+        Route.HTTP: partial(fetch, f"{cluster.endpoint('gateway')}/missing", "DELETE", None, console.headers),
+        Route.S3: partial(s3_client(cluster, key), "GET /"),
+        Route.CONSOLE: partial(console.send, "GET", "session"),
+    }
+    return {route: answer_to(request).status not in REFUSALS for route, request in requests.items()}
+
+
+def read(
+    cluster: Cluster, route: Route, reader: Credential | None, bucket: Bucket, path: str, version: int = 0
+) -> Reply | Response:
+    """Read a file, anonymously if `reader` is None. Only S3 and the console can select a `version`."""
+    name = bucket.folder + path
+    match route:
+        case Route.DOMAIN:
+            return fetch(f"{cluster.endpoint('gateway')}/{path}", headers={"Host": bucket.domain})
+        case Route.HTTP:
+            headers = {"Authorization": f"Bearer {reader.token}"} if reader else {}
+            return fetch(cluster.endpoint("gateway") + name, headers=headers)
+        case Route.S3:
+            target = f"{name}?versionId={dws.names.format_version(version)}" if version else name
+            if reader is None:
+                return fetch(cluster.endpoint("s3") + target)
+            return s3_client(cluster, reader)(f"GET {target}")
+        case Route.CONSOLE:
+            api = Api(cluster.endpoint("console"), reader.token if reader else "")
+            selection = {"version": dws.names.format_version(version)} if version else {}
+            link = api.send("POST", "links", name=name, valid_s=3600, **selection)
+            return fetch(api.url + link.json["url"]) if link.status == HTTPStatus.OK else link
