@@ -50,9 +50,9 @@ if TYPE_CHECKING:
     from dws.sdk.site_calls import SiteInfo as SiteInfo
     from dws.sdk.site_calls import SiteListing as SiteListing
     from dws.sdk.transport.trace_hooks import Observer as Observer
-    from dws.sdk.undo.plan import UndoChange as UndoChange
-    from dws.sdk.undo.plan import UndoKind as UndoKind
-    from dws.sdk.undo.survey import UndoResult as UndoResult
+    from dws.sdk.undo_plan import UndoChange as UndoChange
+    from dws.sdk.undo_plan import UndoKind as UndoKind
+    from dws.sdk.undo_survey import UndoResult as UndoResult
     from dws.tenancy.audit import AuditEntry as AuditEntry
     from dws.tenancy.certificates import CertificateInfo as CertificateInfo
     from dws.tenancy.certificates import CertificateState as CertificateState
@@ -82,8 +82,8 @@ _EXPORTS = {
     "dws.sdk.history_calls": "HistoryEvent PurgeResult",
     "dws.sdk.site_calls": "SiteInfo SiteListing",
     "dws.sdk.transport.trace_hooks": "Observer",
-    "dws.sdk.undo.plan": "UndoChange UndoKind",
-    "dws.sdk.undo.survey": "UndoResult",
+    "dws.sdk.undo_plan": "UndoChange UndoKind",
+    "dws.sdk.undo_survey": "UndoResult",
     "dws.tenancy.audit": "AuditEntry",
     "dws.tenancy.certificates": "CertificateInfo CertificateState",
     "dws.tenancy.history": "HistoryPolicy",

@@ -4,8 +4,8 @@ import os
 from typing import Final
 
 from dws.auth.keyring import Keyring
-from dws.sdk.arguments import checked_key
 from dws.sdk.client import Client
+from dws.sdk.inputs.arguments import checked_key
 
 #: The same environment variables that programs outside the cluster use.
 _BALANCER: Final = "DWS_BALANCER"

@@ -15,7 +15,7 @@ from dws.cli import output, prompts
 from dws.diagnostics.findings import Finding
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.limits import KIB
-from dws.sdk.file_scan import PlannedFile, hidden_among, names_text
+from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
 
 _SECRET_NAME: Final = re.compile(r"\.env(rc|[._-].*)?|.*\.(env|p12|pfx)")
 _SAMPLE_NAME: Final = re.compile(r"\b(example|sample|template|dist)\b")

@@ -18,8 +18,8 @@ from dws.protocol.messages import ABSENT, PageStat, Span
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, Release, blob_name, claim_name
 from dws.sdk.calls import ClientCalls
+from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.paging import pages_of
-from dws.sdk.sources import SizedStream
 from dws.sdk.transfers import Source
 
 #: Manifest parts that are decoded in one go. In a gateway, visitors wait during that time.

@@ -44,7 +44,7 @@ from dws.protocol.names import check_path
 from dws.protocol.releases import File, SiteState, check_count, pack_manifest
 from dws.sdk.calls import IsWanted, upload_batches
 from dws.sdk.client import Client, calls_of
-from dws.sdk.file_scan import PlannedFile
+from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.results import Progress
 from dws.sdk.transport.dispatcher import Result
 from dws.sdk.transport.thread_runner import complete

@@ -29,8 +29,8 @@ from dws.protocol.names import checked_site
 from dws.protocol.releases import Release, SiteState, preview_path
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
-from dws.sdk.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, scan_tree
-from dws.sdk.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, scan_tree
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 from dws.sdk.results import Progress
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain

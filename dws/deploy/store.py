@@ -41,7 +41,7 @@ from dws.protocol.releases import Digest, Release, SiteState, state_name
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT, Domain
 

@@ -32,8 +32,8 @@ from dws.protocol.namespace import (
     kind_of,
     kinds_below,
 )
-from dws.sdk.arguments import LocalPath
 from dws.sdk.client import Client, calls_of
+from dws.sdk.inputs.arguments import LocalPath
 from dws.sdk.paging import pages_of
 from dws.sdk.results import PutResult
 from dws.sdk.transfers import Source

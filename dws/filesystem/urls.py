@@ -8,7 +8,7 @@ from fsspec.core import get_fs_token_paths
 from fsspec.utils import stringify_path
 
 from dws.protocol.addresses import split_list
-from dws.sdk.arguments import LocalPath
+from dws.sdk.inputs.arguments import LocalPath
 
 #: The first part of a URL names a balancer only if it has a port. Otherwise, it is a top-level folder.
 _URL: Final = re.compile(r"dws://(?:(?P<balancer>[^/]+:\d+)(?=/|$))?(?P<path>.*)", re.DOTALL)

@@ -24,7 +24,7 @@ from dws.protocol.limits import MIB
 from dws.protocol.names import checked_site
 from dws.protocol.releases import DEPLOY
 from dws.sdk.async_client import AsyncClient
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.history import folder_of
 
 _REQUESTS_MAX: Final = 16

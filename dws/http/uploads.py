@@ -32,8 +32,8 @@ from dws.protocol.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYT
 from dws.protocol.messages import ABSENT, ANY, Record
 from dws.protocol.names import is_content_type, site_name_error
 from dws.sdk.async_client import AsyncClient
-from dws.sdk.content_types import content_type
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.content_types import content_type
+from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.history import folder_of
 
 _log = logging.getLogger(__name__)

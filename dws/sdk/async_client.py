@@ -15,7 +15,7 @@ from dws.client.download import Page
 from dws.protocol.messages import Record
 from dws.protocol.namespace import Kinds
 from dws.sdk.all_calls import AllCalls
-from dws.sdk.arguments import checked_key, checked_place
+from dws.sdk.inputs.arguments import checked_key, checked_place
 from dws.sdk.paging import OnSkip
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.asyncio_runner import LoopRunner

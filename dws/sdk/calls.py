@@ -55,7 +55,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import check_name, check_sendable
 from dws.protocol.namespace import ALL_KINDS, Kinds
-from dws.sdk.arguments import (
+from dws.sdk.inputs.arguments import (
     LocalPath,
     check_batch,
     check_copies,
@@ -73,8 +73,8 @@ from dws.sdk.arguments import (
     checked_target,
     range_selector,
 )
-from dws.sdk.content_types import content_type
-from dws.sdk.file_scan import scan_tree
+from dws.sdk.inputs.content_types import content_type
+from dws.sdk.inputs.file_scan import scan_tree
 from dws.sdk.paging import Pager, pages_of
 from dws.sdk.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
 from dws.sdk.stored_guards import guards_above, local_guards, upload_transition

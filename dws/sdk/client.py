@@ -12,15 +12,15 @@ from dws.auth.keys import ClientKey
 from dws.protocol import messages
 from dws.protocol.namespace import Kinds
 from dws.sdk.all_calls import AllCalls
-from dws.sdk.arguments import (
-    checked_key,
-    checked_place,
-)
 from dws.sdk.calls import ClientCalls, ClientState
 from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.erase_calls import EraseCalls
 from dws.sdk.history_calls import HistoryCalls
+from dws.sdk.inputs.arguments import (
+    checked_key,
+    checked_place,
+)
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
 from dws.sdk.paging import OnSkip

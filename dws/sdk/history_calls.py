@@ -31,15 +31,15 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import check_name, format_version
 from dws.protocol.namespace import Kinds
-from dws.sdk.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.inputs.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
 from dws.sdk.paging import Ask, OnSkip, Pager, VersionPager, versions_of
 from dws.sdk.results import OnProgress, Progress
-from dws.sdk.undo.audit import PURGE_ACTION, time_text
-from dws.sdk.undo.plan import UndoChange, fences_for, stages_of
-from dws.sdk.undo.survey import SKEW_S, UndoResult, UndoSurvey, check_version_restore
+from dws.sdk.undo_audit import PURGE_ACTION, time_text
+from dws.sdk.undo_plan import UndoChange, fences_for, stages_of
+from dws.sdk.undo_survey import SKEW_S, UndoResult, UndoSurvey, check_version_restore
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.history import folder_of, history_of

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import TracebackType
 
 from dws.protocol.extras import pack_extra
-from dws.sdk.arguments import check_copies, check_expiry, check_page_name, check_version
+from dws.sdk.inputs.arguments import check_copies, check_expiry, check_page_name, check_version
 from dws.sdk.results import PutResult
 
 

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, VersionList, Versions
 from dws.protocol.namespace import ALL_KINDS, Kinds
-from dws.sdk.arguments import check_listing
+from dws.sdk.inputs.arguments import check_listing
 from dws.sdk.transport.pager import OnSkip, Pager, VersionPager
 
 __all__ = ["Ask", "OnSkip", "Pager", "VersionPager", "pages_of", "versions_of"]

@@ -26,8 +26,8 @@ from dws.errors import OverBound
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
 from dws.protocol.messages import Span
+from dws.sdk.inputs.sources import BufferedSource, BytesSource, Fetch, SizedStream, checked_chunk, fetch_from
 from dws.sdk.results import OnProgress, Progress
-from dws.sdk.sources import BufferedSource, BytesSource, Fetch, SizedStream, checked_chunk, fetch_from
 from dws.sdk.transport.dispatcher import Dispatcher
 from patterns.pieces import Chunk
 

@@ -19,8 +19,8 @@ from dws.protocol.messages import (
     Versions,
     View,
 )
-from dws.sdk.arguments import check_page_name, check_version, checked_lock, checked_time
 from dws.sdk.calls import ClientCalls, IsWanted, IsWantedGuard
+from dws.sdk.inputs.arguments import check_page_name, check_version, checked_lock, checked_time
 from dws.sdk.paging import versions_of
 
 _TIMEOUT_S: Final = 30.0

@@ -34,7 +34,7 @@ from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unrea
 from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, restart_text
-from dws.sdk.file_scan import PlannedFile, scan_tree
+from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.stores.atomic_files import write_atomic
 from dws.stores.etcd import NO_PEERS
 from dws.stores.store_directory import CATALOG_NAME

@@ -25,7 +25,7 @@ from dws.client.upload import PutBatch
 from dws.errors import DwsError
 from dws.protocol import messages
 from dws.protocol.messages import Locate, Located, encode
-from dws.sdk.sources import BytesSource
+from dws.sdk.inputs.sources import BytesSource
 from dws.sdk.transport.thread_runner import Runner
 from loadgen.bench.jobs import Done, Down, Lookups, Puts, Reads, Up
 from loadgen.connecting import connect, key_source, own_key

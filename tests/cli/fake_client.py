@@ -27,8 +27,8 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import make_version
 from dws.protocol.namespace import Kinds
-from dws.sdk.arguments import checked_kinds
 from dws.sdk.client import Progress
+from dws.sdk.inputs.arguments import checked_kinds
 from dws.sdk.paging import OnSkip, Pager
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
 

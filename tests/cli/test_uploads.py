@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import make_version
-from dws.sdk.file_scan import scan
+from dws.sdk.inputs.file_scan import scan
 from tests.cli.fake_client import FakeClient, Run, tree
 
 

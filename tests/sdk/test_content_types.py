@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.sdk.content_types import content_type, is_text
+from dws.sdk.inputs.content_types import content_type, is_text
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from dws.errors import BadName, ConfigError
-from dws.sdk.file_scan import scan, scan_tree
-from dws.sdk.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.file_scan import scan, scan_tree
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 
 
 def make(root: Path, *names: str) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.sdk.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, image_type
+from dws.sdk.inputs.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, image_type
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.sdk.sources import BufferedSource, fetch_from
+from dws.sdk.inputs.sources import BufferedSource, fetch_from
 from dws.sdk.transport.thread_runner import complete
 
 CHUNK_MAX_BYTES = 9

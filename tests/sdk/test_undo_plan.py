@@ -6,8 +6,8 @@ import pytest
 
 from dws.access.exposure import Guards, Transition
 from dws.protocol.messages import Action
-from dws.sdk.undo import plan
-from dws.sdk.undo.plan import UndoChange, fences_for, stages_of
+from dws.sdk import undo_plan as plan
+from dws.sdk.undo_plan import UndoChange, fences_for, stages_of
 
 RELEASES = "/s/_dws-releases/"
 

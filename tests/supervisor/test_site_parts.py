@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.sdk.file_scan import PlannedFile
+from dws.sdk.inputs.file_scan import PlannedFile
 from dws.supervisor.supervisor import site_parts
 
 

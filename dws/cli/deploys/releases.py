@@ -20,7 +20,7 @@ from dws.errors import DwsError
 from dws.gateway.sites import checks as site_checks
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
-from dws.sdk.file_scan import HIDDEN_PATTERNS
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS
 from dws.tenancy.records import Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60

@@ -200,7 +200,7 @@ def put(session: Session, /, file: str, to: str, show_all: bool) -> None:
 
     The page is really stored, with the cluster's default number of copies.
     """
-    from dws.sdk.file_scan import scan
+    from dws.sdk.inputs.file_scan import scan
 
     plan = scan([file], to)
     if len(plan) != 1:

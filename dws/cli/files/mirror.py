@@ -17,8 +17,8 @@ from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
-from dws.sdk.file_scan import PlannedFile
-from dws.sdk.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.file_scan import PlannedFile
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 
 #: Reads that are part of a put wait as long as a put does, for example during a failover.

@@ -15,7 +15,7 @@ from dws.protocol.names import page_key, site_of
 from dws.protocol.releases import read_state, state_name
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
-from dws.sdk.undo.publication import check_unpublished
+from dws.sdk.undo_publication import check_unpublished
 
 
 def check_hidden_files(client: Client, releases_folder: str) -> None:

@@ -18,7 +18,7 @@ from dws.gateway.sites import checks as site_checks
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
-from dws.sdk.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
 
 if TYPE_CHECKING:
     from dws.sdk.client import Progress

@@ -13,8 +13,8 @@ from dws.cli.session import Session, client_command
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
-from dws.sdk.undo.plan import UndoChange, UndoKind
-from dws.sdk.undo.survey import UndoResult
+from dws.sdk.undo_plan import UndoChange, UndoKind
+from dws.sdk.undo_survey import UndoResult
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -18,7 +18,7 @@ from dws.deploy.store import MESSAGE_MAX_CHARS
 from dws.errors import BadRequest
 from dws.gateway.sites import checks
 from dws.httpd.budget import Claim
-from dws.sdk.file_scan import PlannedFile, hidden_among, names_text
+from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
 from dws.tenancy.records import Domain
 
 

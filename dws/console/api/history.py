@@ -19,8 +19,8 @@ from dws.protocol.messages import PageVersion, Versions, View
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.sdk.paging import versions_of
-from dws.sdk.undo.plan import UndoChange
-from dws.sdk.undo.survey import UndoResult
+from dws.sdk.undo_plan import UndoChange
+from dws.sdk.undo_survey import UndoResult
 
 UNDO_MAX_CHANGES: Final = 100_000
 _PAGE_ENTRIES: Final = 100

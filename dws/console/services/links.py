@@ -28,7 +28,7 @@ from dws.gateway.link import ClusterLink
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import HttpError
-from dws.sdk.content_types import content_type
+from dws.sdk.inputs.content_types import content_type
 from dws.tenancy.config import DEFAULTS
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import AccessKey, BadToken

@@ -16,7 +16,7 @@ from dws.errors import BadName, BadRequest, Full, OverBound
 from dws.httpd.bodies import BodyReader
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.names import check_path
-from dws.sdk.file_scan import PlannedFile
+from dws.sdk.inputs.file_scan import PlannedFile
 
 DEPLOY_MAX_BYTES: Final = GIB
 DEPLOY_MAX_FILES: Final = 20_000

@@ -20,7 +20,7 @@ from dws.httpd.headers import ANY_ORIGIN, NOSNIFF, TEXT_HEADERS, Headers
 from dws.httpd.request_fields import KnownFields, text_of
 from dws.protocol.messages import Record
 from dws.protocol.names import is_content_type
-from dws.sdk.content_types import UNKNOWN_TYPE, content_type, is_text
+from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type, is_text
 
 #: Headers, besides If-None-Match, which show that the client already has a version of the page.
 _VERSION_HEADERS: Final = ("if-modified-since", "if-match", "if-unmodified-since", "if-range")

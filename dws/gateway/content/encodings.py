@@ -10,7 +10,7 @@ from werkzeug.datastructures import Accept
 from werkzeug.http import parse_accept_header
 
 from dws.httpd.request_fields import text_of
-from dws.sdk.content_types import bare_type, is_text
+from dws.sdk.inputs.content_types import bare_type, is_text
 
 #: Supported encodings, best compression first.
 ENCODINGS: Final = ("br", "zstd", "gzip")

@@ -16,7 +16,7 @@ from dws.diagnostics.doctor import Finding
 from dws.errors import DwsError, NotFound
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
-from dws.sdk.file_scan import PlannedFile
+from dws.sdk.inputs.file_scan import PlannedFile
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.records import Bucket, Domain
 

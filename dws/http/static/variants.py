@@ -34,7 +34,7 @@ from dws.http.static.routes import PageTarget, Route, RouteKey, Variant
 from dws.httpd.headers import Headers
 from dws.protocol.messages import Record
 from dws.protocol.urls import SUFFIXES, page_name_error, uncompressed
-from dws.sdk.content_types import bare_type, content_type
+from dws.sdk.inputs.content_types import bare_type, content_type
 from dws.tenancy.config import is_in_site
 
 #: Headers that describe the requested page, and are therefore omitted from error pages such as 404.html.

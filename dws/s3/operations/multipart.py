@@ -37,7 +37,7 @@ from dws.s3.wire.storage_classes import class_of
 from dws.s3.wire.tags import sent_tags, stored_tags
 from dws.s3.wire.upload_checks import check_object, declared_checksum, stated_values
 from dws.s3.wire.xml import element, fields, malformed, parse, timestamp
-from dws.sdk.content_types import content_type
+from dws.sdk.inputs.content_types import content_type
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")
 #: Keys in the `extra` of an upload page and of the completed object.

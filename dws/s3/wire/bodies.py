@@ -16,7 +16,7 @@ from dws.protocol.limits import CHUNK_BYTES, KIB, MIB, PAGE_MAX_BYTES
 from dws.s3.wire.checksums import BodyCheck
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.xml import XML_MAX_BYTES
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.sources import SizedStream
 
 #: Twice the maximum object size, to allow for aws-chunked framing.
 _LIMITS: Final = BodyLimits(page_max_bytes=2 * PAGE_MAX_BYTES)

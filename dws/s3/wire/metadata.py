@@ -21,7 +21,7 @@ from dws.s3.wire.checksums import CHECKSUM_NAMES, typed_checksums
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.storage_classes import STORAGE_CLASS, sent_class
 from dws.s3.wire.tags import Tags, encoded
-from dws.sdk.content_types import UNKNOWN_TYPE, bare_type
+from dws.sdk.inputs.content_types import UNKNOWN_TYPE, bare_type
 
 ETAG: Final = "etag"
 METADATA_MAX_BYTES: Final = 2_560

@@ -13,7 +13,7 @@ import dws
 from dws.cli.program import program
 from dws.errors import BadRequest, ConfigError, OverBound
 from dws.protocol.limits import MIB
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.sources import SizedStream
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ import pytest
 import dws
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.sources import SizedStream
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 pytestmark = pytest.mark.slow

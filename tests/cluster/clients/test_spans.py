@@ -7,7 +7,7 @@ import pytest
 
 import dws
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES, SPANS_MAX
-from dws.sdk.arguments import check_pages
+from dws.sdk.inputs.arguments import check_pages
 from tests.cluster.conftest import ClusterUnderTest
 
 

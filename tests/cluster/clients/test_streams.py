@@ -15,7 +15,7 @@ import pytest
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.sources import SizedStream
 from tests.cluster.conftest import running_cluster
 
 pytestmark = pytest.mark.slow

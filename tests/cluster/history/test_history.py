@@ -15,7 +15,7 @@ from dws.errors import BadRequest, Conflict, Full, Locked, NotFound, Refused
 from dws.protocol.limits import MIB
 from dws.protocol.messages import View
 from dws.protocol.releases import blob_name
-from dws.sdk.undo.plan import UndoKind
+from dws.sdk.undo_plan import UndoKind
 from dws.tenancy.records import LifecycleRule, LockSettings
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 

@@ -14,7 +14,7 @@ import dws
 from dws.cli.program import program
 from dws.errors import Refused
 from dws.protocol.messages import DEAD, Action, Step
-from dws.sdk.undo import plan
+from dws.sdk import undo_plan as plan
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 from tests.cluster.sites.test_write_order import PASSWORD, SECRET, folder, public_secrets, run, write_tree
 

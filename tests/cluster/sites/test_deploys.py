@@ -26,7 +26,7 @@ from dws.protocol import releases
 from dws.protocol.config import Config
 from dws.protocol.names import LOCKS
 from dws.sdk.client import calls_of
-from dws.sdk.file_scan import scan_tree
+from dws.sdk.inputs.file_scan import scan_tree
 from loadgen.drill.cluster import DrillCluster
 from tests.http.certificates import made
 from tests.http.real_cluster import RealCluster

@@ -20,7 +20,7 @@ DAY_S = 86_400
 KILLED_UPLOAD = """
 import os, signal, sys
 from dws.cli.session import Session
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.sources import SizedStream
 
 class FatalStream:
     def read(self, length):

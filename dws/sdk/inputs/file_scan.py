@@ -16,7 +16,7 @@ from dws.errors import BadName, DwsError
 from dws.protocol.limits import GIB, PAGE_MAX_BYTES
 from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
-from dws.sdk.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 
 #: The exclude patterns for hidden files: names that start with a dot, except `.well-known`.
 HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")

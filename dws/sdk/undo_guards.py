@@ -14,8 +14,8 @@ from dws.protocol.releases import is_state
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.stored_guards import guards_above
-from dws.sdk.undo.plan import UndoChange, change_for
-from dws.sdk.undo.publication import check_unpublished
+from dws.sdk.undo_plan import UndoChange, change_for
+from dws.sdk.undo_publication import check_unpublished
 from dws.tenancy.config import is_in_site
 from dws.tenancy.records import ROOT, Bucket
 

@@ -17,10 +17,10 @@ from dws.protocol.releases import is_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.undo.audit import AuditTrail
-from dws.sdk.undo.checks import check_lifecycle, check_releases, without_copies
-from dws.sdk.undo.guards import UndoGuards
-from dws.sdk.undo.plan import UndoChange, change_for
+from dws.sdk.undo_audit import AuditTrail
+from dws.sdk.undo_checks import check_lifecycle, check_releases, without_copies
+from dws.sdk.undo_guards import UndoGuards
+from dws.sdk.undo_plan import UndoChange, change_for
 from dws.tenancy.audit import entry_of, first_page_at
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket

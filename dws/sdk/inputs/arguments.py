@@ -24,7 +24,7 @@ from dws.protocol.messages import ObjectLock, Span
 from dws.protocol.names import check_name
 from dws.protocol.namespace import DATA, Kind, Kinds, kinds_below
 from dws.protocol.places import parse_place
-from dws.sdk.sources import SizedStream
+from dws.sdk.inputs.sources import SizedStream
 
 LocalPath = str | PathLike[str]
 

@@ -12,7 +12,7 @@ from dws.protocol.names import is_in_releases, site_of
 from dws.protocol.releases import blob_name, is_state, missing_blobs, read_manifest, read_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import versions_of
-from dws.sdk.undo.plan import UndoChange
+from dws.sdk.undo_plan import UndoChange
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import Bucket
 

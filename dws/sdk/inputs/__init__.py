@@ -1,0 +1,1 @@
+"""What a program passes to the client: arguments, content and local files."""

@@ -1,1 +1,0 @@
-"""Planning and checking an undo. `dws.sdk.history_calls` carries it out."""
