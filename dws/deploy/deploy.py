@@ -36,6 +36,7 @@ from dws.errors import (
     OutcomeUnknown,
     Refused,
     TimedOut,
+    TooFewServers,
     TryAgain,
     Unreachable,
 )
@@ -126,7 +127,7 @@ class DeployLock:
         try:
             with self._renewing_lock(turn):
                 yield
-        except (KeyboardInterrupt, Conflict, Full, Refused):
+        except (KeyboardInterrupt, Conflict, Full, Refused, TooFewServers):
             self._release_lock(turn)
             raise
         self._release_lock(turn)
