@@ -26,7 +26,7 @@ def foreign_buckets(job: RestoreJob, saved: ClusterConfig, live: ClusterConfig) 
     foreign, doubtful = set(), set()
     for name in live.buckets.keys() - {ROOT, *job.merged_buckets}:
         ours, theirs = saved.buckets.get(name, DEFAULTS), live.buckets[name]
-        if theirs.name_reused_at > max(ours.name_reused_at, ours.removed_at):
+        if theirs.name_reused_at > ours.name_reused_at:
             foreign.add(name)
         elif theirs.removed_at and not ours.removed_at:
             doubtful.add(name)
