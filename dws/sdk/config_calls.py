@@ -222,8 +222,8 @@ class ConfigCalls(ClientCalls):
     async def reopen_bucket(self, name: str, *, by: str = "") -> Bucket:
         """Bring back the last removed bucket of a name, with its history and the grants of its credentials.
 
-        If a new bucket has the name, the two become one, and the credentials of each can read both. Raises
-        Refused if there is no removed bucket.
+        If a new bucket has the name, the two become one, and the credentials of each can read both. A further
+        call adds all earlier buckets of the name. Raises Refused if there is no removed bucket.
         """
         name = validation.checked_bucket(name)
         stored, version = await self._setting(records.bucket_page(name), Bucket)

@@ -260,10 +260,14 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         return replace(self, lineage=replace(self.lineage or Lineage(), is_retired=True))
 
     def reopened(self) -> "Bucket":
-        """Return a removed bucket in use again, or a bucket in use with the identity of its predecessor."""
+        """Return a removed bucket in use again, or a bucket in use with the identity of its predecessor.
+
+        Only one predecessor is remembered, so the next step back includes all earlier ones. A stolen key
+        therefore cannot put a history out of reach by deleting and creating its bucket again and again.
+        """
         lineage = self.lineage
         if lineage is not None:
-            lineage = Lineage(lineage.identity if self.removed_at else lineage.previous, lineage.previous)
+            lineage = replace(lineage, is_retired=False) if self.removed_at else Lineage(lineage.previous)
         return replace(self, removed_at=0.0, lineage=lineage)
 
     def for_another_cluster(self) -> "Bucket":

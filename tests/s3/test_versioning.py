@@ -295,8 +295,13 @@ def test_recreating_a_bucket_keeps_its_history(cluster: KeyedCluster, s3: Api) -
     cluster.admin.set_bucket(s3.bucket, history_s=inf)
     s3.delete_object(Key="a", VersionId=s3.put("a", b"kept"))
     before = cluster.admin.bucket(s3.bucket).history
-    s3.delete_bucket()
-    s3.create_bucket()
+    # The key is not this bucket's own, so each creation makes a new bucket.
+    for _ in range(3):
+        s3.delete_bucket()
+        s3.create_bucket()
+    assert cluster.admin.bucket(s3.bucket).inherited_versions == 1
+    for _ in range(2):
+        cluster.admin.reopen_bucket(s3.bucket)
     after = cluster.admin.bucket(s3.bucket)
     assert (after.history.keep_s, after.history.since, after.kept_versions) == (inf, before.since, 1)
     assert s3.versions() == [] and "Status" not in s3.get_bucket_versioning()

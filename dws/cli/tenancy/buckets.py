@@ -250,7 +250,7 @@ def reopen(session: Session, /, name: str, yes: bool) -> int:
     """Bring back a removed bucket, with its history and its keys.
 
     `dws undo` or `dws restore` then brings back its pages. If a new bucket has taken the name, the two become
-    one, so the command asks first.
+    one, so the command asks first. Running it once more adds all earlier buckets of this name.
     """
     name = checked_bucket(name)
     with session.client() as client:
