@@ -347,7 +347,11 @@ class Placement:
             elif not able:
                 text = "not enough disk space, and this folder has used today's share of the reserved space"
                 return Error(Full.code, f"{text}: {space_remedy(self._catalog.kept_bytes)}")
-        return list(islice(self._in_order(able, batch.copies, [], avoid), batch.copies)) or usual
+        if chosen := list(islice(self._in_order(able, batch.copies, [], avoid), batch.copies)):
+            return chosen
+        # One server is enough, so the client waits for one that is still joining.
+        single = self.targets(size_bytes, 1, avoid)
+        return single if isinstance(single, Error) and single.code == TryAgain.code else usual
 
     def _without_origins(self, batch: Batch, avoid: set[int]) -> set[int]:
         """Return the servers to avoid so that a batch is stored next to the pages that it belongs with.

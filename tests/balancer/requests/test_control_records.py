@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dws.errors import Full, OverBound, TooFewServers
+from dws.errors import Full, OverBound, TooFewServers, TryAgain
 from dws.protocol.limits import KIB, LEVEL, MIB
 from dws.protocol.messages import Drain, Error, PutPage, Record, Status
 from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate, Setting, page_of
@@ -64,6 +64,17 @@ def test_revocation_commits_as_soon_as_a_hung_server_is_suspect_and_is_repaired_
     cluster.silent.clear()
     cluster.run(4.0)
     assert cluster.holders(page_of(KEY)) == ["web-1", "web-2"]
+
+
+def test_revocation_is_retried_until_the_only_server_has_sent_a_heartbeat() -> None:
+    cluster = Cluster(servers=1)
+    server = cluster.figures["web-1"]
+    server.restart()
+    cluster.hello(server, level=LEVEL)
+    cluster.answer_asks()
+    assert cluster.change(REVOKED) == TryAgain.code
+    cluster.beat(server)
+    assert not cluster.change(REVOKED)
 
 
 def test_control_record_waits_only_briefly_for_a_healthy_server_that_stores_nothing() -> None:
