@@ -64,7 +64,8 @@ def quota_matches_storage(cluster: Cluster, model: Model) -> None:
             continue
         bodies = stored_bodies(cluster, bucket)
         refused = {model.contents[body] for body in bodies if body in model.contents} - bucket.acknowledged
-        assert not refused, f"{bucket.name} is charged for refused uploads: {refused}"
+        if not bucket.has_object_lock:  # a default retention locks each file before its deploy is refused
+            assert not refused, f"{bucket.name} is charged for refused uploads: {refused}"
         stored_bytes, used_bytes = sum(map(len, bodies)), cluster.admin.bucket(bucket.name).size_bytes
         assert used_bytes == stored_bytes, f"{bucket.name} stores {stored_bytes} bytes, but uses {used_bytes}"
 

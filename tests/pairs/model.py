@@ -30,6 +30,7 @@ class Content:
     customer: str
     path: str
     step: int
+    padding_bytes: int = 0
 
     def __repr__(self) -> str:
         return f"<{self.path} of {self.customer} from step {self.step}>"
@@ -37,7 +38,7 @@ class Content:
     @property
     def body(self) -> bytes:
         rules = "/members/*\n  Basic-Auth: ann:secret\n" if self.path == HEADERS else ""
-        return f"# {self}\n{rules}".encode()
+        return f"# {self}\n{rules}".encode() + bytes(self.padding_bytes)
 
 
 @dataclass(frozen=True)

@@ -36,8 +36,8 @@ class Step:
     def flip(self, label: str) -> bool:
         return self.pick(label, (False, True))
 
-    def new_content(self, path: str) -> Content:
-        content = Content(self.bucket.customer, path, self.number)
+    def new_content(self, path: str, padding_bytes: int = 0) -> Content:
+        content = Content(self.bucket.customer, path, self.number, padding_bytes)
         self.model.contents[content.body] = content
         return content
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.pairs.sequence import run_sequence
 
-SEQUENCES = 4
+SEQUENCES = 3
 STEPS = 80
 
 

@@ -7,6 +7,9 @@ from dws.errors import Full, TooFewServers
 from tests.pairs.model import DOT_FILE, HEADERS, MEMBERS_PAGE, QUOTA_BYTES, RELEASE_PAGE, Content, Files
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
 
+#: The first batch of a deploy holds only one file of this size.
+IMAGE_BYTES = 200_000
+
 
 def site_of(step: Step) -> dws.Site:
     return dws.Site(step.cluster.admin, step.bucket.folder)
@@ -42,12 +45,15 @@ def deploy(step: Step) -> None:
 
 @operation(2, bucket_exists, accepts_uploads)
 def deploy_over_quota(step: Step) -> None:
-    """The small files fit, and only the large one, which is uploaded separately, exceeds the quota."""
-    directory, _ = build_site(step)
-    (directory / "video.mp4").write_bytes(bytes(QUOTA_BYTES + 1))
+    """Leave room for only one of three images, so that the deploy is refused after it has stored files."""
+    admin, name, (directory, _) = step.cluster.admin, step.bucket.name, build_site(step)
+    for path in ("1.jpg", "2.jpg", "3.jpg"):
+        (directory / path).write_bytes(step.new_content(path, IMAGE_BYTES).body)
+    admin.set_bucket(name, quota_bytes=admin.bucket(name).size_bytes + IMAGE_BYTES * 3 // 2)
     with step.may_fail(Full, when=True):
         site_of(step).deploy(directory, message=str(step.number))
         raise AssertionError("a deploy exceeded the quota")
+    admin.set_bucket(name, quota_bytes=QUOTA_BYTES)
 
 
 @operation(5, bucket_exists, earlier_releases)
