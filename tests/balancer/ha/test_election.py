@@ -294,7 +294,7 @@ def test_an_entry_that_was_long_on_its_way_is_not_put_where_the_log_was_trimmed(
     assert answer is not None and not answer.done
 
 
-@pytest.mark.parametrize(("others_away", "kept"), [(False, 3), (True, 6)])
+@pytest.mark.parametrize(("others_away", "kept"), [(False, 3), (True, 5)])
 def test_the_log_is_trimmed_behind_those_who_are_there_within_a_bound(others_away: bool, kept: int) -> None:
     lab = Lab(
         "a", "b", pace=LogSettings(kept_least=2, kept_bytes=1_000, trim_every_s=0.5, found_after_s=0.0)
