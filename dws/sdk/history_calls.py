@@ -122,9 +122,7 @@ class HistoryCalls(ClientCalls):
         if type(per_page) is not int or per_page < 0:
             raise BadRequest(f"per_page must be a number of changes, or 0 for all, got {per_page!r}")
         events: list[HistoryEvent] = []
-        await self._each_version(
-            target, lambda page: events.extend(_events_of(page)), per_page=per_page
-        )
+        await self._each_version(target, lambda page: events.extend(_events_of(page)), per_page=per_page)
         events.sort(key=lambda event: (event.page.name, -event.at))
         pages = groupby(events, key=lambda event: event.page.name)
         return [event for _, some in pages for event in islice(some, per_page or None)]
@@ -282,9 +280,7 @@ class HistoryCalls(ClientCalls):
             await self._sibling(VersionCalls).revise(steps, bypass_governance=bypass_governance)
             if not start:
                 # Only now is it certain that this client may purge.
-                entry = AuditEntry(
-                    time.time(), by, PURGE_ACTION, target, f"{len(result.purged):,} versions"
-                )
+                entry = AuditEntry(time.time(), by, PURGE_ACTION, target, f"{len(result.purged):,} versions")
                 result.warnings.extend(await self._log(entry))
             if on_progress is not None:
                 on_progress(Progress(start + len(steps), len(result.purged), 0, None, 0, 0, steps[-1].name))

@@ -10,7 +10,7 @@ from math import inf
 from typing import Final
 
 from dws.balancer.core.clock import Clock
-from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
 from dws.balancer.metadata.catalog import Catalog
 from dws.protocol.effects import Effects
 from dws.protocol.extras import unpack_extra
@@ -21,7 +21,6 @@ from dws.protocol.temporary_pages import UPLOAD_ID, UPLOAD_KEY, upload_of
 from dws.tenancy.history import DEFAULT_HISTORY_S
 
 _UPLOADS_PAUSE_S: Final = 15.0
-_NAMES_PER_STEP: Final = 1_000
 #: The pause after a search for old releases grows with the number of pages that it has examined.
 _RELEASES_PAUSE_S: Final = 2.0
 _PAUSE_PER_NAME_S: Final = 0.001
@@ -100,7 +99,7 @@ class OldReleases:
     def _advance(self, now: float) -> list[Step]:
         bucket, limit = self._buckets[-1], self._writer.pages_max
         earliest, _ = self._clock.bounds(now)
-        names, has_more = self._catalog.history.names_from(f"/{bucket}/", self._after, _NAMES_PER_STEP)
+        names, has_more = self._catalog.history.names_from(f"/{bucket}/", self._after, NAMES_PER_STEP)
         steps: list[Step] = []
         for name in names:
             if is_blob(name) and self._writer.is_free(name):

@@ -41,7 +41,7 @@ def rebuilt_pages(
     current, history, inherited = [], [], []
     for record in highest:
         policy = tenants.policy_of_page(record.name)
-        if is_inherited(record.version, policy):
+        if policy.is_inherited(record.version):
             inherited.append(record)
             continue
         current.append(with_history_from(record, wall))
@@ -54,16 +54,11 @@ def rebuilt_pages(
     return current, history
 
 
-def is_inherited(version: int, policy: HistoryPolicy) -> bool:
-    """Return True if a version belongs to a removed bucket of the same name. It must never be current."""
-    return version <= policy.inherited_version
-
-
 def rebuilt_revision(
     version: int, policy: HistoryPolicy, wall: float, *, is_current: bool
 ) -> Revision | None:
     """Return the revision of a version, or None if it is current and needs none, or older and not kept."""
-    if policy.versioning and not is_inherited(version, policy):
+    if policy.versioning and not policy.is_inherited(version):
         return Revision(version, until=0.0 if is_current else wall, is_null=False, lock=_lock(policy, wall))
     return Revision(version, until=wall, dropped_at=wall) if policy.keep_s and not is_current else None
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from dws.balancer.history.rebuilding import is_inherited, rebuilt_revision, with_history_from
+from dws.balancer.history.rebuilding import rebuilt_revision, with_history_from
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tenants import Tenants
 from dws.protocol.messages import Record, Revision
@@ -65,7 +65,7 @@ class Adoption:
         if not (version := self._current(name)) or not self._is_untouched(name):
             return
         change, policy = PageChange(name, version, [], []), self._policy(name)
-        if is_inherited(version, policy):
+        if policy.is_inherited(version):
             self._retire(name, change, policy)
             self.decision.removes.append(name)
         elif name not in self._catalog.history.current:
@@ -98,7 +98,7 @@ class Adoption:
 
     def _becomes_current(self, record: Record, policy: HistoryPolicy) -> bool:
         name, tombstones = record.name, self._state.tombstones
-        if is_inherited(record.version, policy) or not self._is_untouched(name):
+        if policy.is_inherited(record.version) or not self._is_untouched(name):
             return False
         if current := self._current(name):
             return record.version > current

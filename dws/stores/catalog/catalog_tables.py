@@ -9,6 +9,7 @@
 | meta | `journal` | number of the last checkpointed journal record (8 bytes, big endian; JOURNAL_FORMAT) |
 | meta | `place` | Position: how far the etcd log of HA mode has been applied (SHARED_FORMAT) |
 | meta | `history` | empty; present from the first entry in `history` on (HISTORY_FORMAT) |
+| meta | `time` | SavedTime: the time that the balancer last trusted |
 | meta | `rebuild` | RebuildState, if the catalog was rebuilt |
 | pages | page key (16 bytes) | Record of the visible version |
 | batches | upload batch id | RememberedBatch: the version that the upload was committed as |
