@@ -125,6 +125,8 @@ class ConfigCalls(ClientCalls):
         # A key must not take over an administrator's bucket by deleting and recreating it.
         owner = records.BY_ADMIN if existing and existing.belongs_to_admin else creator
         bucket = await back_in_use(self, existing or Bucket(name), version, by_owner=by_owner)
+        if existing and existing.identity != bucket.identity and creator == records.BY_ADMIN:
+            bucket = replace(bucket, lock_limits=None)  # they were set for the previous customer
         if not await self._is_folder(name):
             if not validation.is_dns_bucket(name):
                 raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")

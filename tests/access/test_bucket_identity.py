@@ -138,6 +138,12 @@ def test_old_history_does_not_count_towards_the_new_quota(admin, shop):
     assert admin.put({shop.page: bytes(len(OLD))}).pages == 1
 
 
+def test_new_bucket_does_not_get_the_right_to_use_compliance_mode(admin, shop):
+    admin.set_bucket(shop.name, allows_compliance=True)
+    admin.remove_bucket(shop.name)
+    assert not admin.create_bucket(shop.name).allows_compliance
+
+
 def test_link_of_an_admin_ends_with_its_bucket(cluster, admin, shop):
     admin.put({shop.page: OLD})
     api = Api(cluster.console, shop.new_key(admin=True).token)

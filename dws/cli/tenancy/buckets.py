@@ -14,13 +14,13 @@ from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
 from dws.primitives.units import parse_size
 from dws.tenancy.bucket_history import HistoryChange
-from dws.tenancy.records import ROOT
+from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.validation import checked_bucket
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.sdk.config_calls import BucketInfo
-    from dws.tenancy.records import AccessKey, Bucket
+    from dws.tenancy.records import AccessKey
 
 _SITE_TEXTS: Final = {
     True: "yes: passwords in _headers apply everywhere, and other rules on its domains",
@@ -92,11 +92,14 @@ def create(
         # A removed bucket, or a folder that inherits the history of `/`, may already keep versions.
         if not bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes):
             return exits.FAILED
+        removed_at = _settings_in_use(client, name).removed_at
         made = client.create_bucket(
             name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site
         )
         _print_settings(session, client, made.name, shows_site=is_site is not None)
-        if made.name_reused_at:
+        if removed_at > made.name_reused_at:
+            output.warn("this is the removed bucket again, with its history: an undo brought its pages back")
+        elif made.name_reused_at:
             output.say(
                 "it gets neither the history nor the keys of the removed bucket of this name;"
                 " `dws bucket reopen` would bring those back"
@@ -254,7 +257,8 @@ def reopen(session: Session, /, name: str, yes: bool) -> int:
     """
     name = checked_bucket(name)
     with session.client() as client:
-        if not yes and _has_successor(client, name):
+        in_use = _settings_in_use(client, name)
+        if not yes and in_use.reopened() != in_use:
             prompts.require_terminal(f"merging the new bucket {name!r} with the removed one")
             if not prompts.confirm(f"{name} is in use again; let the keys of each bucket read the other?"):
                 return exits.FAILED
@@ -265,16 +269,15 @@ def reopen(session: Session, /, name: str, yes: bool) -> int:
     return exits.OK
 
 
-def _has_successor(client: "Client", name: str) -> bool:
-    """Return True if a new bucket, or a folder with pages, has the name of a removed bucket."""
+def _settings_in_use(client: "Client", name: str) -> Bucket:
+    """Return the settings of a bucket or of a folder with pages, and otherwise empty ones."""
     try:
-        settings = settings_of(client.bucket(name))
+        return settings_of(client.bucket(name))
     except NotConfigured:
-        return False
-    return settings.reopened() != settings
+        return Bucket(name)
 
 
-def _keys_granted(client: "Client", bucket: "Bucket") -> str:
+def _keys_granted(client: "Client", bucket: Bucket) -> str:
     """Return the names of the valid keys that have a grant for this bucket in particular."""
     keys = _valid_keys(client)
     return ", ".join(key.name for key in keys if is_owner(Principal.of_key(FrontEnd.S3, key), bucket))
