@@ -97,6 +97,21 @@ def test_backup_does_not_apply_to_another_bucket_of_the_same_name(
     assert [it.key.created_at for it in client.access_keys()] == [key.created_at]
 
 
+def test_pages_saved_from_a_removed_bucket_do_not_reach_its_successor(
+    running: ClusterUnderTest, client: Client, tmp_path: Path
+) -> None:
+    client.set_bucket("shop", quota_bytes=0, history_s=3600)
+    version = client.put({"/shop/old": b"old customer"}).version
+    client.remove([record.name for record in client.list("/shop/")])
+    client.remove_bucket("shop")
+    client.restore_version("/shop/old", version)
+    back_up(running, tmp_path)
+    client.remove(["/shop/old"])
+    client.create_bucket("shop", history_s=0)
+    assert dws_json(running, "restore", tmp_path)[1]["foreign"] == 1
+    assert not list(client.list("/shop/"))
+
+
 def test_removed_bucket_is_reopened_with_its_pages(
     running: ClusterUnderTest, client: Client, tmp_path: Path
 ) -> None:
