@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from dws.httpd.request_fields import KnownFields
 from dws.protocol.releases import Release, SiteState
+from dws.sdk.inputs.file_scan import hidden_among
 
 _COOKIE: Final = "dws-release-"
 #: The pattern starts with the literal prefix, which is several times faster to search for than a separator.
@@ -86,7 +87,8 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
     active, earlier = state.current, state.in_grace(now)
     if active is None or not (active.manifest or earlier):
         return []
-    if is_navigation(visitor, path):
+    # A hidden file that a deploy has left out is more likely a secret than an asset.
+    if is_navigation(visitor, path) or hidden_among([path], site):
         return [active]
     if cookie:
         own = [each for each in earlier if each is opened or _short_hash(each.secret) == cookie]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.gateway.content.release_affinity import cookie_for, releases_for, set_cookie, visitor_of
+from dws.gateway.content.release_affinity import Visitor, cookie_for, releases_for, set_cookie, visitor_of
 from dws.httpd.request_fields import known_fields
 from dws.protocol.releases import Release, SiteState
 
@@ -63,3 +63,12 @@ def test_a_page_that_is_loading_at_the_first_deploy(
 @pytest.mark.parametrize(("site", "root", "path"), [("/s", "", "/s"), ("/s", "/s", "/"), ("/ü;x", "", "/")])
 def test_the_cookie_is_for_the_sites_urls(site: str, root: str, path: str) -> None:
     assert f"; Path={path}; " in set_cookie(site, root, "x")
+
+
+@pytest.mark.parametrize(
+    ("path", "numbers"), [("/s/.env", [2]), ("/s/.git/config", [2]), ("/s/.well-known/a.json", [2, 1])]
+)
+def test_hidden_files_have_no_grace_period(path: str, numbers: list[int]) -> None:
+    state = state_after(2)
+    releases = releases_for(Visitor(None, ()), path, "/s", state, state.current.shown_at)
+    assert [release.number for release in releases] == numbers
