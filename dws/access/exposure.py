@@ -136,6 +136,11 @@ class Guards:
         files = (it for it in headers_files_for(name) if it in self._passwords and may_protect(it, name))
         return next((it for it in files if self._passwords[it].folders), "")
 
+    @property
+    def password_rules(self) -> dict[str, dict[str, AuthRule]]:
+        """The passwords of each `_headers` file that has any, by the start of their paths."""
+        return {name: it.folders for name, it in self._passwords.items() if it.folders}
+
     def hiding_state(self, name: str) -> str:
         """Return the state of the site whose active release hides a plain file, or ""."""
         states = states_above(name) if self._hiding and _is_served(name) else ()
@@ -163,6 +168,11 @@ class Transition(NamedTuple):
         if self.before.rule_for(name) is not None:
             return self.before.password_file(name)
         return "" if self.after.hiding_state(name) else self.before.hiding_state(name)
+
+    def changed_passwords(self) -> list[str]:
+        """Return the `_headers` files in which a password is removed or replaced."""
+        before, after = self.before.password_rules, self.after.password_rules
+        return sorted(it for it in before if not before[it].items() <= after.get(it, {}).items())
 
     def exposes(self, name: str) -> bool:
         """Return True if a protected page loses its protection."""

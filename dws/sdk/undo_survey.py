@@ -16,6 +16,7 @@ from dws.protocol.names import AUDIT_PREFIX, format_version, is_in_releases, sit
 from dws.protocol.releases import is_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.undo_audit import AuditTrail
 from dws.sdk.undo_checks import check_lifecycle, check_releases, without_copies
@@ -41,7 +42,7 @@ class UndoResult(Struct, frozen=True):
         started_at: The time on the balancer's clock before the first change. An undo to it reverses this one.
         skipped: The top-level folders that were left alone, because their history does not reach that time.
             `/` stands for the top-level files. It is empty unless the target is `/`.
-        warnings: Texts about the pages in `left`, and about lifecycle rules.
+        warnings: Texts about the pages in `left`, about passwords, and about lifecycle rules.
         left: The pages that stay as they are because they cannot be brought back, each with the reason.
         changed_settings: Texts about buckets, domains and keys that have changed since then, and stay so.
     """
@@ -100,6 +101,8 @@ class UndoSurvey:
             await guards.check_staying(left, skipped)
             await guards.check_new_domains()
         self.transition = await guards.transition(it.name for it in changes)
+        if self.transition and (files := self.transition.changed_passwords()):
+            warnings.append(f"the passwords in {names_text(files)} end, or go back to those of that time")
         warnings += await self._add_deleted_versions(changes, skipped)
         if left and not changes:
             raise Refused(warnings[0])

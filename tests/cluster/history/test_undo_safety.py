@@ -59,6 +59,15 @@ def test_page_does_not_return_without_its_password(client: dws.Client, site: str
     assert client.get(page) == b"1"
 
 
+def test_undo_warns_when_it_ends_a_password(client: dws.Client, site: str) -> None:
+    client.put({f"{site}/a": b"public"})
+    then = time.time()
+    client.put({f"{site}/_headers": PASSWORD})
+    result = client.undo(site, then)
+    assert f"the passwords in {site}/_headers end" in result.warnings[0]
+    assert not client.undo(site, result.started_at).warnings
+
+
 def test_commands_from_rm_work_in_order(shared: ClusterUnderTest, client: dws.Client, site: str) -> None:
     pages = {f"{site}/a": b"1", f"{site}/d/b": b"2", f"{site}/_headers": PASSWORD}
     client.put(pages)
