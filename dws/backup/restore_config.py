@@ -160,8 +160,8 @@ class ConfigRestore:
 
     def _warn_of_foreign(self, name: str) -> None:
         self._warn_once(
-            f"the pages, keys and domains of the backup's {name!r} are not restored, because the cluster's"
-            f" bucket of that name is another one; if both have the same owner, use --merge-bucket {name}"
+            f"the pages, keys and domains of the backup's {name!r} are not restored, because a different"
+            f" bucket now has that name; if both have the same owner, use --merge-bucket {name}"
         )
 
     def object_lock(self, name: str) -> LockSettings | None:

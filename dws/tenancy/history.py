@@ -64,7 +64,7 @@ class HistoryPolicy(Struct, frozen=True):
     def check_own(self, version: int, what: str) -> None:
         """Raise Refused, with `what` as the subject, if a version is that of the bucket's predecessor."""
         if self.is_inherited(version):
-            advice = "an admin can download it with `dws get`, or run `dws bucket reopen NAME`"
+            advice = "an admin can read it with `dws get --at`, or merge both with `dws bucket reopen`"
             raise Refused(f"{what} belongs to a removed bucket of this name; {advice}")
 
 

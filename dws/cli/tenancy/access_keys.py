@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dws.access.policy import has_ended
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output
 from dws.cli.local_path import LocalPath
@@ -14,7 +15,8 @@ from dws.cli.session import Session, client_command, client_options, pass_sessio
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds
 from dws.errors import NotFound
-from dws.tenancy.config import top_folder
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.records import BUCKETS
 from dws.tenancy.validation import is_bucket
 
 if TYPE_CHECKING:
@@ -105,7 +107,7 @@ def create(
 def ls(session: Session, /) -> None:
     """List the access keys with their grants, expiry and last use."""
     with session.client() as client:
-        infos = client.access_keys()
+        infos, config = client.access_keys(), ClusterConfig(client.list(BUCKETS))
     if session.json:
         output.emit_json_list(it.key.document | {"last_used_at": it.last_used_at or None} for it in infos)
     elif infos:
@@ -115,7 +117,7 @@ def ls(session: Session, /) -> None:
                 it.key.id,
                 _expiry_text(it.key),
                 output.time_text(it.last_used_at),
-                it.key.grants_text,
+                _grants_text(it.key, config),
             )
             for it in infos
         )
@@ -132,6 +134,12 @@ def revoke(session: Session, /, name: str) -> None:
     """Revoke an access key, with its token and its presigned URLs."""
     with session.client() as client:
         output.say(f"revoked the access key {client.revoke_access_key(name).name}")
+
+
+def _grants_text(key: "AccessKey", config: ClusterConfig) -> str:
+    owner = Principal.of_key(FrontEnd.HTTP, key)
+    ended = ", ".join(it for it in owner.folders(Action.READ, Action.DEPLOY) if has_ended(owner, it, config))
+    return f"{key.grants_text} (ended when the bucket was removed: {ended})" if ended else key.grants_text
 
 
 def _warn_of_missing_buckets(client: "Client", owner: Principal) -> None:

@@ -11,6 +11,7 @@ from dws.cli import exits, output, prompts
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
+from dws.diagnostics.doctor_space import purge_command
 from dws.errors import NotConfigured
 from dws.primitives.units import parse_size
 from dws.tenancy.bucket_history import HistoryChange
@@ -102,7 +103,7 @@ def create(
         elif made.name_reused_at:
             output.say(
                 "it gets neither the history nor the keys of the removed bucket of this name;"
-                " `dws bucket reopen` would bring those back"
+                " if both have the same owner, `dws bucket reopen` merges them"
             )
         if holders := _keys_granted(client, made):
             output.warn(f"these existing access keys already have access to it: {holders}")
@@ -240,7 +241,7 @@ def rm(session: Session, /, name: str) -> None:
         output.say(f"removed the bucket {output.printable(removed.name)}")
         if removed.kept_versions:
             kept = output.bytes_text(removed.kept_bytes)
-            output.say(f"its history still keeps {kept}, which `dws history --purge` deletes")
+            output.say(f"its history still keeps {kept}, which `{purge_command(removed.name)}` deletes")
         if holders := _keys_granted(client, settings_of(removed)):
             output.say(f"these access keys no longer have access there: {holders}")
 
@@ -266,6 +267,7 @@ def reopen(session: Session, /, name: str, yes: bool) -> int:
         _print_settings(session, client, name, shows_site=False)
         if holders := _keys_granted(client, reopened):
             output.say(f"these access keys have access to it: {holders}")
+        output.say("to bring back its pages, use `dws undo` or `dws restore`")
     return exits.OK
 
 
