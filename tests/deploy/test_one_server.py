@@ -170,7 +170,9 @@ def grow(first: Host, others: list[Host]) -> None:
 
     def has_two_copies() -> bool:
         status = json.loads(first.run("dws status --json"))
-        return bool(status["page_copies"] == [0, 0, status["pages"] + status["kept_versions"], 0])
+        none, one, two, more = status["page_copies"]
+        # The configuration and the files that protect pages are on all three servers.
+        return none == one == 0 < more < two
 
     until(has_two_copies, "every page has two copies")
     until(lambda: not findings(first), "dws doctor finds nothing")
