@@ -193,8 +193,8 @@ def unrest(world: World) -> str:
         return "the balancer has requests that it has not replied to"
     if world.options.history and balancer.decisions.handed > balancer.decisions.durable:
         return "the balancer is still writing to its catalog"
-    if balancer.batches.open_batches:
-        return f"{len(balancer.batches.open_batches)} batches are open"
+    if balancer.batches.uncommitted:
+        return f"{len(balancer.batches.uncommitted)} batches are open"
     for server in world.servers:
         if len(server.service.replier):
             return f"{server.name} has requests that it has not replied to"
