@@ -624,7 +624,7 @@ class VersionList(_Message, tag="version-list"):
     after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     after_version: VersionOrNull
     now: Time
-    # The pages whose version of the time `at` is gone. None before 0.4.0.
+    # The pages that existed at the requested time, in a version that is no longer kept. None before 0.4.0.
     forgotten: Annotated[list[Name], Meta(max_length=LIST_MAX_ENTRIES)] | None = None
 
 

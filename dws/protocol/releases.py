@@ -67,7 +67,7 @@ def is_blob(name: str) -> bool:
 
 def claim_name(site: str) -> str:
     """Return the page that owns the files of a site's unfinished deploy."""
-    # With this ending, every version of dws treats the page as a lock, which has no history and no backup.
+    # The name ends like a deploy lock's, so that older nodes also keep it out of history and backups.
     return f"{site}{RELEASES_FOLDER}claim{LOCKS[0]}"
 
 

@@ -26,7 +26,7 @@ _ERASURES_MAX: Final = 8
 #: An erasure gives up on a server that makes no progress for this long, and ends if its client is as silent.
 _PATIENCE_S: Final = 30.0
 _STEP_TIMEOUT_S: Final = 10.0
-#: The most strays that are examined per server and tick. This limits how long the balancer is busy.
+#: The limit on copies outside the catalog that one tick examines per server. It keeps each tick short.
 _EXAMINED_MAX: Final = 5_000
 #: The most remains that are reported for one server.
 _REMAINS_MAX: Final = 10
@@ -44,7 +44,7 @@ class WipeStep(Purpose, frozen=True):
 
 
 class _Work(Struct):
-    """The progress of one erasure on one run of a web server."""
+    """The progress of one erasure on one web server. It starts again if that server restarts."""
 
     target: str
     server: Server
