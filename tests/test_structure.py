@@ -36,13 +36,13 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
     "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.console",
-    "dws.filesystem", "dws.backup", "dws.gateway", "dws.cli",
+    "dws.filesystem", "dws.backup", "dws.gateway", "dws.host", "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.https.issuance",
     "dws.https.problems", "dws.https.renewal", "dws.stores.catalog.rebuild_state",
-    "dws.console.services.traffic",
+    "dws.console.services.traffic", "dws.host.roster", "dws.host.report",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values",
 )  # fmt: skip
@@ -50,7 +50,7 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("access",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https"),
-    ("gateway", "apps"), ("http", "s3", "backup"), ("console", "filesystem"), ("cli",),
+    ("gateway", "apps", "host"), ("http", "s3", "backup"), ("console", "filesystem"), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 

@@ -36,6 +36,7 @@ MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
 #: Buckets, access keys, domains and certificates; the audit log; and when each access key was last used.
 CONFIG_PREFIX: Final = f"{RESERVED_PREFIX}config/"
 KEYS_PREFIX: Final = f"{CONFIG_PREFIX}keys/"
+ROSTER_PAGE: Final = f"{CONFIG_PREFIX}hosts"
 AUDIT_PREFIX: Final = f"{RESERVED_PREFIX}audit/"
 KEY_USE_PREFIX: Final = f"{RESERVED_PREFIX}key-use/"
 #: The accounts at certificate authorities, and the progress of certificate orders.

@@ -1,0 +1,1 @@
+"""The cluster-wide changes that follow when hosts join and leave."""

@@ -1,0 +1,63 @@
+"""The files in a host's data directory."""
+
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from dws.errors import Refused
+from dws.host.roster import Roster
+from dws.stores.atomic_files import write_atomic
+
+_Document = TypeVar("_Document", bound=Struct)
+
+
+class Identity(Struct, frozen=True):
+    """Who a host is. With `is_invited`, it never founds a cluster, even if its join was interrupted."""
+
+    host_id: str
+    is_invited: bool = False
+
+
+class HostDirectory:
+    """A host's data directory. The identity is written first, then the keys, and the roster last."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path = path.absolute()
+        self.identity_file = path / "host.json"
+        self.keys = path / "keys"
+        self.roster_file = path / "roster.json"
+        self.balancers_file = path / "balancers"
+        self.balancer = path / "balancer"
+        self.webserver = path / "webserver"
+        self.gateway = path / "gateway"
+        self.etcd = path / "etcd"
+
+    def identity(self) -> Identity | None:
+        return load_document(self.identity_file, Identity)
+
+    def save_identity(self, identity: Identity) -> None:
+        save_document(self.identity_file, identity)
+
+    def roster(self) -> Roster | None:
+        """Return the last roster that this host saw, or None if it has not founded or joined a cluster."""
+        return load_document(self.roster_file, Roster)
+
+    def save_roster(self, roster: Roster) -> None:
+        save_document(self.roster_file, roster)
+
+
+def load_document(file: Path, kind: type[_Document]) -> _Document | None:
+    """Return the content of a JSON file, or None if the file is missing. Raise Refused if it is damaged."""
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=kind)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        raise Refused(f"{file} is damaged: {error}") from None
+
+
+def save_document(file: Path, document: Struct) -> None:
+    text = msgspec.json.format(msgspec.json.encode(document)).decode()
+    write_atomic(file, f"{text}\n", mode=0o600, keep_owner=True)

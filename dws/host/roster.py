@@ -1,0 +1,145 @@
+"""The roster: the hosts of a cluster, and the roles that each of them should run.
+
+The roster says what is wanted, and each host's agent makes its own nodes match. Hosts of different versions
+share it, so a field keeps its name, and a new field needs a default.
+"""
+
+from enum import StrEnum
+from typing import Final, Self
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from patterns.address import Address
+
+DEFAULT_PORT: Final = 5600
+HOSTS_MAX: Final = 200
+#: The number of hosts that run a balancer and an etcd member in a highly available cluster.
+VOTERS: Final = 3
+
+# Offsets from a host's base port. The balancer has the first three ports.
+_AGENT_OFFSET: Final = 3
+_ETCD_CLIENT_OFFSET: Final = 4
+_ETCD_PEER_OFFSET: Final = 5
+
+
+class HostState(StrEnum):
+    JOINING = "joining"
+    """The host has redeemed an invitation, but none of its web servers has come up yet."""
+    ACTIVE = "active"
+    LEAVING = "leaving"
+    """The host keeps running while its pages and its vote move to other hosts."""
+    STOPPING = "stopping"
+    """The host must stop all its nodes, so that the balancer can forget them. Its agent keeps running."""
+
+
+class Seat(Struct, frozen=True):
+    """A host's membership in the etcd that dws manages.
+
+    Attributes:
+        id: The name of the etcd member and of its data directory. It is never reused.
+        initial_cluster: etcd's --initial-cluster. While it is empty, the member must not start.
+        is_first: True for the member that creates the etcd cluster.
+        is_voter: True once the member has voted. From then on it must never start without its data.
+    """
+
+    id: str
+    initial_cluster: str = ""
+    is_first: bool = False
+    is_voter: bool = False
+
+
+class Host(Struct, frozen=True, kw_only=True):
+    """A host's entry. The coordinator sets `state`, `runs_balancer` and `seat`, and the host itself the rest.
+
+    Attributes:
+        id: A random id, which tells a reinstalled host from its predecessor of the same name.
+        name: Also the name of its balancer and of its gateway.
+        address: Where the other hosts reach it.
+        is_address_fixed: False while a first host listens on loopback only because that is the default.
+        servers: The names of its web servers, one for each disk.
+        can_vote: True if etcd is installed.
+        is_forced_out: True if the operator accepts that its removal may lose pages.
+    """
+
+    id: str
+    name: str
+    address: str
+    port: int = DEFAULT_PORT
+    is_address_fixed: bool = True
+    place: str = ""
+    version: str = ""
+    servers: tuple[str, ...] = ()
+    can_vote: bool = False
+    state: HostState = HostState.JOINING
+    is_forced_out: bool = False
+    runs_balancer: bool = False
+    seat: Seat | None = None
+
+    @property
+    def balancer(self) -> Address:
+        return Address(self.address, self.port)
+
+    @property
+    def agent(self) -> Address:
+        return Address(self.address, self.port + _AGENT_OFFSET)
+
+    @property
+    def etcd_client(self) -> Address:
+        return Address(self.address, self.port + _ETCD_CLIENT_OFFSET)
+
+    @property
+    def etcd_peer(self) -> Address:
+        return Address(self.address, self.port + _ETCD_PEER_OFFSET)
+
+
+class OpenInvitation(Struct, frozen=True):
+    """An invitation, known by the digest of its secret. `used_by` is the id of the host that redeemed it."""
+
+    digest: str
+    expires_at: float
+    used_by: str = ""
+
+
+class Roster(Struct, frozen=True, kw_only=True):
+    """The hosts of one cluster.
+
+    Attributes:
+        id: A random id, chosen by the first host.
+        generation: Increases with every change.
+        copies: The number of copies that the balancers keep now.
+        wanted_copies: The operator's choice, or 0. `copies` rises to it when there are enough web servers.
+        settings: The settings that all hosts share.
+        etcd_id: The token of the etcd that dws manages, or "" if there is none.
+        uses_etcd: True once the balancers share their log through that etcd.
+        external_peers: The address of an etcd that the operator runs. dws then manages none.
+    """
+
+    id: str
+    generation: int = 1
+    hosts: tuple[Host, ...]
+    copies: int = 1
+    wanted_copies: int = 0
+    settings: dict[str, str] = {}
+    etcd_id: str = ""
+    uses_etcd: bool = False
+    external_peers: str = ""
+    invitations: tuple[OpenInvitation, ...] = ()
+
+    @property
+    def balancers(self) -> list[str]:
+        """The balancers' endpoints."""
+        return [host.balancer.endpoint for host in self.hosts if host.runs_balancer]
+
+    def host(self, host_id: str) -> Host | None:
+        return next((host for host in self.hosts if host.id == host_id), None)
+
+    def named(self, name: str) -> Host | None:
+        return next((host for host in self.hosts if host.name.casefold() == name.casefold()), None)
+
+    def with_host(self, host: Host) -> Self:
+        """Return the roster with this entry added, or in place of the entry with the same id."""
+        return replace(self, hosts=tuple({each.id: each for each in (*self.hosts, host)}.values()))
+
+    def without_host(self, host_id: str) -> Self:
+        return replace(self, hosts=tuple(host for host in self.hosts if host.id != host_id))

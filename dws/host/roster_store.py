@@ -1,0 +1,103 @@
+"""The roster's page in the cluster.
+
+Admin keys can write the page, but an invitation in it yields the key file, which they must not get. The page
+is therefore signed with a key that only the key file provides.
+"""
+
+import hmac
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+from msgspec.structs import replace
+
+from dws.auth.keys import ClusterKeys
+from dws.errors import Conflict, NotConfigured, NotFound, Unavailable, WrongCluster
+from dws.host.roster import Roster
+from dws.protocol.messages import ABSENT
+from dws.protocol.names import ROSTER_PAGE
+from dws.sdk.client import Client
+
+_ATTEMPTS: Final = 20
+_WRITE_TIMEOUT_S: Final = 10.0
+
+
+class RosterStore:
+    """Reads and changes the roster. Each thread needs its own store.
+
+    `known` is the newest roster seen so far. If the page is missing or older, as in a new cluster or after a
+    rebuild of the catalog, the store writes that roster back.
+    """
+
+    def __init__(self, client: Client, keys: ClusterKeys, known: Roster | None = None) -> None:
+        self.client = client
+        self.keys = keys
+        self.known = known
+        self._signing_key = blake3(keys.identity.secret, derive_key_context="dws roster 1").digest()
+        self._version = ABSENT
+        self._stored: Roster | None = None
+
+    def read(self) -> Roster:
+        """Return the current roster. While the page is unchanged, this takes one request to the balancer."""
+        return self.change(lambda roster: roster)
+
+    def change(self, edit: Callable[[Roster], Roster]) -> Roster:
+        """Apply `edit` atomically, and return the result. `edit` may be called several times, and may raise.
+
+        Raises NotConfigured if the cluster has no roster.
+        """
+        for _ in range(_ATTEMPTS):
+            current = self._newest()
+            edited = edit(current)
+            if edited == self._stored:
+                return edited
+            if edited != current:
+                edited = replace(edited, generation=current.generation + 1)
+            if self._write(edited):
+                self.known = edited
+                return edited
+        raise Conflict(f"other hosts changed the list of hosts {_ATTEMPTS} times in a row; try again")
+
+    def _newest(self) -> Roster:
+        [page] = self.client.stat([ROSTER_PAGE])
+        version = page.record.version if page else ABSENT
+        if version != self._version or self._stored is None:
+            # The content may be newer than the version. A write then fails its condition, and is repeated.
+            self._stored, self._version = self._fetch() if page else None, version
+        if self._stored and self.known and self._stored.id != self.known.id:
+            raise WrongCluster("the balancer belongs to another cluster of hosts, which has the same keys")
+        self.known = max(filter(None, (self._stored, self.known)), key=lambda it: it.generation, default=None)
+        if self.known is None:
+            raise NotConfigured(
+                "this cluster has no list of hosts, because `dws host run` did not start it;"
+                " `dws setup --convert` converts an installation"
+            )
+        return self.known
+
+    def _fetch(self) -> Roster | None:
+        """Return the roster in the page, or None if the page must be written again."""
+        try:
+            signature, _, body = self.client.get(ROSTER_PAGE).partition(b"\n")
+        except NotFound:
+            return None
+        except Unavailable:
+            # A lone host that has replaced its disk can get the roster from nobody else.
+            if self.known is not None and len(self.known.hosts) == 1:
+                return None
+            raise
+        is_authentic = hmac.compare_digest(signature, self._signature(body))
+        return msgspec.json.decode(body, type=Roster) if is_authentic else None
+
+    def _write(self, roster: Roster) -> bool:
+        """Store the roster. Return False if another writer was first."""
+        body = msgspec.json.encode(roster)
+        pages = {ROSTER_PAGE: self._signature(body) + b"\n" + body}
+        try:
+            self.client.put(pages, conditions={ROSTER_PAGE: self._version}, timeout_s=_WRITE_TIMEOUT_S)
+        except Conflict:
+            return False
+        return True
+
+    def _signature(self, body: bytes) -> bytes:
+        return blake3(body, key=self._signing_key).hexdigest().encode()
