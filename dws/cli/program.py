@@ -47,6 +47,7 @@ _SECTIONS: Final = {
     },
     "Setup and operation": {
         "setup": ("setup.command", "Set up this host as a server, with keys, settings and systemd services."),
+        "host": ("hosts.group", "Run a host, and invite, list and remove hosts."),
         "cluster": ("nodes.whole_cluster", "Run a whole cluster on this host."),
         "serve": ("nodes.serve", "Run a single node."),
         "keys": ("nodes.keys", "Create, show and rotate the keys of a cluster."),
@@ -63,8 +64,8 @@ _SECTIONS: Final = {
     },
 }
 
-#: Commands that run until they are stopped.
-_LONG_LIVED: Final = ("serve", "cluster")
+#: Groups with commands that run until they are stopped.
+_LONG_LIVED: Final = ("serve", "cluster", "host")
 #: Global options that are valid only with a subcommand that also has them.
 _SUBCOMMAND_OPTIONS: Final = ("timeout_s", "json")
 

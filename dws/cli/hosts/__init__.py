@@ -1,0 +1,1 @@
+"""`dws host`: run a host, and add and remove hosts."""

@@ -1,0 +1,42 @@
+"""How the commands that manage hosts find the cluster and its roster."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+
+from dws.auth.keys import ClusterKeys
+from dws.cli.session import Session, client_command, setting_option, stacked
+from dws.errors import ConfigError
+from dws.host.directory import HostDirectory
+from dws.host.roster_store import RosterStore
+from dws.settings.declarations import DECLARED
+
+_DATA = DECLARED["serve.data"]._replace(
+    help="The directory of `dws host run`, which supplies the balancers and the key file."
+)
+#: Gives a command --data, --json and the options for connecting, and passes the Session to it.
+host_command = stacked(setting_option(_DATA), client_command)
+
+
+def host_directory(session: Session) -> HostDirectory | None:
+    """Return the directory that --data or its setting names, if any."""
+    path: Path | None = session.settings.get(_DATA.key, session.flags.get(_DATA.key))
+    return HostDirectory(path) if path else None
+
+
+@contextmanager
+def open_roster(session: Session) -> Iterator[RosterStore]:
+    """Connect to the cluster with its key file, and yield the store of its roster."""
+    if directory := host_directory(session):
+        if not directory.roster_file.exists():
+            raise ConfigError(f"{directory.path} is not the data directory of `dws host run`")
+        session.flags.setdefault("balancer", f"file://{directory.balancers_file}")
+        session.flags.setdefault("keys", str(directory.keys))
+    if session.keys is None:
+        raise click.UsageError("this command needs the cluster's key file: use --data DIR or --keys FILE")
+    # The key file outranks a client key from the environment, which may not be an admin key.
+    session.flags.setdefault("keys", str(session.keys))
+    with session.client() as client:
+        yield RosterStore(client, ClusterKeys.load(session.keys))

@@ -1,0 +1,33 @@
+"""The `dws host` command group."""
+
+from typing import Final
+
+import click
+
+from dws.cli.lazy_group import LazyGroup
+from patterns.zeromq import interrupts
+
+_COMMANDS: Final = {
+    "run": ("hosts.run", "Run everything that this host needs."),
+    "invite": ("hosts.invite", "Print an invitation with which another host can join."),
+    "ls": ("hosts.ls", "List the hosts, and say which failures the cluster survives."),
+    "remove": ("hosts.remove", "Remove a live or dead host from the cluster."),
+    "recover": ("hosts.recover", "Continue on this host after the other voting hosts were lost."),
+}
+
+
+@click.group(
+    cls=LazyGroup,
+    sections={"Commands": _COMMANDS},
+    epilog="""\b
+Examples:
+  dws host run --data /srv/dws               start a cluster, or restart this host
+  dws host invite --data /srv/dws            print an invitation for the next host
+  dws host ls --data /srv/dws
+""",
+)
+@click.pass_context
+def host(ctx: click.Context) -> None:
+    """Run a host, and invite, list and remove hosts."""
+    if ctx.invoked_subcommand != "run":
+        ctx.with_resource(interrupts.raised())

@@ -1,0 +1,1 @@
+"""The agent, which keeps the nodes of one host in line with the roster."""
