@@ -101,6 +101,8 @@ HOLDERS_MAX: Final = 512
 HELD_MAX_NAMES: Final = 4_000
 #: The maximum number of app processes that a balancer reports.
 APPS_MAX: Final = 4096
+#: The maximum number of gateways, S3 gateways and consoles that a balancer tracks.
+FRONT_ENDS_MAX: Final = 256
 #: The maximum number of partitioned web server pairs that a balancer tracks and reports.
 PAIRS_MAX: Final = 1_000
 #: The timeout of a connectivity test from one web server to another.
@@ -119,7 +121,7 @@ KEEP_MAX_S: Final = 100 * 365 * 86_400
 TIME_MAX: Final = 253_402_300_799
 
 #: This release's protocol feature level. The first releases had 0. Level 1 added partial chunks in a Stage.
-LEVEL: Final = 5
+LEVEL: Final = 6
 #: The lowest feature level that stores a page's user metadata.
 EXTRA_LEVEL: Final = 2
 #: The lowest feature level that supports Assemble.

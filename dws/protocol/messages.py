@@ -25,6 +25,7 @@ from dws.protocol.limits import (
     EPOCH_BITS,
     EXTRA_MAX_BYTES,
     FETCH_MAX_PAGES,
+    FRONT_ENDS_MAX,
     HELD_MAX_NAMES,
     HOT_MAX,
     KEEP_MAX_S,
@@ -59,6 +60,8 @@ CONTESTED: Final = "contested"
 DRAINING: Final = "draining"
 DRAINED: Final = "drained"
 """The state of an app process that has finished its requests and receives no new ones."""
+STOPPED: Final = "stopped"
+"""The state of a gateway or console that was shut down cleanly."""
 
 # -- balancer states in a high-availability cluster --------------------------------------
 
@@ -105,6 +108,8 @@ ContentType = Annotated[str, Meta(max_length=CONTENT_TYPE_MAX)]
 Extra = Annotated[bytes, Meta(max_length=EXTRA_MAX_BYTES)]
 # Request counts per latency bucket of RESPONSE_BOUNDS_S (not cumulative), followed by an overflow bucket.
 Histogram = Annotated[list[Count], Meta(max_length=len(RESPONSE_BOUNDS_S) + 1)]
+# What a front end serves (`sites`, `s3` or `console`), with the URL of each service.
+Services = Annotated[dict[Text, Text], Meta(max_length=8)]
 
 #: Write conditions. ABSENT: the page must not exist. A positive value is the required current version.
 ANY: Final = -1
@@ -865,6 +870,28 @@ class AppStatus(_Message):
     dws_version: Text = ""  # empty if unknown, or before 0.2.0
 
 
+class FrontEndStatus(_Message):
+    """The status of a gateway, S3 gateway or console: `alive`, `dead`, `stopped`, or `joining` while the
+    balancer waits for its first heartbeat. The other fields are those of its last FrontEndBeat."""
+
+    name: Text
+    role: Text
+    host: Text
+    url: Text
+    services: Services
+    dws_version: Text
+    state: Text
+    last_beat_age_s: float
+    trouble: Text = ""
+
+    @property
+    def is_down(self) -> bool:
+        return self.state in (DEAD, STOPPED)
+
+    def is_called(self, name: str) -> bool:
+        return name == self.name or name.rstrip("/") == self.url
+
+
 class ClusterStatus(_Message, tag="cluster"):
     cluster: OptionalId
     epoch: Epoch
@@ -900,6 +927,7 @@ class ClusterStatus(_Message, tag="cluster"):
     file_bytes: Count | None = None
     closed: Text = ""  # why a rebuilt catalog keeps all pages private and read-only, with the remedy
     clock: Text = ""  # the current problem with the nodes' clocks, if any
+    front_ends: Annotated[list[FrontEndStatus], Meta(max_length=FRONT_ENDS_MAX)] = []
 
 
 class Drain(_Message, tag="drain"):
@@ -932,6 +960,12 @@ class Forget(_Message, tag="forget"):
     server: Name
     number: ServerNo = 0
     force: bool = False
+
+
+class ForgetFrontEnd(_Message, tag="forget-front-end"):
+    """A request to stop reporting the dead or stopped gateways and consoles that have this name or URL."""
+
+    name: Name
 
 
 class Maintained(_Message, tag="maintained"):
@@ -1679,11 +1713,31 @@ class Beat(_Message, tag="beat", kw_only=True):
     wall: Time = 0.0  # the Unix time of the server's clock; 0 before 0.4.0
 
 
+# -- front end → balancer, heartbeats -----------------------------------------------------
+
+#: The prefix of a front end's heartbeat frame. Only a balancer that subscribes to it gets such frames.
+FRONT_END_TOPIC: Final = b"front-end:"
+
+
+class FrontEndBeat(_Message, tag="front-end-beat"):
+    """The heartbeat of a gateway, S3 gateway or console, sent once a second and when it shuts down."""
+
+    name: Text
+    role: Text  # `gateway`, `s3` or `console`
+    host: Text  # the name of the machine
+    url: Text  # the address that the process listens on
+    services: Services
+    dws_version: Text
+    trouble: Text = ""  # why its health check fails, if it does
+    is_stopping: bool = False
+
+
 # -- codecs --------------------------------------------------------------------------------
 
 ClientRequest = (
     Locate | Reserve | Await | Abort | Remove | List | Stat | Why | Status | NodeStats | Ping
     | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage | Revise | Versions | Erase
+    | ForgetFrontEnd
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
@@ -1717,6 +1771,7 @@ decode_page_reply = msgspec.msgpack.Decoder(PageReply).decode
 decode_reply = msgspec.msgpack.Decoder(BalancerReply | PageReply).decode
 decode_job = msgspec.msgpack.Decoder(Job).decode
 decode_any_beat = msgspec.msgpack.Decoder(Beat | AppBeat).decode
+decode_front_end_beat = msgspec.msgpack.Decoder(FrontEndBeat).decode
 decode_talk = msgspec.msgpack.Decoder(AppTalk).decode
 decode_app_reply = msgspec.msgpack.Decoder(AppReply).decode
 decode_record = msgspec.msgpack.Decoder(Record).decode

@@ -25,6 +25,8 @@ from dws.protocol.messages import (
     Erase,
     Fetch,
     Forget,
+    ForgetFrontEnd,
+    FrontEndBeat,
     Hello,
     Hold,
     List,
@@ -76,8 +78,9 @@ TAKES: Final[dict[type[Any], str]] = {
     Relay: READ,  # the leader checks the wrapped request separately
     Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE, Revise: WRITE,
     Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN, Erase: ADMIN,
+    ForgetFrontEnd: ADMIN,
     Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Beat: NODE,
-    AppHello: NODE, AppBeat: NODE, Relayed: NODE,
+    AppHello: NODE, AppBeat: NODE, FrontEndBeat: NODE, Relayed: NODE,
     Hold: NODE,  # a lease holder can delay writes
     # to an app
     AppTalk: NODE,
@@ -135,4 +138,4 @@ def admin_only_page(message: object) -> str | None:
 def requests() -> set[type[Any]]:
     """Return all message types that a node can receive, other than replies."""
     kinds = (messages.ClientRequest, messages.ServerRequest, messages.PageRequest, messages.Job)
-    return {each for kind in kinds for each in get_args(kind)} | {Beat, AppBeat, AppTalk}
+    return {each for kind in kinds for each in get_args(kind)} | {Beat, AppBeat, AppTalk, FrontEndBeat}
