@@ -73,11 +73,11 @@ class FrontEndRegistry:
             if entry.state != JOINING and now < entry.dead_at
         }
         for each in listed:
-            beat = FrontEndBeat(each.name, each.role, each.host, each.url, each.services, each.dws_version)
-            if known := self._entries.get(_key(beat)):
+            if known := self._entries.get(_key(each)):
                 # Whether it has replaced another front end is decided in the adopted list.
                 known.new_at = None
                 continue
+            beat = FrontEndBeat(*_key(each), each.services, each.dws_version, "", each.reserved_hosts)
             state, dead_at = (each.state, now) if each.is_down else (JOINING, now + JOINING_S)
             self._put(_Entry(beat, now - each.last_beat_age_s, state, dead_at), now)
 
@@ -127,5 +127,5 @@ def _status(entry: _Entry, now: float) -> FrontEndStatus:
     beat, state = entry.beat, entry.state_at(now)
     return FrontEndStatus(
         beat.name, beat.role, beat.host, beat.url, beat.services, beat.dws_version, state,
-        max(0.0, now - entry.heard_at), beat.trouble if state == ALIVE else "",
+        max(0.0, now - entry.heard_at), beat.trouble if state == ALIVE else "", beat.reserved_hosts,
     )  # fmt: skip

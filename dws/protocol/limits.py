@@ -103,6 +103,8 @@ HELD_MAX_NAMES: Final = 4_000
 APPS_MAX: Final = 4096
 #: The maximum number of gateways, S3 gateways and consoles that a balancer tracks.
 FRONT_ENDS_MAX: Final = 256
+#: The maximum number of S3 and console host names that one front end reports.
+RESERVED_HOSTS_MAX: Final = 64
 #: The maximum number of partitioned web server pairs that a balancer tracks and reports.
 PAIRS_MAX: Final = 1_000
 #: The timeout of a connectivity test from one web server to another.

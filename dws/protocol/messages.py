@@ -40,6 +40,7 @@ from dws.protocol.limits import (
     PLACE_MAX,
     PRIVATE_MAX,
     REFUSED_MAX,
+    RESERVED_HOSTS_MAX,
     RESPONSE_BOUNDS_S,
     SERVERS_MAX,
     TEXT_MAX,
@@ -108,8 +109,10 @@ ContentType = Annotated[str, Meta(max_length=CONTENT_TYPE_MAX)]
 Extra = Annotated[bytes, Meta(max_length=EXTRA_MAX_BYTES)]
 # Request counts per latency bucket of RESPONSE_BOUNDS_S (not cumulative), followed by an overflow bucket.
 Histogram = Annotated[list[Count], Meta(max_length=len(RESPONSE_BOUNDS_S) + 1)]
-# What a front end serves (`sites`, `s3` or `console`), with the URL of each service.
+# What a front end serves (`gateway`, `s3` or `console`), with the URL of each service.
 Services = Annotated[dict[Text, Text], Meta(max_length=8)]
+# The host names at which a front end serves S3 or the console. `*.NAME` stands for all names below NAME.
+ReservedHosts = Annotated[tuple[Text, ...], Meta(max_length=RESERVED_HOSTS_MAX)]
 
 #: Write conditions. ABSENT: the page must not exist. A positive value is the required current version.
 ANY: Final = -1
@@ -751,6 +754,10 @@ class ServerStatus(_Message):
     place: WholePlace = ""
     dws_version: Text = ""  # empty if unknown, or before 0.2.0
     http_lag_s: Seconds = 0.0  # how long a request waits for the server's HTTP process
+    inodes: Count = 0  # of the server's file system; 0 if unknown or unlimited
+    inodes_free: Count = 0
+    refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
+    full_in_s: float = -1.0  # when the server will be full at its recent growth; -1: it is not filling
 
 
 class RefusedServer(_Message):
@@ -883,6 +890,7 @@ class FrontEndStatus(_Message):
     state: Text
     last_beat_age_s: float
     trouble: Text = ""
+    reserved_hosts: ReservedHosts = ()
 
     @property
     def is_down(self) -> bool:
@@ -928,6 +936,7 @@ class ClusterStatus(_Message, tag="cluster"):
     closed: Text = ""  # why a rebuilt catalog keeps all pages private and read-only, with the remedy
     clock: Text = ""  # the current problem with the nodes' clocks, if any
     front_ends: Annotated[list[FrontEndStatus], Meta(max_length=FRONT_ENDS_MAX)] = []
+    refused_bytes: Count = 0  # the size of a recently refused upload for which there is still no space
 
 
 class Drain(_Message, tag="drain"):
@@ -1711,6 +1720,10 @@ class Beat(_Message, tag="beat", kw_only=True):
     # The versions of the uploads that received data in the last few seconds. None before 0.4.0.
     uploads: Annotated[list[Version], Meta(max_length=UPLOADS_MAX)] | None = None
     wall: Time = 0.0  # the Unix time of the server's clock; 0 before 0.4.0
+    inodes: Count = 0  # of the server's file system; 0 if unknown or unlimited
+    inodes_free: Count = 0
+    growth_bytes_s: Annotated[float, Meta(ge=0)] = 0.0  # the lasting rate at which free space shrinks
+    refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
 
 
 # -- front end → balancer, heartbeats -----------------------------------------------------
@@ -1729,6 +1742,7 @@ class FrontEndBeat(_Message, tag="front-end-beat"):
     services: Services
     dws_version: Text
     trouble: Text = ""  # why its health check fails, if it does
+    reserved_hosts: ReservedHosts = ()
     is_stopping: bool = False
 
 
