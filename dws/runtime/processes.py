@@ -1,7 +1,7 @@
 """Running a node as a child process, with restart backoff and log rotation.
 
 Each node runs in its own Unix session, so Ctrl-C reaches only the supervisor. The node watches a pipe (the
-lifeline) and exits when the supervisor dies. Its output is appended to its log, so the log can be truncated.
+lifeline) and exits when the supervisor dies.
 """
 
 import os
@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Final
@@ -114,36 +115,34 @@ class ChildProcess(subprocess.Popen[bytes]):
             os.close(self._lifeline)
 
 
-class NodeProcess:
+class RestartableProcess(ABC):
     """The child process of one named node, across restarts. This class is not thread-safe."""
 
-    def __init__(
-        self, name: str, role: str, arguments: Sequence[str], data: Path, log: Path, backoff: Backoff
-    ) -> None:
+    def __init__(self, name: str, role: str, arguments: Sequence[str], data: Path, backoff: Backoff) -> None:
         """Prepare to run `dws serve` with `arguments`. `data` is the node's data directory."""
         self.name = name
         self.role = role
         self.arguments = list(arguments)
         self.data = data
-        self.log = log
-        self.shares_stdout = False
-        """If True, the node's stdout goes to the supervisor's stdout and not to the log file."""
         self.endpoint = ""
         self.restart_at: float | None = None
         self._backoff = backoff
         self._process: ChildProcess | None = None
         self._started_at = 0.0
-        self._log_from = 0
+
+    @abstractmethod
+    def _spawn(self, command: Sequence[str]) -> ChildProcess:
+        """Start `command`, and direct its output."""
+
+    def unseen_output(self) -> str:
+        """Return the output that may explain a failure, unless the operator has already seen it."""
+        return ""
 
     def start(self) -> None:
         """Start the process, without waiting for it to bind its port and publish its endpoint."""
-        self.log.parent.mkdir(parents=True, exist_ok=True)
         # Remove any stale node.json. The new process could get the same pid, for example in a container.
         withdraw(self.data)
-        command = [sys.executable, "-P", "-m", "dws", "serve", *self.arguments]
-        with self.log.open("ab") as log:
-            self._log_from = log.tell()
-            self._process = ChildProcess(command, stdout=None if self.shares_stdout else log, stderr=log)
+        self._process = self._spawn([sys.executable, "-P", "-m", "dws", "serve", *self.arguments])
         self._started_at = time.monotonic()
         self.restart_at = None
         self.endpoint = ""
@@ -189,6 +188,28 @@ class NodeProcess:
         is safe, because all acknowledged data is already fsynced."""
         process, self._process, self.endpoint = self._process, None, ""
         return process is None or process.finish(until)
+
+
+class NodeProcess(RestartableProcess):
+    """A node whose output is appended to a log file, so that the file can be truncated."""
+
+    def __init__(
+        self, name: str, role: str, arguments: Sequence[str], data: Path, log: Path, backoff: Backoff
+    ) -> None:
+        super().__init__(name, role, arguments, data, backoff)
+        self.log = log
+        self.shares_stdout = False
+        """If True, the node's stdout goes to the supervisor's stdout and not to the log file."""
+        self._log_from = 0
+
+    def _spawn(self, command: Sequence[str]) -> ChildProcess:
+        self.log.parent.mkdir(parents=True, exist_ok=True)
+        with self.log.open("ab") as log:
+            self._log_from = log.tell()
+            return ChildProcess(command, stdout=None if self.shares_stdout else log, stderr=log)
+
+    def unseen_output(self) -> str:
+        return "\n".join(f"  {line}" for line in self.tail()) or f"  {self.log} is empty"
 
     def tail(self) -> list[str]:
         """Return the last lines that the node has logged since it was last started."""

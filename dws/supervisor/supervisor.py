@@ -9,13 +9,8 @@ file that excludes a second supervisor, and cluster.json while the cluster runs.
 
 A node that dies is restarted at once, then after 3 s, doubling up to 60 s. During startup only killed nodes
 are restarted, and a node that exits by itself aborts the startup.
-
-Shutdown order is the console, the gateways, the balancers, and then all web servers together. Once the
-balancers have stopped, no new write is acknowledged, and all acknowledged writes are on disk. The etcd
-members stop last, one at a time, so that each etcd leader can hand over to a running member.
 """
 
-import fcntl
 import json
 import signal
 import threading
@@ -33,12 +28,23 @@ from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
 from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
-from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, restart_text
+from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.stores.atomic_files import write_atomic
 from dws.stores.etcd import NO_PEERS
 from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor import etcd_members
+from dws.supervisor.node_group import (
+    BALANCER,
+    CONSOLE,
+    ETCD,
+    GATEWAY,
+    S3,
+    WEBSERVER,
+    NodeGroup,
+    exit_text,
+    lock_directory,
+)
 from dws.supervisor.options import (
     BALANCERS_APART,
     KEYS_FILE,
@@ -59,18 +65,8 @@ from patterns.zeromq import interrupts
 if TYPE_CHECKING:
     from dws.sdk.client import Client
 
-BALANCER: Final = "balancer"
-GATEWAY: Final = "gateway"
-S3: Final = "s3"
-CONSOLE: Final = "console"
-WEBSERVER: Final = "webserver"
-ETCD: Final = "etcd"
-
 #: The healthy states: a web server that is in sync and serving, or a balancer that is leader or standby.
 _UP: Final = (ALIVE, DRAINING, "leading", "following")
-
-#: The shutdown order. All nodes of one role are stopped together.
-_STOP_ORDER: Final = (CONSOLE, S3, GATEWAY, BALANCER, WEBSERVER)
 
 _LOOPBACK: Final = "127.0.0.1"
 _POLL_S: Final = 0.05
@@ -79,7 +75,6 @@ _LEADER_CHECK_S: Final = 2.0
 #: The slowest expected rate at which a balancer without a saved replica map finds the pages of its catalog.
 _CATALOG_BYTES_S: Final = 2_000_000
 _STILL_WAITING_S: Final = 5.0
-_STOP_WITHIN_S: Final = 10.0
 _SITES_FILE: Final = "sites.json"
 #: The pages of one upload are stored on the same servers, so the initial site is uploaded in several parts.
 _PARTS_PER_WEBSERVER: Final = 8
@@ -114,7 +109,7 @@ class Supervisor:
         """The path of the cluster key file, or None if the cluster runs without authentication."""
         self._say = say or (lambda line: None)
         self._lock_file: IO[str] | None = None
-        self._nodes: list[NodeProcess] = []
+        self._nodes = NodeGroup(self._say, restarts=options.restart, address=self._address)
         # Protects the node processes: the watcher thread starts and reaps them while callers kill and stop.
         self._nodes_lock = threading.RLock()
         self._watcher: threading.Thread | None = None
@@ -160,16 +155,7 @@ class Supervisor:
         return self.options.start_timeout_s + size_bytes // _CATALOG_BYTES_S
 
     def _lock(self) -> None:
-        self.options.data.mkdir(parents=True, exist_ok=True)
-        file = (self.options.data / "supervisor.lock").open("a")
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            file.close()
-            raise Refused(
-                f"a cluster is already running in {self.options.data}; stop it, or choose another directory"
-            ) from None
-        self._lock_file = file
+        self._lock_file = lock_directory(self.options.data)
         interrupts.leftovers.append(self._unlink_cluster_file)
 
     def _load_keys(self) -> None:
@@ -329,8 +315,7 @@ class Supervisor:
         log_path = options.node_settings.get("access_log", options.access_log.path)
         node.shares_stdout = role in (GATEWAY, S3, CONSOLE, WEBSERVER) and log_path == STANDARD_OUTPUT
         node.rotate_log()
-        self._nodes.append(node)
-        node.start()
+        self._nodes.start(node)
         return node
 
     def _await_announced(self, node: NodeProcess) -> None:
@@ -347,12 +332,9 @@ class Supervisor:
         interrupts.check()
         for node in self._nodes:
             code = node.exit_code()
-            if code is not None:
-                if code >= 0 or not self.options.restart:
-                    raise DwsError(_failure(node, f"did not start: {_exit_text(code)}"))
-                self._node_ended(node)
-            if self._is_due(node):
-                node.start()
+            if code is not None and (code >= 0 or not self.options.restart):
+                raise DwsError(_failure(node, f"did not start: {exit_text(code)}"))
+            self._nodes.tend(node, code)
 
     def wait_until_alive(self, timeout_s: float, *, starting: bool = False) -> None:
         """Wait until all web servers are registered and in sync, or raise TimedOut naming the late ones."""
@@ -470,38 +452,12 @@ class Supervisor:
 
     def _watch(self) -> None:
         """Run the watcher thread, which restarts dead nodes, updates cluster.json and rotates large logs."""
-        down: set[str] = set()
         while not self._stop_watching.wait(_POLL_S):
             with self._nodes_lock:
-                changed = False
-                for node in self._nodes:
-                    if node.exit_code() is not None:
-                        self._node_ended(node)
-                        down.add(node.name)
-                        changed = True
-                    elif self._is_due(node):
-                        node.start()
-                        changed = True
-                    elif node.name in down and node.announced():
-                        down.discard(node.name)
-                        self._say(f"{node.name} is back, pid {node.pid}, {self._address(node)}")
-                        changed = True
-                    node.cut_log()
-                if changed:
+                if self._nodes.watch():
                     self._renew_cluster_file()
-
-    def _is_due(self, node: NodeProcess) -> bool:
-        if not self.options.restart or node.restart_at is None or interrupts.is_ending():
-            return False
-        return time.monotonic() >= node.restart_at
-
-    def _node_ended(self, node: NodeProcess) -> None:
-        pid, code, was_up = node.pid, node.exit_code(), bool(node.endpoint)
-        delay = node.ended()
-        again = restart_text(delay) if self.options.restart else "not restarting it"
-        self._say(f"{node.name} (pid {pid}) {_exit_text(code)}; {again}")
-        if not was_up or (code or 0) > 0:
-            self._say("\n".join(f"  {line}" for line in node.tail()) or f"  {node.log} is empty")
+                for node in self._nodes:
+                    node.cut_log()
 
     def wait(self) -> None:
         """Block until a termination signal arrives. The caller must still call stop()."""
@@ -514,23 +470,14 @@ class Supervisor:
         if self._watcher is not None:
             self._watcher.join()
             self._watcher = None
-        killed: list[str] = []
         with self._nodes_lock:
-            together = [[node for node in self._nodes if node.role == role] for role in _STOP_ORDER]
-            for nodes in [*together, *([node] for node in self._nodes if node.role == ETCD)]:
-                for node in nodes:
-                    node.terminate()
-                until = time.monotonic() + _STOP_WITHIN_S
-                killed += [node.name for node in nodes if not node.wait(until)]
-            self._nodes = []
+            is_clean = self._nodes.stop(list(self._nodes))
         if self._lock_file is not None:
             interrupts.leftovers.remove(self._unlink_cluster_file)
             lock, self._lock_file = self._lock_file, None
             with lock:
                 self._unlink_cluster_file()
-        if killed:
-            self._say(f"killed nodes that did not stop within {_STOP_WITHIN_S:g} s: {', '.join(killed)}")
-        return not killed
+        return is_clean
 
     def __enter__(self) -> Self:
         return self.start()
@@ -559,12 +506,6 @@ class Supervisor:
             "nodes": [msgspec.structs.asdict(node) for node in self.nodes],
         }
         write_atomic(self.options.data / "cluster.json", json.dumps(info, indent=2) + "\n")
-
-
-def _exit_text(code: int | None) -> str:
-    if code is not None and code < 0:
-        return f"was killed by {signal.Signals(-code).name}"
-    return f"exited with status {code}"
 
 
 def _failure(node: NodeProcess, what: str) -> str:

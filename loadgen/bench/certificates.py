@@ -17,8 +17,8 @@ from typing import Final
 import psutil
 
 from dws.runtime.processes import Backoff, NodeProcess
+from dws.supervisor.node_group import GATEWAY
 from dws.supervisor.options import KEYS_FILE
-from dws.supervisor.supervisor import GATEWAY
 from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.run import Run

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from dws.supervisor.supervisor import WEBSERVER
+from dws.supervisor.node_group import WEBSERVER
 from loadgen.bench import table
 from loadgen.bench.bucket import Bucket
 from loadgen.bench.driving import DriverFailed, Measured

@@ -26,8 +26,9 @@ from dws.errors import DwsError, TimedOut
 from dws.protocol.config import PROXY, Config
 from dws.protocol.names import format_version
 from dws.runtime.processes import Backoff, NodeProcess
+from dws.supervisor.node_group import GATEWAY, WEBSERVER
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
-from dws.supervisor.supervisor import GATEWAY, WEBSERVER, Supervisor
+from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
 from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed, Measured, drive, serving

@@ -8,8 +8,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 import dws
+from dws.supervisor.node_group import GATEWAY
 from dws.supervisor.options import ClusterOptions
-from dws.supervisor.supervisor import GATEWAY, Supervisor
+from dws.supervisor.supervisor import Supervisor
 from loadgen.bench.comparison import Processes
 from loadgen.bench.peers import Nginx
 from loadgen.bench.run import Run

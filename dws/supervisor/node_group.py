@@ -1,0 +1,118 @@
+"""The node processes of one data directory, which are restarted when they exit and are stopped in order.
+
+Shutdown order is the console, the gateways, the balancers, and then all web servers together. Once the
+balancers have stopped, no new write is acknowledged, and all acknowledged writes are on disk. The etcd
+members stop last, one at a time, so that each etcd leader can hand over to a running member.
+"""
+
+import fcntl
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import IO, Final, Generic, TypeVar
+
+from dws.errors import Refused
+from dws.runtime.processes import RestartableProcess, restart_text
+from patterns.zeromq import interrupts
+
+BALANCER: Final = "balancer"
+GATEWAY: Final = "gateway"
+S3: Final = "s3"
+CONSOLE: Final = "console"
+WEBSERVER: Final = "webserver"
+ETCD: Final = "etcd"
+
+LOCK_FILE: Final = "supervisor.lock"
+
+#: All nodes of one role are stopped together.
+_STOP_ORDER: Final = (CONSOLE, S3, GATEWAY, BALANCER, WEBSERVER)
+_STOP_WITHIN_S: Final = 10.0
+
+_Node = TypeVar("_Node", bound=RestartableProcess)
+
+
+def lock_directory(data: Path) -> IO[str]:
+    """Create `data`, and exclude other supervisors from it until the returned file is closed."""
+    data.mkdir(parents=True, exist_ok=True)
+    file = (data / LOCK_FILE).open("a")
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.close()
+        text = f"a cluster is already running in {data}; stop it, or choose another directory"
+        raise Refused(text) from None
+    return file
+
+
+def exit_text(code: int | None) -> str:
+    if code is not None and code < 0:
+        return f"was killed by {signal.Signals(-code).name}"
+    return f"exited with status {code}"
+
+
+class NodeGroup(Generic[_Node]):
+    """Running nodes. `say` gets status lines, in which `address` names a node's endpoint. Not thread-safe."""
+
+    def __init__(
+        self, say: Callable[[str], None], *, restarts: bool = True,
+        address: Callable[[_Node], str] = lambda node: node.endpoint,
+    ) -> None:  # fmt: skip
+        self._say = say
+        self._restarts = restarts
+        self._address = address
+        self._nodes: list[_Node] = []
+        self._down: set[_Node] = set()
+
+    def __iter__(self) -> Iterator[_Node]:
+        return iter(self._nodes)
+
+    def start(self, node: _Node) -> None:
+        self._nodes.append(node)
+        node.start()
+
+    def watch(self) -> bool:
+        """Notice the nodes that have exited, and restart those that are due. Return True on any change."""
+        return bool([node for node in self._nodes if self.tend(node, node.exit_code())])
+
+    def tend(self, node: _Node, exit_code: int | None) -> bool:
+        """Handle the exit or the restart of one node. Return True if its state has changed."""
+        if exit_code is not None:
+            self._note_exit(node, exit_code)
+        elif self._is_due(node):
+            node.start()
+        elif node in self._down and node.announced():
+            self._down.discard(node)
+            self._say(f"{node.name} is back, pid {node.pid}, {self._address(node)}")
+        else:
+            return False
+        return True
+
+    def _is_due(self, node: _Node) -> bool:
+        if not self._restarts or node.restart_at is None or interrupts.is_ending():
+            return False
+        return time.monotonic() >= node.restart_at
+
+    def _note_exit(self, node: _Node, code: int) -> None:
+        pid, was_up = node.pid, bool(node.endpoint)
+        delay = node.ended()
+        self._down.add(node)
+        again = restart_text(delay) if self._restarts else "not restarting it"
+        self._say(f"{node.name} (pid {pid}) {exit_text(code)}; {again}")
+        if (not was_up or code > 0) and (output := node.unseen_output()):
+            self._say(output)
+
+    def stop(self, nodes: Sequence[_Node]) -> bool:
+        """Stop these nodes in order and forget them. Return False if any had to be killed."""
+        killed: list[str] = []
+        together = [[node for node in nodes if node.role == role] for role in _STOP_ORDER]
+        for stage in [*together, *([node] for node in nodes if node.role == ETCD)]:
+            for node in stage:
+                node.terminate()
+            until = time.monotonic() + _STOP_WITHIN_S
+            killed += [node.name for node in stage if not node.wait(until)]
+        self._nodes = [node for node in self._nodes if node not in nodes]
+        self._down.difference_update(nodes)
+        if killed:
+            self._say(f"killed nodes that did not stop within {_STOP_WITHIN_S:g} s: {', '.join(killed)}")
+        return not killed
