@@ -181,7 +181,7 @@ class AppNode:
         key = guard.keyring.key if guard.keyring is not None else None
         self._balancers = len(balancers)
         self._links = BalancerLinks(
-            balancers, self._calls, self._beats, self._reactor, key, self._balancer_changed
+            settings.balancer.split(","), self._calls, self._beats, self._reactor, key, self._balancer_changed
         )
         self._hello = AppHello(
             peer,

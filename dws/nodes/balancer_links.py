@@ -22,9 +22,7 @@ from patterns.zeromq.sockets import is_readable
 
 _log = logging.getLogger("dws.balancers")
 
-#: The interval between DNS lookups, and the interval for polling a lookup that is in progress.
 _DNS_INTERVAL_S: Final = 10.0
-_DNS_POLL_INTERVAL_S: Final = 0.1
 
 
 class BalancerLinks:
@@ -54,8 +52,8 @@ class BalancerLinks:
         self._reactor = reactor
         self._key = key
         self._on_event = on_event
-        self._addresses = Addresses(balancers)
-        self._look_up_at = 0.0
+        self._addresses = Addresses(balancers, _DNS_INTERVAL_S)
+        balancers = self._addresses.endpoints
         self._links = [self._connect(number, balancer) for number, balancer in enumerate(balancers)]
 
     def endpoint(self, number: int) -> str:
@@ -68,10 +66,7 @@ class BalancerLinks:
 
     def look_up(self, now: float) -> None:
         """Refresh the DNS results and connect to new balancer addresses. Call this a few times a second."""
-        if not self._addresses.named or now < self._look_up_at:
-            return
         balancers = self._addresses.look_up(now)
-        self._look_up_at = now + (_DNS_POLL_INTERVAL_S if self._addresses.is_pending else _DNS_INTERVAL_S)
         known = [link.balancer for link in self._links]
         gone = [number for number, balancer in enumerate(known) if balancer not in balancers]
         for balancer in balancers:

@@ -403,7 +403,7 @@ class WebServerNode:
         )
         key = security.keyring.key if security.keyring is not None else None
         self._balancers = BalancerLinks(
-            balancers, self._calls, self._sockets.beats, self._reactor, key, self._handle
+            settings.balancer.split(","), self._calls, self._sockets.beats, self._reactor, key, self._handle
         )
         self._disk = _DiskThreads(self._context, store, settings.config, used)
         self._cpu_share = _CpuShare()

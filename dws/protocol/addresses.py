@@ -14,6 +14,8 @@ from patterns.address import Address, bracketed, ipv6_error, is_ipv6, plain_host
 
 PORT_MAX: Final = address.PORT_MAX
 EXAMPLE: Final = "tcp://127.0.0.1:5600"
+#: The prefix of an item in a `balancer` setting that names a file of endpoints. The path follows verbatim.
+FILE: Final = "file://"
 
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 _ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,9})", re.ASCII)
@@ -41,8 +43,16 @@ def split_list(text: str) -> list[str]:
 
 
 def endpoints_error(text: str) -> str | None:
-    """Return an error message that names each invalid endpoint in a comma-separated list, or None."""
-    return "; ".join(filter(None, map(endpoint_error, split_list(text)))) or None
+    """Return an error message that names each invalid item in a list of endpoints and files, or None."""
+    return "; ".join(filter(None, map(_item_error, split_list(text)))) or None
+
+
+def _item_error(item: str) -> str | None:
+    if not item.startswith("file:"):
+        return endpoint_error(item)
+    if item.startswith(f"{FILE}/") and "\0" not in item:
+        return None
+    return f"{item!r} does not name an absolute path; expected a value such as file:///etc/dws/balancers"
 
 
 def host_error(host: str) -> str | None:

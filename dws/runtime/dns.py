@@ -14,8 +14,9 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from dws.errors import Unreachable
-from dws.protocol.addresses import split_list
+from dws.errors import ConfigError, Unreachable
+from dws.protocol.addresses import FILE
+from dws.runtime.endpoints import endpoints_of
 from patterns.address import Address, is_ip, is_ipv6
 from patterns.zeromq.resolver import addresses_of
 
@@ -25,6 +26,8 @@ _log = logging.getLogger("dws.hosts")
 _UNKNOWN_HOST: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
 #: The minimum interval between lookups of the balancers' names while no leader is known.
 _LOOKUP_INTERVAL_S: Final = 3.0
+#: The minimum interval between reads of a file of endpoints.
+_READ_INTERVAL_S: Final = 0.1
 
 
 def look_up(endpoints: str, within_s: float) -> str:
@@ -57,7 +60,7 @@ def look_up(endpoints: str, within_s: float) -> str:
 
 
 def log_unknown(endpoints: str) -> None:
-    """Log an error for each host in `endpoints` that does not resolve. This does not block or raise."""
+    """Log an error for each host in `endpoints` that does not resolve. This does not wait for DNS."""
 
     def resolve(host: str) -> None:
         failure = _lookup_error(host)
@@ -69,31 +72,62 @@ def log_unknown(endpoints: str) -> None:
 
 
 class Addresses:
-    """A resolver that expands each endpoint whose host has several addresses into one endpoint per address. A
+    """The current endpoints for the items of a `balancer` setting. Raises ConfigError if an item is invalid.
+
+    A file is expanded into its lines, and a host with several addresses into one endpoint per address. A
     name with one IPv4 address is kept, so that libzmq resolves it on each connect and the host can move. A
     name with only IPv6 addresses is always expanded, because a socket may have tried that name over IPv4."""
 
-    def __init__(self, endpoints: Sequence[str]) -> None:
-        self._found = {endpoint: [endpoint] for endpoint in endpoints}
-        self.named = [each for each in endpoints if not is_ip(Address.parse(each).host)]
-        """The endpoints that use a host name and not an IP address."""
+    def __init__(self, items: Sequence[str], lookup_interval_s: float = _LOOKUP_INTERVAL_S) -> None:
+        self._setting = ",".join(items)
+        self._found = {endpoint: [endpoint] for endpoint in endpoints_of(self._setting)}
+        self.has_file = any(item.startswith(FILE) for item in items)
         self.is_pending = False
         """True while a lookup is in progress, so a later call may return more addresses."""
         self._is_resolving = False
-        self._next_lookup_at = 0.0
+        self._lookup_interval_s = lookup_interval_s
+        self._next_lookup_at = self._next_read_at = 0.0
+        self._file_error = ""
+
+    @property
+    def named(self) -> list[str]:
+        """The endpoints that use a host name and not an IP address."""
+        return [each for each in self._found if not is_ip(Address.parse(each).host)]
+
+    @property
+    def endpoints(self) -> list[str]:
+        """The endpoints as last read and resolved. The list is never empty."""
+        return list(dict.fromkeys(each for found in self._found.values() for each in found))
 
     def look_up(self, now: float) -> list[str]:
-        """Return the endpoints as last resolved by DNS. Start a background refresh if one is due."""
+        """Read the files again, and return the endpoints. Start a background DNS refresh if one is due."""
+        if self.has_file and now >= self._next_read_at:
+            self._next_read_at = now + _READ_INTERVAL_S
+            self._read_files()
         self.is_pending = self._is_resolving
-        found = list(dict.fromkeys(each for found in self._found.values() for each in found))
-        if self.named and not self.is_pending and now >= self._next_lookup_at:
-            self._next_lookup_at = now + _LOOKUP_INTERVAL_S
-            self._is_resolving = self.is_pending = True
-            _in_thread(self._resolve_all)
+        found = self.endpoints
+        if not self.is_pending and now >= self._next_lookup_at:
+            self._next_lookup_at = now + self._lookup_interval_s
+            if named := self.named:
+                self._is_resolving = self.is_pending = True
+                _in_thread(partial(self._resolve, named, self._found))
         return found
 
-    def _resolve_all(self) -> None:
-        for endpoint in self.named:
+    def _read_files(self) -> None:
+        try:
+            endpoints = endpoints_of(self._setting)
+        except ConfigError as error:
+            if str(error) != self._file_error:
+                _log.warning("%s; keeping the previous balancers", error)
+            self._file_error = str(error)
+            return
+        self._file_error = ""
+        if endpoints != list(self._found):
+            self._found = {each: self._found.get(each, [each]) for each in endpoints}
+            self._next_lookup_at = 0.0
+
+    def _resolve(self, endpoints: list[str], results: dict[str, list[str]]) -> None:
+        for endpoint in endpoints:
             named = Address.parse(endpoint)
             try:
                 addresses = addresses_of(named.host)
@@ -102,12 +136,12 @@ class Addresses:
                 continue
             expands = len(addresses) > 1 or any(map(is_ipv6, addresses))
             found = [Address(each, named.port).endpoint for each in addresses]
-            self._found[endpoint] = found if expands else [endpoint]
+            results[endpoint] = found if expands else [endpoint]
         self._is_resolving = False
 
 
 def _hosts(endpoints: str) -> list[str]:
-    return list(dict.fromkeys(Address.parse(endpoint).host for endpoint in split_list(endpoints)))
+    return list(dict.fromkeys(Address.parse(endpoint).host for endpoint in endpoints_of(endpoints)))
 
 
 def _in_thread(function: Callable[[], None]) -> None:

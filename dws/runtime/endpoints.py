@@ -1,16 +1,17 @@
-"""Helpers for binding ports, and for the node.json file in which a running node publishes its endpoint."""
+"""Reads lists of endpoints, binds ports, and publishes a running node's endpoint in the file node.json."""
 
 import json
 import os
 import random
 from contextlib import suppress
 from pathlib import Path
+from stat import S_ISREG
 from typing import Final
 
 import zmq
 
 from dws.errors import ConfigError, Refused
-from dws.protocol.addresses import endpoint_error, endpoints_error, is_wildcard, split_list
+from dws.protocol.addresses import EXAMPLE, FILE, endpoint_error, endpoints_error, is_wildcard, split_list
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import make_directory
 from patterns.address import Address, is_ipv6, plain_host
@@ -20,13 +21,37 @@ from patterns.zeromq import endpoints
 SERVERS_OFFSET: Final = 1
 BEATS_OFFSET: Final = 2
 _TRIES: Final = 50
+_FILE_MAX_BYTES: Final = 4096
 
 
 def endpoints_of(text: str) -> list[str]:
-    """Split a comma-separated list into unique endpoints. Raise ConfigError naming all invalid ones."""
+    """Return the unique endpoints of a `balancer` setting, with those in the files that it names. Raise
+    ConfigError if an endpoint or a file is invalid."""
     if error := endpoints_error(text):
         raise ConfigError(error)
-    return split_list(text)
+    found = []
+    for item in split_list(text):
+        found += _endpoints_in(Path(item.removeprefix(FILE))) if item.startswith(FILE) else [item]
+    return list(dict.fromkeys(found))
+
+
+def _endpoints_in(path: Path) -> list[str]:
+    problem = f"cannot read the balancers from {path}"
+    try:
+        status = path.stat()
+        if not S_ISREG(status.st_mode) or status.st_size > _FILE_MAX_BYTES:
+            raise ConfigError(f"{problem}: expected a regular file of at most {_FILE_MAX_BYTES:,} bytes")
+        lines = [line.partition("#")[0].strip() for line in path.read_text("utf-8", "replace").splitlines()]
+    except OSError as error:
+        raise ConfigError(f"{problem}: {error.strerror}") from None
+    expected = f"expected one endpoint per line, such as {EXAMPLE}"
+    for number, line in enumerate(lines, 1):
+        if line and endpoint_error(line, ports=1 + BEATS_OFFSET):
+            # The line is not quoted, because a file that was named by mistake may hold secrets.
+            raise ConfigError(f"{problem}: line {number} is invalid; {expected}")
+    if not any(lines):
+        raise ConfigError(f"{problem}: the file is empty; {expected}")
+    return list(filter(None, lines))
 
 
 def with_offset(endpoint: str, offset: int) -> str:

@@ -107,7 +107,7 @@ class Dispatcher(ABC):
         self._key_check_at = 0.0
         """The earliest time at which to test again whether the cluster rejects this client's authentication
         key."""
-        self._silence_limit_s = SILENT_S if balancers.others else _REFUSED_LATER_S
+        self._silence_limit_s = SILENT_S if balancers.may_move else _REFUSED_LATER_S
         """How long the client waits without any reply before it checks for the cause."""
 
     @abstractmethod
@@ -374,7 +374,7 @@ class Dispatcher(ABC):
         """Handle a timed-out balancer request by probing for the leader, even if other peers replied."""
         balancers = self.balancers
         balancers.late()
-        if balancers.others or balancers.addresses.named:
+        if balancers.may_move or balancers.addresses.named:
             # Probe immediately, because the next reply to another caller would postpone the check.
             self._send_probes(balancers.search(-inf, now))
             self._silence_check_at = min(self._silence_check_at, now)
@@ -396,8 +396,8 @@ class Dispatcher(ABC):
             endpoints, key = ",".join([balancers.endpoint, *others]), self._key() if self._key else None
             self._check_key_rejection(partial(refusal, endpoints, key, _REFUSED_WITHIN_S))
             self._key_check_at = time.monotonic() + _REFUSED_LATER_S
-        self._silence_limit_s = SILENT_S if others else _REFUSED_LATER_S
-        is_more_to_come = others or balancers.addresses.is_pending
+        self._silence_limit_s = SILENT_S if balancers.may_move else _REFUSED_LATER_S
+        is_more_to_come = balancers.may_move or balancers.addresses.is_pending
         self._silence_check_at = time.monotonic() + (PROBE_S if is_more_to_come else _REFUSED_LATER_S)
 
     def _send_probes(self, probes: Sequence[tuple[str, Any]]) -> None:
@@ -408,7 +408,7 @@ class Dispatcher(ABC):
         if left := self.balancers.told(endpoint, answer, probe, now):
             self._expire_requests(left)
         # Even a client with one configured balancer may now know of a second one, the leader.
-        self._silence_limit_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S
+        self._silence_limit_s = SILENT_S if self.balancers.may_move else _REFUSED_LATER_S
 
     def _refused(self, error: NotAllowed | None) -> None:
         """Fail running operations with `error` and reconnect, because the cluster rejects the client's key.

@@ -5,9 +5,9 @@ from typing import Any, Final
 
 from dws.client.balancers import PROBE_S, LeaderTracker
 from dws.client.operation import Directory
+from dws.protocol.addresses import split_list
 from dws.protocol.messages import Error, Ping, Relay
 from dws.runtime.dns import Addresses
-from dws.runtime.endpoints import endpoints_of
 
 #: The balancers' host names are resolved again after this long without a reply.
 _RESOLVE_AFTER_S: Final = 1.0
@@ -17,18 +17,22 @@ class LeaderDiscovery(LeaderTracker):
     """Finds the leader among the comma-separated endpoints in `given`. Raises ConfigError if invalid."""
 
     def __init__(self, given: str, directory: Directory) -> None:
-        endpoints = endpoints_of(given)
-        super().__init__(endpoints, directory)
+        self.addresses = Addresses(split_list(given))
+        super().__init__(self.addresses.endpoints, directory)
         self.given = given
-        self.addresses = Addresses(endpoints)
         self._search_at = -inf
+
+    @property
+    def may_move(self) -> bool:
+        """True if the leader may soon appear at another endpoint."""
+        return self.addresses.has_file or bool(self.others)
 
     def search(self, heard_at: float, now: float) -> list[tuple[str, Ping | Relay]]:
         """Return the pings that look for the leader, rate-limited. `heard_at` is the last reply's time."""
         if now < self._search_at:
             return []
         self._search_at = now + PROBE_S
-        if now >= heard_at + _RESOLVE_AFTER_S:
+        if self.addresses.has_file or now >= heard_at + _RESOLVE_AFTER_S:
             self.set_endpoints(self.addresses.look_up(now))
         return self.probes()
 

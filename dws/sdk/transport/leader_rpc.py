@@ -85,8 +85,8 @@ class LeaderCalls(LoopCalls):
 
     @property
     def patience_s(self) -> float:
-        """The timeout for balancer requests. It is longer with several balancers, to outlast a failover."""
-        return TAKEOVER_WITHIN_S if self.balancers.others else BALANCER_WITHIN_S
+        """The timeout for balancer requests. It is longer if the leader may move, to outlast a failover."""
+        return TAKEOVER_WITHIN_S if self.balancers.may_move else BALANCER_WITHIN_S
 
     def send(
         self, endpoint: str, message: Any, timeout_s: float, replied: Replied, data: bytes | None = None
@@ -185,5 +185,5 @@ class LeaderCalls(LoopCalls):
             return 0.0
         if answer.leader is None:
             # A newly elected leader may still be waiting for the web servers to register.
-            return answer.retry_s if self.balancers.others else 0.0
+            return answer.retry_s if self.balancers.may_move else 0.0
         return max(_PAUSE_S, answer.retry_s)
