@@ -21,6 +21,7 @@ from dws.balancer.core.events import (
     Answered,
     Beaten,
     ClientAsked,
+    CopiesChanged,
     Event,
     LinkDown,
     LinkUp,
@@ -167,7 +168,7 @@ class Balancer:
         """True if clients may still hold cache leases that the balancer granted before it restarted."""
         self.partitions = Partitions(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.dispatcher, self.partitions)
-        placement = Placement(*parts, config.copies, rng)
+        placement = Placement(*parts, rng)
         self.clock = Clock(head.time, self.catalog.last_known_time(), config.clock_hold_s, now)
         versions, history = (
             VersionCounter(head.epoch),
@@ -199,7 +200,7 @@ class Balancer:
             self.catalog, self.members, self.loads, self.partitions, self.repair, self.surplus, now
         )
         self.maintenance = Maintenance(
-            self.catalog, self.members, replicas, self.decisions, config.copies, placement,
+            self.catalog, self.members, replicas, self.decisions, placement,
             self.batches.open_batches, lambda server, now: self._changed([server], now), self._forgotten,
         )  # fmt: skip
         self.validator = ReportValidator(self.catalog, self.batches, self.loads, self.counters)
@@ -234,6 +235,7 @@ class Balancer:
             LinkUp: self._link_up,
             LinkDown: self._link_down,
             Tick: self._tick,
+            CopiesChanged: self._copies_changed,
         }
 
     def handle(self, event: Event, now: float) -> Effects:
@@ -521,6 +523,11 @@ class Balancer:
         # Jobs queued on the PUSH socket are lost. They are sent again when the server reconnects.
         self.dispatcher.worker(event.server, None)
         return self._changed(self.members.link_down(event.server, now), now)
+
+    def _copies_changed(self, event: CopiesChanged, now: float) -> Effects:
+        self.members.copies = event.copies
+        self.surplus.disturbed(now)
+        return [Log("info", f"the number of copies of each page is now {event.copies}")]
 
     def _tick(self, event: Tick, now: float) -> Effects:
         is_between_ticks = self.wake_at() <= now < self._next_tick

@@ -139,7 +139,7 @@ class StatusReporter:
         uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
         return ClusterStatus(
             self._head.cluster, self._head.epoch, parts.decisions.durable, self._config.policy,
-            self._config.copies, parts.catalog.page_count, parts.catalog.bytes_visible, copies,
+            parts.members.copies, parts.catalog.page_count, parts.catalog.bytes_visible, copies,
             len(parts.batches.open_batches), parts.garbage.count(), now - self._started,
             parts.counters["names looked up"],
             [self._server_status(server, uploads, now) for server in servers], self._counters(),

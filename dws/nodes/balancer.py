@@ -15,6 +15,7 @@ from dws.nodes.balancer_node import (
     release_closed_node,
 )
 from dws.nodes.decision_log import LocalLog
+from dws.nodes.directives_watcher import DirectivesWatcher, etcd_address, read_directives
 from dws.nodes.map_writer import MapWriter
 from dws.runtime.endpoints import (
     advertised,
@@ -24,7 +25,6 @@ from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.etcd import NO_PEERS
 from dws.stores.interface import CatalogStore, Decision
-from patterns.address import Address
 from patterns.request_reply import NO_REALM
 
 __all__ = ["BalancerSettings", "serve"]
@@ -34,15 +34,25 @@ _log = logging.getLogger("dws.balancer")
 
 def serve(settings: BalancerSettings) -> int:
     """Run a balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
-    if settings.peers not in ("", NO_PEERS):
-        from dws.nodes.balancer_ha import serve_ha
+    if settings.directives is not None:
+        settings.config, settings.peers = read_directives(settings.directives, settings.config)
+    while _run_once(settings):
+        release_closed_node()
+    return 0
 
-        return serve_ha(settings)
+
+def _run_once(settings: BalancerSettings) -> bool:
+    """Open the catalog and serve. Return True if the catalog must be reopened, or False after a signal."""
+    if etcd_address(settings.peers):
+        from dws.nodes.balancer_ha import run_with_peers
+
+        return run_with_peers(settings)
     host = advertised(settings.bind, settings.advertise) if settings.advertise else settings.bind
     try:
         if settings.rebuild:
             if not _rebuild(settings, host):
-                return 0
+                return False
+            settings.rebuild = False
             release_closed_node()
         store = LmdbCatalogStore(settings.data, leaves_peers=settings.peers == NO_PEERS)
         with closing(store):
@@ -51,7 +61,7 @@ def serve(settings: BalancerSettings) -> int:
         withdraw(settings.data)
 
 
-def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
+def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> bool:
     head = store.head
     locked_at = time.monotonic()
     # A recording must not depend on the saved replica map, which `dws sim replay` does not have.
@@ -67,11 +77,12 @@ def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
         settings, machine, host, head.cluster, log, recorder, map_writer=map_writer, locked_at=locked_at
     )
     machine.counted_elsewhere = node.counters
+    node.on_tick = DirectivesWatcher(settings, node).poll
     pages = machine.catalog.page_count
     text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} pages"
     with closing(node):
         node.run(text)
-    return 0
+    return not node.is_interrupted
 
 
 def _rebuild(settings: BalancerSettings, host: str) -> bool:
@@ -83,8 +94,6 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
         old.close()
     machine = Rebuild(epoch, expected, settings.config, os.urandom(16), time.monotonic())
     node = BalancerNode(settings, machine, host, NO_REALM, local_log(lambda decisions: []))
-    # After the rebuild, the balancer must listen on the port that was just announced.
-    settings.port = Address.parse(node.endpoint).port
     with closing(node):
         node.run("waiting for web servers, to rebuild the catalog from their pages")
     rebuilt = node.rebuilt

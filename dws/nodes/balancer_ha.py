@@ -21,15 +21,15 @@ from dws.balancer.ha.election import LeaderElection
 from dws.balancer.ha.log import FollowerStatus
 from dws.balancer.ha.standby import Standby
 from dws.errors import DwsError, Refused
-from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer, release_closed_node
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
 from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
 from dws.nodes.decision_log import Handle, Used
+from dws.nodes.directives_watcher import DirectivesWatcher
 from dws.nodes.map_writer import MapWriter
 from dws.nodes.shared_log import SharedLog, lease_clock
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
-from dws.stores.etcd import Etcd, parse_etcd_address
-from patterns.address import Address
+from dws.stores.etcd import Etcd
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
 
@@ -38,28 +38,23 @@ _log = logging.getLogger("dws.peers")
 _RETRY_S: Final = 1.0
 
 
-def serve_ha(settings: BalancerSettings) -> int:
-    """Run the balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start or continue."""
+def run_with_peers(settings: BalancerSettings) -> bool:
+    """Open the catalog and serve. Return True if the catalog must be reopened, or False after a signal.
+
+    Raises DwsError if the balancer cannot start or continue.
+    """
     if settings.rebuild:
         raise Refused(
             "cannot rebuild a catalog that several balancers share: stop all balancers, rebuild one "
             "with `--rebuild --peers none`, and then start it with --peers on a new etcd prefix"
         )
-    host = advertised(settings.bind, settings.advertise)
-    parse_etcd_address(settings.peers)
-    while True:
-        incarnation = _Incarnation(settings, host)
-        left = incarnation.run()
-        if left is None:
-            return 0
-        if left.error:
-            raise Refused(left.text)
-        # Keep the same port across runs, even if it was chosen automatically.
-        settings.port = incarnation.port
-        if left.copy and not _copy_from(settings, incarnation.leader):
-            return 0
-        del incarnation
-        release_closed_node()
+    incarnation = _Incarnation(settings, advertised(settings.bind, settings.advertise))
+    left = incarnation.run()
+    if left is None:
+        return False
+    if left.error:
+        raise Refused(left.text)
+    return not left.copy or _copy_from(settings, incarnation.leader)
 
 
 def _copy_from(settings: BalancerSettings, leader: str) -> bool:
@@ -88,7 +83,7 @@ class _Incarnation:
 
     def __init__(self, settings: BalancerSettings, host: str) -> None:
         self._settings = settings
-        self._left: EndRun | None = None
+        self._left = EndRun("the directives name other peers")
         self._store = store = SharedLmdbCatalogStore(settings.data)
         try:
             loaded = MapWriter(settings.data, store)
@@ -102,7 +97,7 @@ class _Incarnation:
         self._snapshots = CatalogSnapshots(store)
         self._node.front.read_catalog = self._snapshots.answer
         self._standby.counted_elsewhere = self._node.counters
-        self.port = Address.parse(self._node.endpoint).port
+        self._node.on_tick = DirectivesWatcher(settings, self._node, self._etcd).poll
 
     @property
     def leader(self) -> str:
@@ -133,8 +128,9 @@ class _Incarnation:
         self._election = LeaderElection(
             me, store.position, head.cluster, head.epoch, is_new, random.Random(), lease_clock()
         )
+        self._etcd = Etcd.parse(self._settings.peers)
         self._log = SharedLog(
-            context, store, self._election, Etcd.parse(self._settings.peers), used,
+            context, store, self._election, self._etcd, used,
             handle=self._handle, count_servers=self._count_live_servers, lead=self._lead, leave=self._leave,
         )  # fmt: skip
         return self._log

@@ -77,6 +77,7 @@ class BalancerSettings(Struct):
     keys: Path | None = None
     peers: str = ""
     name: str = ""
+    directives: Path | None = None
 
 
 def make_balancer(
@@ -154,6 +155,7 @@ class BalancerNode:
         self._set_machine(machine, recorder)
         self.rebuilt: Rebuilt | None = None
         self.is_interrupted = False
+        self.on_tick: Callable[[float], None] = lambda now: None
         self._settings = settings
         self.cluster = cluster
         self._context = make_context()
@@ -174,6 +176,8 @@ class BalancerNode:
             raise
         if security.keyring is not None:
             self.front.key_refusal = security.keyring.refusal
+        # The next node of this process must listen on the same port, even if it was chosen automatically.
+        settings.port = port
         self.endpoint = Address(host, port).endpoint
         self._reactor = Reactor(self._wake_at, self._on_round)
         security.attend(self._reactor)
@@ -345,6 +349,7 @@ class BalancerNode:
             for step in self.front.poll(now):
                 self._perform_by[type(step)](step)
             self.handle(Tick(time.time()))
+            self.on_tick(now)
         if self._map_writer is not None:
             self._map_writer.on_round(now)
 

@@ -8,7 +8,7 @@ import weakref
 import pytest
 
 from dws.balancer.core.effects import EndRun
-from dws.nodes import balancer_ha
+from dws.nodes import balancer, balancer_ha
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings
 from dws.nodes.map_writer import MapWriter
 from patterns.zeromq import interrupts
@@ -55,7 +55,7 @@ def test_during_the_next_load_the_old_catalog_is_gone_and_a_signal_ends_the_proc
     monkeypatch.setattr(balancer_ha, "MapWriter", load)
     monkeypatch.setattr(interrupts, "end_now", end_now)
     with pytest.raises(SystemExit):
-        balancer_ha.serve_ha(settings)
+        balancer.serve(settings)
 
 
 def test_a_signal_while_the_old_node_closes_stops_the_balancer(settings, monkeypatch):
@@ -69,4 +69,4 @@ def test_a_signal_while_the_old_node_closes_stops_the_balancer(settings, monkeyp
 
     step_down_at_once(monkeypatch)
     monkeypatch.setattr(BalancerNode, "close", close_with_signal)
-    assert balancer_ha.serve_ha(settings) == 0
+    assert balancer.serve(settings) == 0

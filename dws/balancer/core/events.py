@@ -54,10 +54,19 @@ class Tick(Struct):
     wall: float = 0.0
 
 
+class CopiesChanged(Struct):
+    """The cluster's default number of copies has changed. Uploads in progress keep their number."""
+
+    copies: int
+
+
 class DecisionsApplied(Struct):
     """Catalog changes made by the leader balancer have been written to this standby's catalog."""
 
     decisions: list[Decision]
 
 
-Event = ClientAsked | ServerAsked | Beaten | Answered | Unanswered | Persisted | LinkUp | LinkDown | Tick
+Event = (
+    ClientAsked | ServerAsked | Beaten | Answered | Unanswered | Persisted | LinkUp | LinkDown | Tick
+    | CopiesChanged
+)  # fmt: skip

@@ -25,6 +25,8 @@ class Members:
     def __init__(self, head: CatalogHead, config: Config, now: float) -> None:
         self._head = head
         self._watcher = Watcher(config.suspect_s, config.down_dead_s, config.dead_s)
+        self.copies = config.copies
+        """The number of servers that must hold a page, unless the page has its own number."""
         self.by_number: dict[int, Server] = {}
         self.by_id: dict[bytes, Server] = {}
         self.table = head.epoch << 32

@@ -42,7 +42,6 @@ class Maintenance:
         members: Members,
         replicas: ReplicaCounts,
         decisions: CommitQueue,
-        default_copies: int,
         placement: Placement,
         open_batches: Collection[Batch],
         changed: Callable[[Server, float], Effects],
@@ -52,7 +51,6 @@ class Maintenance:
         self._members = members
         self._replicas = replicas
         self._decisions = decisions
-        self._default_copies = default_copies
         self._placement = placement
         self._open_batches = open_batches
         self._changed = changed
@@ -117,9 +115,9 @@ class Maintenance:
                 for each in self._members.by_id.values()
                 if each is not server and each.live and not each.draining
             ]
-            if len(others) < self._default_copies:
+            if len(others) < self._members.copies:
                 return TooFewServers(
-                    f"{self._default_copies} copies need {self._default_copies} live servers, but only"
+                    f"{self._members.copies} copies need {self._members.copies} live servers, but only"
                     f" {len(others)} would remain without {server.name}; start another server first"
                 )
         if isinstance(request, Forget):

@@ -58,7 +58,7 @@ class ReplicaCounts:
         self._waiting_since: float | None = None
 
     def wanted(self, copies: int) -> int:
-        return copies if copies > 0 else self._config.copies
+        return copies if copies > 0 else self._members.copies
 
     def found(self, holders: Iterable[int]) -> int:
         """Count the replicas on `holders`, ignoring servers that are offline, draining or long unhealthy."""

@@ -134,7 +134,7 @@ class Batches:
         error = self._validate(request)
         if error is not None:
             return error
-        copies = request.copies or self._config.copies
+        copies = request.copies or self._members.copies
         conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
         failing = self._failing(conditions, visible_only=True)
         if failing:

@@ -58,7 +58,7 @@ class _Run(Struct):
 
 
 class Placement:
-    """Chooses the servers that store uploads. `default_copies` applies if a put gives no replica count."""
+    """Chooses the servers that store uploads."""
 
     def __init__(
         self,
@@ -67,10 +67,8 @@ class Placement:
         loads: LoadTracker,
         dispatcher: JobDispatcher,
         partitions: Partitions,
-        default_copies: int,
         rng: Random,
     ) -> None:
-        self._default_copies = default_copies
         self._catalog = catalog
         self._members = members
         self._loads = loads
@@ -147,7 +145,7 @@ class Placement:
         entry = self._catalog.pages[page.name]
         if page.content_type != entry.content_type or page.packed_extra != entry.packed_extra:
             return False
-        if (entry.copies or self._default_copies) < copies:
+        if (entry.copies or self._members.copies) < copies:
             return False
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 

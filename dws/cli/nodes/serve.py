@@ -58,14 +58,20 @@ Examples:
 """
 )
 @click.option("--rebuild", is_flag=True, help="Rebuild the catalog from the pages on the web servers.")
+# A host's agent writes the copies and the peers to this file, which takes precedence over the settings.
+@click.option("--directives", type=LocalPath(path_type=Path), hidden=True)
 @_node_command("balancer")
-def balancer(session: Session, /, rebuild: bool, lifeline: int | None, pairs: tuple[str, ...]) -> int:
+def balancer(
+    session: Session, /, rebuild: bool, directives: Path | None, lifeline: int | None, pairs: tuple[str, ...]
+) -> int:
     """Run the balancer.
 
     It uses three consecutive ports: for clients, for web servers and for heartbeats. Its data directory holds
     the catalog. If the catalog is lost or replaced with an old copy, the web servers refuse the balancer
     until it is started with --rebuild. Removed pages may then reappear.
     """
+    if directives and session.flags.keys() & {"config.copies", "serve.peers"}:
+        raise click.UsageError("--directives sets the copies and the peers: leave out --copies and --peers")
     values = resolve(session, "balancer", pairs)
     record = _recording(session, values)
     _check_storage_node(values)
@@ -77,7 +83,7 @@ def balancer(session: Session, /, rebuild: bool, lifeline: int | None, pairs: tu
     from dws.nodes.balancer import serve as run
 
     name = values["name"] or socket.gethostname()
-    return run(build(BalancerSettings, values, name=name, rebuild=rebuild, record=record))
+    return run(build(BalancerSettings, values, name=name, rebuild=rebuild, record=record, directives=directives))
 
 
 @serve.command(

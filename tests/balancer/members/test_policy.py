@@ -113,7 +113,7 @@ def test_an_uploads_targets_are_those_of_a_model_that_draws_all(avoid: set[str])
     for seed in range(200):
         rng = CountingRandom(seed)
         parts = (machine.catalog, machine.members, machine.loads, machine.dispatcher, machine.partitions)
-        placement = Placement(*parts, 2, rng)
+        placement = Placement(*parts, rng)
         order = slow_order(machine.loads.upload(placement.candidates(1)), Random(seed))
         wanted = sorted(order, key=shunned.__contains__)[:3]
         assert placement.targets(1, 3, shunned) == wanted

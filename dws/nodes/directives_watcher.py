@@ -1,0 +1,85 @@
+"""Applies the file of `dws serve balancer --directives` to the running balancer.
+
+The number of copies and the list of etcd members change without a pause. For any other change of the peers,
+the balancer reopens its catalog. An invalid file is logged and changes nothing.
+"""
+
+import logging
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from dws.balancer.core.events import CopiesChanged
+from dws.errors import ConfigError
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings
+from dws.nodes.directives import Directives
+from dws.protocol.config import Config
+from dws.stores.etcd import NO_PEERS, Etcd, EtcdAddress, parse_etcd_address
+
+_log = logging.getLogger("dws.balancer")
+
+_POLL_S: Final = 0.25
+
+
+def etcd_address(peers: str) -> EtcdAddress | None:
+    """Return the address in a --peers value, or None if the balancer runs alone. Raises ConfigError."""
+    return None if peers in ("", NO_PEERS) else parse_etcd_address(peers)
+
+
+def read_directives(file: Path, config: Config) -> tuple[Config, str]:
+    """Return the configuration and the peers that the file asks for. Raises ConfigError."""
+    try:
+        directives = msgspec.json.decode(file.read_bytes(), type=Directives)
+        if directives.copies != config.copies:
+            config = Config(**asdict(config) | {"copies": directives.copies})
+    except (OSError, msgspec.DecodeError, ConfigError) as error:
+        raise ConfigError(f"cannot use the directives in {file}: {error}") from None
+    return config, directives.peers
+
+
+class DirectivesWatcher:
+    """Keeps `settings` and a running node up to date. It stops the node if the catalog must be reopened."""
+
+    def __init__(self, settings: BalancerSettings, node: BalancerNode, etcd: Etcd | None = None) -> None:
+        self._settings = settings
+        self._node = node
+        self._etcd = etcd
+        self._address = etcd_address(settings.peers)
+        self._poll_at = 0.0
+        self._error = ""
+
+    def poll(self, now: float) -> None:
+        settings = self._settings
+        if settings.directives is None or now < self._poll_at:
+            return
+        self._poll_at = now + _POLL_S
+        try:
+            config, peers = read_directives(settings.directives, settings.config)
+            if peers != settings.peers:
+                self._change_peers(peers)
+        except ConfigError as error:
+            if str(error) != self._error:
+                _log.error("%s; the previous directives stay in force", error)
+            self._error = str(error)
+            return
+        self._error = ""
+        if config.copies != settings.config.copies:
+            settings.config = config
+            self._node.handle(CopiesChanged(config.copies))
+
+    def _change_peers(self, peers: str) -> None:
+        old, new = self._address, etcd_address(peers)
+        if old and not peers:
+            raise ConfigError(f'this balancer shares its catalog: to run it alone, set peers to "{NO_PEERS}"')
+        if self._etcd and old and new and replace(old, members=new.members) == new:
+            self._etcd.set_members(new.members)
+            _log.info("the members of etcd have changed: now using %s", peers)
+        elif old != new:
+            if new:
+                # A missing library or an unusable certificate must not stop a balancer that is serving.
+                Etcd(new).close()
+            _log.info("reopening the catalog, to %s", f"share it through {peers}" if new else "run alone")
+            self._node.stop()
+        self._address, self._settings.peers = new, peers
