@@ -1,0 +1,259 @@
+"""A host's disks, each of which has one web server.
+
+The host lists its disks in disks.json, and labels each with a disk.json. A listed disk keeps its name and its
+ports, and its web server runs only on the labelled store. The host gives a disk up only when the cluster has
+forgotten its web server, so neither an unmounted disk nor a dropped --disk option loses pages.
+"""
+
+import logging
+import os
+import shlex
+from collections.abc import Sequence
+from itertools import combinations
+from pathlib import Path
+from typing import Final
+
+from msgspec import Struct
+
+from dws.diagnostics.doctor import is_emptied
+from dws.errors import ConfigError, DwsError, Refused
+from dws.host.directory import HostDirectory, load_document, save_document
+from dws.protocol.addresses import PORT_MAX
+from dws.protocol.messages import ServerStatus
+from dws.stores.mounts import refuse_unmounted
+from dws.stores.store_directory import ASIDE_NAME, SEGMENTS_NAME, STORE_NAME, make_directory
+
+_log = logging.getLogger("dws.host")
+
+_LIST_NAME: Final = "disks.json"
+_LABEL_NAME: Final = "disk.json"
+#: The first disk's two ports begin at this offset from the host's base port, and those of the others follow.
+_PORTS_OFFSET: Final = 10
+#: What an otherwise empty disk may hold. The last is left behind if writing the label is interrupted.
+_HARMLESS: Final = frozenset({"lost+found", f"{_LABEL_NAME}.new"})
+
+
+class Disk(Struct, frozen=True):
+    """A data directory, with the name and the ports of its web server."""
+
+    name: str
+    path: Path
+    port: int
+    jobs_port: int
+
+
+class DiskState(Struct, frozen=True):
+    """A disk's web server must run unless there is a `problem`. A `notice` is advice for the operator."""
+
+    disk: Disk
+    problem: str = ""
+    notice: str = ""
+
+
+class _Label(Struct, frozen=True):
+    id: str
+    name: str
+
+
+class _Entry(Struct):
+    """A listed disk.
+
+    Attributes:
+        path: Relative if the disk is inside the host's directory, so that the directory can be moved.
+        is_main: True for the disk that needs no --disk option.
+        has_store: True once a web server has created its store there.
+        is_mounted: True if that store was on another file system than the host's directory.
+    """
+
+    label: _Label
+    path: str
+    port: int
+    jobs_port: int
+    is_main: bool = False
+    has_store: bool = False
+    is_mounted: bool = False
+
+
+class _DiskList(Struct):
+    disks: list[_Entry]
+
+
+def adopt_disks(directory: HostDirectory, disks: Sequence[Disk]) -> None:
+    """List existing stores under their old names and ports. All but the first need a --disk option."""
+    file = directory.path / _LIST_NAME
+    if not file.exists():
+        save_document(file, _DiskList([_new_entry(directory, each, each is disks[0]) for each in disks]))
+
+
+def _new_entry(directory: HostDirectory, disk: Disk, is_main: bool) -> _Entry:
+    path = disk.path.relative_to(directory.path) if disk.path.is_relative_to(directory.path) else disk.path
+    return _Entry(_Label(os.urandom(8).hex(), disk.name), str(path), disk.port, disk.jobs_port, is_main)
+
+
+class Disks:
+    """The disks of one host. `paths` are its --disk options. Raises ConfigError if they overlap."""
+
+    def __init__(
+        self, directory: HostDirectory, host_name: str, base_port: int, paths: Sequence[Path]
+    ) -> None:
+        self._directory = directory
+        self._file = directory.path / _LIST_NAME
+        listed = load_document(self._file, _DiskList)
+        self._entries = listed.disks if listed else []
+        self._states: list[DiskState] = []
+        given = sorted(Path(os.path.abspath(path)) for path in paths)
+        _refuse_overlap(given)
+        if listed is None:
+            self._add(directory.webserver, host_name, base_port, is_main=True)
+        found = {path: self._find(path) for path in given}
+        # A path that never got a store, such as a mistyped one, goes away with its option.
+        self._entries = [it for it in self._entries if it in found.values() or self._is_used(it)]
+        self._given = [found[path] or self._add(path, host_name, base_port) for path in given]
+        other_nodes = directory.balancer, directory.gateway, directory.etcd
+        _refuse_overlap([*other_nodes, *map(self._path, self._entries)])
+        self._save()
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the host's web servers, including those that cannot run."""
+        return tuple(entry.label.name for entry in self._entries)
+
+    @property
+    def needs_status(self) -> bool:
+        """True if a disk waits for its web server to be drained or forgotten."""
+        return any(state.problem or state.notice for state in self._states)
+
+    def check(self, servers: Sequence[ServerStatus] | None = None) -> list[DiskState]:
+        """Return the state of each disk, and log the changes. `servers` are the cluster's, if known."""
+        states = [state for entry in [*self._entries] if (state := self._check(entry, servers))]
+        for state in states:
+            if state not in self._states and (text := state.problem or state.notice):
+                _log.log(logging.ERROR if state.problem else logging.WARNING, "%s: %s", state.disk.name, text)
+        self._states = states
+        return states
+
+    def _check(self, entry: _Entry, servers: Sequence[ServerStatus] | None) -> DiskState | None:
+        """Return the disk's state, or None if the host has just given the disk up."""
+        name, path = entry.label.name, self._path(entry)
+        disk = Disk(name, path, entry.port, entry.jobs_port)
+        known = [server for server in servers or () if server.name == name]
+        is_forgotten = servers is not None and not known
+        is_given = entry.is_main or entry in self._given
+        if not is_given and is_forgotten:
+            self._entries.remove(entry)
+            self._save()
+            _log.info("%s is retired: this host no longer uses %s", name, path)
+            return None
+        try:
+            self._prepare(entry, is_forgotten)
+        except OSError as error:
+            return DiskState(disk, f"cannot use {path}: {error.strerror}; check the disk and its owner")
+        except DwsError as error:
+            return DiskState(disk, str(error))
+        if is_given:
+            return DiskState(disk)
+        drained = DiskState(disk, f"{path} is drained and stopped; finish with {_command('forget', name)}")
+        if all(map(is_emptied, known)) if known else drained in self._states:
+            return drained
+        advice = f"give the option again, or retire the disk with {_command('drain', name)}"
+        return DiskState(disk, notice=f"{path} has no --disk option, but still serves its pages: {advice}")
+
+    def _prepare(self, entry: _Entry, is_forgotten: bool) -> None:
+        """Make sure that the disk's web server may start. Raises Refused or OSError otherwise."""
+        path = self._path(entry)
+        label, has_store = load_document(path / _LABEL_NAME, _Label), _has_store(path)
+        if label == entry.label and has_store:
+            if not entry.has_store:
+                entry.has_store, entry.is_mounted = True, self._is_mounted(path)
+                self._save()
+            return
+        if entry.has_store and not is_forgotten:
+            found = "holds another store" if has_store else "has no store" if path.exists() else "is missing"
+            raise Refused(
+                f"{path} {found}: mount this web server's disk there, and it starts by itself. If that disk"
+                f" is lost, mount an empty one and run {_command('forget', entry.label.name)}"
+            )
+        if label is None:
+            self._label(entry)
+        elif label != entry.label:
+            raise Refused(
+                f"{path} holds the store of another web server, {label.name}: mount the right disk, or delete"
+                f" {path / _LABEL_NAME} to use that store here"
+            )
+        if entry.has_store:
+            entry.has_store = False
+            self._save()
+
+    def _label(self, entry: _Entry) -> None:
+        """Label a new disk. It may hold the store of a web server that `dws serve` has run."""
+        path = self._path(entry)
+        if not _has_store(path):
+            refuse_unmounted(path)
+            if entry.is_mounted and not self._is_mounted(path):
+                raise Refused(f"no disk is mounted for {path}: mount one, or remove its --disk option")
+            if not path.parent.exists():
+                raise Refused(f"{path.parent} is missing: mount the disk, or create that directory")
+            make_directory(path)
+            if other := next((each for each in path.iterdir() if each.name not in _HARMLESS), None):
+                raise Refused(f"{path} holds other files, such as {other.name}: use --disk {path / 'dws'}")
+        save_document(path / _LABEL_NAME, entry.label)
+
+    def _find(self, path: Path) -> _Entry | None:
+        """Return the listed disk at this path. A disk that has moved here is recognized by its label."""
+        for entry in self._entries:
+            if self._path(entry).resolve() == path.resolve():
+                return entry
+        for entry in self._entries:
+            if _has_label(path, entry.label) and not _has_label(self._path(entry), entry.label):
+                entry.path = str(path)
+                return entry
+        return None
+
+    def _add(self, path: Path, host_name: str, base_port: int, *, is_main: bool = False) -> _Entry:
+        """List a new disk under the lowest number whose name and ports are free."""
+        taken = {port for entry in self._entries for port in (entry.port, entry.jobs_port)}
+        for number, port in enumerate(range(base_port + _PORTS_OFFSET, PORT_MAX, 2), 1):
+            name = host_name if number == 1 else f"{host_name}-disk{number}"
+            if name not in self.names and taken.isdisjoint((port, port + 1)):
+                self._entries.append(_new_entry(self._directory, Disk(name, path, port, port + 1), is_main))
+                return self._entries[-1]
+        raise ConfigError(f"no ports up to {PORT_MAX} are left for {path}: use a lower --port")
+
+    def _path(self, entry: _Entry) -> Path:
+        return self._directory.path / entry.path
+
+    def _is_used(self, entry: _Entry) -> bool:
+        return entry.is_main or entry.has_store or _has_label(self._path(entry), entry.label)
+
+    def _is_mounted(self, path: Path) -> bool:
+        existing = next(each for each in (path, *path.parents) if each.exists())
+        return existing.stat().st_dev != self._directory.path.stat().st_dev
+
+    def _save(self) -> None:
+        listed = _DiskList(self._entries)
+        if listed != load_document(self._file, _DiskList):
+            save_document(self._file, listed)
+
+
+def _has_store(path: Path) -> bool:
+    """Return True if the directory has a store, even a damaged one, which its web server would set aside."""
+    return any((path / name).exists() for name in (STORE_NAME, SEGMENTS_NAME, ASIDE_NAME))
+
+
+def _has_label(path: Path, label: _Label) -> bool:
+    try:
+        return load_document(path / _LABEL_NAME, _Label) == label
+    except (OSError, Refused):
+        return False  # `check` reports the error, and the other disks must still start
+
+
+def _refuse_overlap(paths: Sequence[Path]) -> None:
+    for outer, inner in combinations(sorted(paths, key=Path.resolve), 2):
+        if inner.resolve() == outer.resolve():
+            raise ConfigError(f"{outer} and {inner} are the same directory: give each --disk its own")
+        if inner.resolve().is_relative_to(outer.resolve()):
+            raise ConfigError(f"{inner} is inside {outer}: give each --disk a separate directory")
+
+
+def _command(verb: str, name: str) -> str:
+    return f"`dws node {verb} {shlex.quote(name)}`"

@@ -1,0 +1,32 @@
+"""Checks that keep a new store from being created in the place of a disk that is not mounted."""
+
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+from dws.errors import Refused
+
+_EXPECTED: Final = Path("/etc/fstab")
+_MOUNTED: Final = Path("/proc/self/mounts")
+_ESCAPE: Final = re.compile(r"\\([0-7]{3})")
+
+
+def refuse_unmounted(directory: Path) -> None:
+    """Raise Refused if /etc/fstab puts the directory on a file system that is not mounted."""
+    expected, mounted = _mount_point(directory, _EXPECTED), _mount_point(directory, _MOUNTED)
+    if expected and mounted and not mounted.is_relative_to(expected):
+        raise Refused(
+            f"{directory} belongs on the disk at {expected}, which is not mounted: mount it, or remove it"
+            f" from {_EXPECTED}"
+        )
+
+
+def _mount_point(directory: Path, table: Path) -> Path | None:
+    """Return the innermost mount point of the table that contains the directory, or None if it is unknown."""
+    if not os.access(table, os.R_OK):
+        return None
+    rows = (line.split() for line in os.fsdecode(table.read_bytes()).splitlines())
+    fields = (row[1] for row in rows if len(row) > 1 and not row[0].startswith("#"))
+    points = (Path(_ESCAPE.sub(lambda match: chr(int(match[1], 8)), field)) for field in fields)
+    return max(filter(directory.resolve().is_relative_to, points), default=None)
