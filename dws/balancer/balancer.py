@@ -32,7 +32,6 @@ from dws.balancer.core.events import (
 )
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.core.versions import VersionCounter
-from dws.balancer.front_ends import FrontEndRegistry
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.history.leftovers import EndedUploads, OldReleases
 from dws.balancer.history.lifecycle import Lifecycle
@@ -89,7 +88,7 @@ from dws.protocol.messages import (
     Erase,
     Error,
     Forget,
-    ForgetFrontEnd,
+    FrontEndStatus,
     Hello,
     Hold,
     List,
@@ -155,8 +154,8 @@ class Balancer:
         """Returns the status of each balancer and any problem with their etcd log, for status reports."""
         self.apps: Callable[[float], list[AppStatus]] = lambda now: []
         """Returns the status of all app processes, for status reports."""
-        self.front_ends = FrontEndRegistry()
-        """The gateways and consoles. The I/O layer replaces this with the registry that gets heartbeats."""
+        self.front_ends: Callable[[float], list[FrontEndStatus]] = lambda now: []
+        """Returns the status of all gateways and consoles, for status reports."""
         self.catalog = records if isinstance(records, Catalog) else load_catalog(head, records, (), now)[0]
         self.loads = LoadTracker(config)
         self.members = Members(head, config, now)
@@ -290,8 +289,6 @@ class Balancer:
                 return [Answer(token, self.report.node_stats(now))]
             case Drain() | Pause() | Resume() | Forget():
                 return self.maintenance.asked(token, message, now)
-            case ForgetFrontEnd():
-                return [Answer(token, self.front_ends.forget(message.name, now))]
             case Rebalance():
                 return self.rebalancer.asked(token, message, now)
             case Erase():

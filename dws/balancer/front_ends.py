@@ -42,9 +42,6 @@ class _Entry(Struct):
     def state_at(self, now: float) -> str:
         return DEAD if now >= self.dead_at and self.state != STOPPED else self.state
 
-    def is_down(self, now: float) -> bool:
-        return self.state_at(now) in (DEAD, STOPPED)
-
     def replaces(self, old: "_Entry") -> bool:
         """Return True if this front end is a restart of `old` at another address."""
         if self.new_at is None or self.new_at <= old.heard_at:
@@ -99,23 +96,20 @@ class FrontEndRegistry:
         return [_status(self._entries[key], now) for key in sorted(self._entries)]
 
     def _drop_obsolete(self, now: float) -> None:
-        for old in reversed(self._down(now)):
+        silent = [each for each in self._entries.values() if each.state_at(now) != ALIVE]
+        for old in sorted(silent, key=lambda each: -each.heard_at):
             successor = next((each for each in self._entries.values() if each.replaces(old)), None)
             if successor is not None:
                 successor.new_at = old.new_at
             if successor is not None or (old.state == STOPPED and now >= old.heard_at + STOPPED_LISTED_S):
                 del self._entries[_key(old.beat)]
 
-    def _down(self, now: float) -> list[_Entry]:
-        """Return the dead and stopped front ends, beginning with the one that has been silent longest."""
-        return sorted((it for it in self._entries.values() if it.is_down(now)), key=lambda it: it.heard_at)
-
     def _put(self, entry: _Entry, now: float) -> None:
         """Store an entry. A full registry drops a front end that is down, or else ignores the new one."""
         if _key(entry.beat) not in self._entries and len(self._entries) >= FRONT_ENDS_MAX:
-            if not (down := self._down(now)):
+            if not (down := [it for it in self._entries.values() if it.state_at(now) in (DEAD, STOPPED)]):
                 return
-            del self._entries[_key(min(down, key=lambda each: each.state != STOPPED).beat)]
+            del self._entries[_key(min(down, key=lambda each: (each.state != STOPPED, each.heard_at)).beat)]
         self._entries[_key(entry.beat)] = entry
 
 

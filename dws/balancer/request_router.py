@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, ServerAsked, Unanswered
+from dws.balancer.front_ends import FrontEndRegistry
 from dws.balancer.ha.standby import Standby
 from dws.balancer.members.apps import AppRegistry
 from dws.balancer.rebuild import Rebuild
@@ -25,6 +26,7 @@ from dws.protocol import messages
 from dws.protocol.effects import Answer, Effect
 from dws.protocol.limits import LEASE_MAX_S, MIB
 from dws.protocol.messages import (
+    FRONT_END_TOPIC,
     AppBeat,
     AppHello,
     Apps,
@@ -32,6 +34,7 @@ from dws.protocol.messages import (
     Drain,
     Error,
     Forget,
+    ForgetFrontEnd,
     Hello,
     Hold,
     Locate,
@@ -137,11 +140,12 @@ class Forward(Effect):
 
 
 class RequestRouter:
-    """Routes a balancer's incoming requests. It also owns the registry of app processes, which must survive
+    """Routes a balancer's incoming requests. It owns the registries of apps and front ends, which survive
     when a standby becomes the leader. `repliers` serve the ports for clients and for web servers."""
 
     def __init__(self, machine: Machine, repliers: Sequence[Replier[Any]], table: int, now: float) -> None:
         self.apps = AppRegistry(now, table)
+        self.front_ends = FrontEndRegistry()
         self.key_refusal: Callable[[str, Any], Error | None] | None = None
         """If authentication is enabled, returns an error when a user may not send a message."""
         self.log_refusal: Callable[[], Error | None] | None = None
@@ -167,6 +171,7 @@ class RequestRouter:
         self.apps.leads = isinstance(machine, Balancer)
         if isinstance(machine, Balancer):
             machine.apps = self.apps.status
+            machine.front_ends = self.front_ends.status
 
     def client_asked(
         self, peer: Any, frame: bytes, body: bytes | memoryview, user: str, now: float
@@ -245,12 +250,14 @@ class RequestRouter:
 
     def _about_others(self, message: Any, now: float) -> Any:
         """Serve a request for the routing table of web applications, a drain or resume of an application, or
-        the removal of a balancer. Return None for any other request, or if this balancer is not the leader.
+        the removal of a balancer or front end. Return None for other requests, or if this is not the leader.
         """
         if not isinstance(self.machine, Balancer):
             return None
         if type(message) is Apps:
             return self.apps.routing_table(message, now, self.machine.catalog.reservations)
+        if type(message) is ForgetFrontEnd:
+            return self.front_ends.forget(message.name, now)
         if not isinstance(message, Drain | Resume | Forget):
             return None
         # Apps and balancers can have any name. A web server with the same name takes precedence.
@@ -293,6 +300,9 @@ class RequestRouter:
     def beaten(self, frame: bytes, now: float) -> Beaten | None:
         """Decode a heartbeat. Return an event only if it comes from a web server of this cluster."""
         try:
+            if frame.startswith(FRONT_END_TOPIC):
+                self.front_ends.beat(messages.decode_front_end_beat(frame[len(FRONT_END_TOPIC) :]), now)
+                return None
             realm, peer, incarnation, sequence, body = parse(frame)
             # A rebuild has no cluster id yet. It takes the time only from the servers that it reads.
             if realm != self._repliers[SERVERS].realm and not isinstance(self.machine, Rebuild):

@@ -8,7 +8,6 @@ from dws import __version__
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.jobs import JobDispatcher
-from dws.balancer.front_ends import FrontEndRegistry
 from dws.balancer.members.health import Health
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
@@ -33,6 +32,7 @@ from dws.protocol.messages import (
     Because,
     Choice,
     ClusterStatus,
+    FrontEndStatus,
     Holder,
     NodeStatsAre,
     PageStat,
@@ -67,11 +67,11 @@ class BalancerComponents(Protocol):
     lookup: Lookup
     closure: Closure
     clock: Clock
-    front_ends: FrontEndRegistry
     counters: Counter[str]
     counted_elsewhere: Mapping[str, Mapping[str, int]]
     standing: Callable[[], tuple[list[BalancerStatus], str]]
     apps: Callable[[float], list[AppStatus]]
+    front_ends: Callable[[float], list[FrontEndStatus]]
 
 
 class StatusReporter:
@@ -150,7 +150,7 @@ class StatusReporter:
             parts.catalog.tenants.files, parts.catalog.tenants.file_bytes,
             closed=CLOSED if parts.closure.is_closed else "",
             clock=parts.clock.warning(now),
-            front_ends=parts.front_ends.status(now),
+            front_ends=parts.front_ends(now),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

@@ -31,15 +31,14 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.nodes.bad_frames import refuse
 from dws.nodes.decision_log import DecisionLog, Handle, Used
+from dws.nodes.front_end_keeper import FrontEndKeeper
 from dws.nodes.map_writer import MapWriter
 from dws.nodes.process_stats import ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
-from dws.protocol.messages import (
-    encode,
-)
+from dws.protocol.messages import FRONT_END_TOPIC, encode
 from dws.runtime.endpoints import (
     SERVERS_OFFSET,
     announce,
@@ -170,6 +169,8 @@ class BalancerNode:
                 self._context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=10_000, secure=for_nodes
             )
             self._beats.setsockopt(zmq.SUBSCRIBE, b"")
+            # Front ends send heartbeats only to a balancer that asks for them by their topic.
+            self._beats.setsockopt(zmq.SUBSCRIBE, FRONT_END_TOPIC)
             port = bind_in_a_row([clients, servers, self._beats], settings.bind, settings.port)
         except BaseException:
             self._context.destroy(0)
@@ -205,6 +206,7 @@ class BalancerNode:
         }
         """The socket and process counters, for status reports."""
         self._links: dict[int, _Link] = {}
+        self._keeper = FrontEndKeeper(settings.data, self.front, self._calls, time.monotonic())
         self._log = make_log(self._context, self.handle, used, self.endpoint)
         self.front.log_refusal = self._log.refusal
         self._reactor.add(self._beats, self._drain_beats, config.round_beats, is_told=True)
@@ -277,6 +279,7 @@ class BalancerNode:
                 self._map_writer.close()
             for number in list(self._links):
                 self._unlink(number)
+            self._keeper.close(time.monotonic())
             self._calls.close()
             self._security.close()
             for service in self._services:
@@ -322,6 +325,8 @@ class BalancerNode:
         sender, tag = request
         if sender is self.front:
             self._do_reply(self.front.relayed(tag, body))
+        elif sender is self._keeper:
+            self._keeper.on_reply(body, time.monotonic())
         elif sender is self.machine:
             self.handle(Unanswered(tag) if body is None else self.front.answered(tag, body))
 
@@ -349,6 +354,7 @@ class BalancerNode:
             for step in self.front.poll(now):
                 self._perform_by[type(step)](step)
             self.handle(Tick(time.time()))
+            self._keeper.poll(now)
             self.on_tick(now)
         if self._map_writer is not None:
             self._map_writer.on_round(now)

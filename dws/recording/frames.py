@@ -205,9 +205,9 @@ def digest_of(effects: Effects) -> bytes:
 def _without_counts(effect: Effect) -> Effect:
     message = getattr(effect, "message", None)
     if isinstance(message, ClusterStatus):
-        # Data about apps and other balancers comes from outside the recorded state machine.
+        # Data about apps, front ends and other balancers comes from outside the recorded state machine.
         own = replace(message, counters={}, choices=[], lookups=0, apps=[], balancers=[], log="")
-        return replace(effect, message=own)
+        return replace(effect, message=replace(own, front_ends=[]))
     if isinstance(message, NodeStatsAre):
         bare = replace(message, counters={}, hot=[], hot_last=[], response=[], demand=[])
         return replace(effect, message=bare)

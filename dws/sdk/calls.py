@@ -590,6 +590,14 @@ class ClientCalls(ClientState):
         """
         return await self._maintain(Forget(server, number, force))
 
+    async def forget_front_end(self, name: str) -> messages.Maintained:
+        """Stop reporting the dead or stopped gateways and consoles that have this name or URL.
+
+        Raises NotFound if there are none, and Refused if all of them are running.
+        """
+        forgotten: messages.Maintained = await self._call(messages.ForgetFrontEnd(name))
+        return forgotten
+
     async def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:
         """Start evening out the data stored per server, or `stop` doing so. `status` shows the progress."""
         reply: messages.Rebalancing = await self._call(Rebalance(stop))

@@ -168,6 +168,7 @@ class Client(ClientState, ReconnectsAfterFork):
     pause = _blocking(ClientCalls.pause)
     resume = _blocking(ClientCalls.resume)
     forget = _blocking(ClientCalls.forget)
+    forget_front_end = _blocking(ClientCalls.forget_front_end)
     rebalance = _blocking(ClientCalls.rebalance)
     why = _blocking(ClientCalls.why)
     node_stats = _blocking(ClientCalls.node_stats)

@@ -51,10 +51,10 @@ class LoopCalls:
     ) -> None:
         self.loop = loop
         self._owns_context = context is None
-        self._context = context or make_context()
+        self.context = context or make_context()
         first_id = (rng or random).getrandbits(63)
         self._calls: Calls[Replied] = make_calls(
-            self._context, first_id, self._socket_changed, observer, secure, pending_max=pending_max
+            self.context, first_id, self._socket_changed, observer, secure, pending_max=pending_max
         )
         self.expired = 0
         self._scheduled: set[zmq.Socket[bytes]] = set()
@@ -120,7 +120,7 @@ class LoopCalls:
             self._timer = None
         self._calls.close()
         if self._owns_context:
-            self._context.term()
+            self.context.term()
 
     def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
         descriptor = int(socket.getsockopt(zmq.FD))
