@@ -59,8 +59,7 @@ class Keyring:
 
     def admit(self, port: str, public: bytes, address: str) -> str:
         """Check a new connection's public key. Return a user id for the peer, or "" to reject the peer."""
-        self.refresh()
-        role = self._roles.get(public)
+        role = self.role_of(public)
         if role == NODE:
             return NODE
         if role is not None and port == ALL:
@@ -71,6 +70,11 @@ class Keyring:
             self._warn(f"refused {address}: its key is unknown or has expired")
             self.refusals.add(self._why_invalid(public), address)
         return ""
+
+    def role_of(self, public: bytes) -> str | None:
+        """Return the role of a public key, or None if the key is unknown or has expired."""
+        self.refresh()
+        return self._roles.get(public)
 
     def _why_invalid(self, public: bytes) -> Reason:
         role = self._expired_roles.get(public)
@@ -104,14 +108,24 @@ class Keyring:
         return self._valid
 
     @property
+    def keys(self) -> ClusterKeys:
+        """The current content of the key file."""
+        self.refresh()
+        return self._keys
+
+    def replace(self, keys: ClusterKeys) -> None:
+        """Write the key file, and use its new content at once."""
+        keys.save(self._path)
+        self._next_refresh_at = 0.0
+
+    @property
     def identity(self) -> KeyPair:
         """The cluster's key pair, which a rotation does not change."""
         return self._keys.identity
 
     def _node_key(self) -> ClientKey:
         """Return the key with which this node currently authenticates to other nodes."""
-        self.refresh()
-        return self._keys.node(self._now())
+        return self.keys.node(self._now())
 
     def refresh(self) -> None:
         """Reload the key file if it changed, and drop expired keys. This runs at most once a second."""

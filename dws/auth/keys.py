@@ -155,14 +155,18 @@ class ClusterKeys:
     @classmethod
     def load(cls, path: Path) -> Self:
         """Load the cluster key file. Raise ConfigError if it is invalid, without quoting its contents."""
+        return cls.parse(_secret_text(path), str(path))
+
+    @classmethod
+    def parse(cls, text: str, source: str) -> Self:
+        """Parse the text of a key file. Raise ConfigError, which names `source`, if the text is invalid."""
         import tomllib  # imported lazily, because most users of this module have no key file
 
-        text = _secret_text(path)
         try:
             return cls._parsed(tomllib.loads(text))
         except (KeyError, TypeError, ValueError):
             # Hide the original exception, because its message may contain a secret.
-            raise ConfigError(f"{path} is not a complete key file as written by `dws keys init`") from None
+            raise ConfigError(f"{source} is not a complete key file as written by `dws keys init`") from None
 
     @classmethod
     def _parsed(cls, table: Mapping[str, Any]) -> Self:
@@ -184,14 +188,22 @@ class ClusterKeys:
         return cls.load(path)
 
     def save(self, path: Path) -> None:
-        """Write the key file durably, with access for its owner only."""
+        """Write the key file durably, with access for its owner only. A symbolic link is followed."""
+        write_atomic(path.resolve(), self.text(), mode=0o600, keep_owner=True)
+
+    def fingerprint(self) -> str:
+        """Return a digest of the key file that reveals no secret."""
+        return _derived(self.text().encode(), "fingerprint").hex()[:16]
+
+    def text(self) -> str:
+        """Return the text of the key file."""
         lines = [_HEADING, f'identity = "{_encoded(z85.decode(self.identity.secret))}"']
         for secret in self.secrets:
             lines += [
                 "", "[[secrets]]", f'secret = "{_encoded(secret.value)}"',
                 f"used_from = {secret.used_from.isoformat()}", f"until = {secret.until.isoformat()}",
             ]  # fmt: skip
-        write_atomic(path, "\n".join([*lines, ""]), mode=0o600, keep_owner=True)
+        return "\n".join([*lines, ""])
 
 
 def _secret_text(path: Path) -> str:

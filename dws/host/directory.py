@@ -14,10 +14,14 @@ _Document = TypeVar("_Document", bound=Struct)
 
 
 class Identity(Struct, frozen=True):
-    """Who a host is. With `is_invited`, it never founds a cluster, even if its join was interrupted."""
+    """Who a host is. With `is_invited`, it never founds a cluster, even if its join was interrupted.
+
+    An invited host's id is derived from `join_secret`, so that no other host can repeat its join.
+    """
 
     host_id: str
     is_invited: bool = False
+    join_secret: bytes = b""
 
 
 class HostDirectory:

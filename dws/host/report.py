@@ -19,6 +19,7 @@ class HostReport(Struct, frozen=True, kw_only=True):
         generation: The generation of the roster that the agent has applied.
         lost_seat: The id of the host's seat in etcd, if the member has voted and its data is gone.
         waiting_for: What keeps the coordinator on this host from finishing a change, if anything.
+        keys_fingerprint: Equal on hosts whose key files have the same content.
     """
 
     host_id: str
@@ -27,3 +28,4 @@ class HostReport(Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeReport, ...] = ()
     lost_seat: str = ""
     waiting_for: str = ""
+    keys_fingerprint: str = ""
