@@ -1,0 +1,37 @@
+"""The choice of the address at which other hosts reach a cluster's first host."""
+
+from collections.abc import Iterable
+from ipaddress import ip_address
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.errors import ConfigError, Refused
+from dws.host.roster import Roster
+
+#: These interfaces lead to the machine's own containers and virtual machines, and not to other hosts.
+_LOCAL_BRIDGES: Final = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr")
+
+
+def choose_address(interfaces: Iterable[tuple[str, str]]) -> str:
+    """Return the only private address among (interface, address) pairs, or else the only address.
+
+    IPv4 is preferred to IPv6. Raise ConfigError if there is no clear choice.
+    """
+    found = {ip_address(address) for name, address in interfaces if not name.startswith(_LOCAL_BRIDGES)}
+    usable = [each for each in found if not (each.is_loopback or each.is_link_local)]
+    best = [each for each in usable if not each.is_global] or usable
+    best = [each for each in best if each.version == 4] or best
+    if len(best) == 1:
+        return str(best[0])
+    choices = ", ".join(sorted(map(str, usable))) or "only loopback addresses"
+    raise ConfigError(
+        f"this machine has {choices}; say where the other hosts reach it: dws host invite --address ADDRESS"
+    )
+
+
+def with_address(roster: Roster, address: str) -> Roster:
+    """Return the roster with its only host moved to `address`."""
+    if len(roster.hosts) > 1:
+        raise Refused(f"only a lone host can move, but the cluster has {len(roster.hosts)}; omit the address")
+    return roster.with_host(replace(roster.hosts[0], address=address, is_address_fixed=True))

@@ -1,0 +1,40 @@
+"""The cluster's side of a join."""
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
+from dws.errors import DwsError, Refused, TryAgain
+from dws.host.joining.admission import admitted, port_range
+from dws.host.joining.network import connection_error
+from dws.host.link.messages import Redeem
+from dws.host.roster import Roster
+from dws.host.roster_store import RosterStore
+
+_log = logging.getLogger("dws.host")
+
+
+def redeem(request: Redeem, open_store: Callable[[], AbstractContextManager[RosterStore]]) -> Roster:
+    """Add the invited host to the roster, and return the roster. Raise Refused or TryAgain."""
+    try:
+        with open_store() as store:
+            # The rules come first, so that only an invited host can make the agent connect to an address.
+            admitted(store.read(), request, time.time())
+            _check_ports(request)
+            roster = store.change(lambda roster: admitted(roster, request, time.time()))
+    except Refused:
+        raise
+    except DwsError as error:
+        raise TryAgain(f"the cluster cannot change its list of hosts: {error}") from error
+    _log.info("a host at %s has redeemed an invitation", request.address)
+    return roster
+
+
+def _check_ports(request: Redeem) -> None:
+    ports = port_range(request.port)
+    if error := connection_error(request.address, ports):
+        raise Refused(
+            f"the cluster cannot connect to this host at {error}; open the TCP ports {ports[0]} to {ports[-1]}"
+            " between the hosts, or choose another address with --bind. The invitation is still valid"
+        )

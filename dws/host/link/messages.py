@@ -1,0 +1,76 @@
+"""The messages on an agent's port, which are JSON in the frames of `patterns.request_reply`.
+
+Anyone who knows the cluster's public key may send `Redeem`. All other requests need the node key.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.host.report import HostReport
+from dws.host.roster import Roster
+
+REQUEST_MAX_BYTES: Final = 64 * 1024
+REPLY_MAX_BYTES: Final = 4 * 1024 * 1024
+
+
+class _Message(Struct, frozen=True):
+    def __repr__(self) -> str:
+        # Several messages contain secrets, which must not reach a log.
+        return f"<{type(self).__name__}>"
+
+
+class Redeem(_Message, frozen=True, kw_only=True, tag="redeem"):
+    """A request to join. With `may_rename`, the cluster chooses another name if `name` is taken."""
+
+    invitation_secret: bytes
+    join_secret: bytes
+    name: str
+    may_rename: bool
+    address: str
+    port: int
+
+
+class Welcome(_Message, frozen=True, tag="welcome"):
+    """The reply to `Redeem`."""
+
+    key_file: str
+    roster: Roster
+
+
+class GetReport(_Message, frozen=True, tag="get-report"):
+    """A request for the state of the host."""
+
+
+class ReplaceKeys(_Message, frozen=True, tag="replace-keys"):
+    """A request to replace the key file. Only the host with this id obeys it."""
+
+    host_id: str
+    key_file: str
+
+
+class Report(_Message, frozen=True, tag="report"):
+    """The reply to `GetReport` and to `ReplaceKeys`."""
+
+    report: HostReport
+
+
+class GetRoster(_Message, frozen=True, tag="get-roster"):
+    """A request for the roster on the host's disk, which is available without a balancer."""
+
+
+class SavedRoster(_Message, frozen=True, tag="roster"):
+    """The reply to `GetRoster`."""
+
+    roster: Roster | None
+
+
+class Failure(_Message, frozen=True, tag="failure"):
+    """The reply to a request that failed. `code` is that of an exception in `dws.errors`."""
+
+    code: str
+    text: str
+
+
+Request = Redeem | GetReport | ReplaceKeys | GetRoster
+Reply = Welcome | Report | SavedRoster | Failure
