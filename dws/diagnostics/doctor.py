@@ -9,6 +9,7 @@ from typing import Final
 
 from dws.diagnostics.app_summary import AppSummary, summarize_apps
 from dws.diagnostics.doctor_balancers import FOREIGN_SERVERS, balancer_findings
+from dws.diagnostics.doctor_front_ends import front_end_findings
 from dws.diagnostics.doctor_keys import COPY_KEYS, key_findings, may_be_locked_out
 from dws.diagnostics.doctor_space import cluster_space_findings, server_space_findings
 from dws.diagnostics.findings import Finding, Observations, ServerProbe, notice, problem
@@ -59,7 +60,7 @@ def examine(seen: Observations) -> list[Finding]:
     found = [
         *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen),
         *balancer_findings(seen), *_hosts(seen), *seen.site_findings, *_places(seen.later), *_no_keys(seen),
-        *_closed(seen),
+        *_closed(seen), *front_end_findings(seen),
     ]  # fmt: skip
     return sorted(found, key=lambda finding: finding.level != "problem")
 

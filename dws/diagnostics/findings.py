@@ -50,6 +50,7 @@ class Observations(Struct):
     relay: str = ""  # the balancer that forwarded the requests because the leader was unreachable
     clock_s: float | None = None  # how far the leader's clock is ahead of the local one
     site_findings: list[Finding] = []  # findings about sites, app reservations and the configuration
+    on_hosts: bool = False  # True if `dws host run` runs the cluster
 
     @property
     def leader(self) -> str:

@@ -63,6 +63,7 @@ DRAINED: Final = "drained"
 """The state of an app process that has finished its requests and receives no new ones."""
 STOPPED: Final = "stopped"
 """The state of a gateway or console that was shut down cleanly."""
+UNHEALTHY: Final = "unhealthy"
 
 # -- balancer states in a high-availability cluster --------------------------------------
 
@@ -895,6 +896,11 @@ class FrontEndStatus(_Message):
     @property
     def is_down(self) -> bool:
         return self.state in (DEAD, STOPPED)
+
+    @property
+    def health(self) -> str:
+        """The state, or `unhealthy` if the front end is alive but its health check fails."""
+        return UNHEALTHY if self.trouble else self.state
 
     def is_called(self, name: str) -> bool:
         return name == self.name or name.rstrip("/") == self.url

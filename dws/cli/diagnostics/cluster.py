@@ -23,6 +23,7 @@ from dws.protocol.messages import (
     Because,
     Choice,
     ClusterStatus,
+    FrontEndStatus,
     RebalanceStatus,
     SeparationStatus,
     ServerStatus,
@@ -102,6 +103,7 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
             *(f"hot       {page}" for page in _hot_text(status)),
             "",
             *([_servers(status.servers)] if status.servers else ["no web server has joined yet"]),
+            *(["", _front_ends(status.front_ends)] if status.front_ends else []),
             *(["", _apps(apps)] if apps else []),
             *(f"refused   {server.name}: {server.text}" for server in status.refused),
             *(f"note      {server.name}: {note}" for server in status.servers if (note := _note(server))),
@@ -135,11 +137,11 @@ def _files_text(status: ClusterStatus) -> Iterator[str]:
 
 
 def _versions_text(status: ClusterStatus) -> Iterator[str]:
-    """Yield a line for each dws version in use, with the nodes that run it. Gateways are not included."""
-    # Gateways do not register with the balancer, so their versions are unknown.
+    """Yield a line for each dws version in use, with the nodes that run it."""
     balancers = status.balancers or [BalancerStatus("balancer", "", "", dws_version=status.dws_version)]
-    nodes: list[BalancerStatus | ServerStatus | AppStatus]
+    nodes: list[BalancerStatus | ServerStatus | AppStatus | FrontEndStatus]
     nodes = [*balancers, *sorted(status.servers, key=_by_name), *status.apps]
+    nodes += [each for each in status.front_ends if not each.is_down]
     names: dict[str, dict[str, None]] = {}
     for node in nodes:
         names.setdefault(node.dws_version or "unknown or 0.1.0", {})[node.name] = None
@@ -294,6 +296,20 @@ def _servers(servers: list[ServerStatus]) -> str:
                 output.duration_text(server.last_beat_age_s),
             )
             for server in servers
+        ),
+    )  # fmt: skip
+
+
+def _front_ends(front_ends: list[FrontEndStatus]) -> str:
+    """Format a table with one row per gateway, S3 gateway or console."""
+    return output.table(
+        ("front end", "state", "host", "address", "serves", ">beat"),
+        (
+            (
+                each.name, each.health, each.host, each.url, ", ".join(each.services),
+                output.duration_text(each.last_beat_age_s),
+            )
+            for each in front_ends
         ),
     )  # fmt: skip
 

@@ -1,7 +1,7 @@
 """The `dws node` commands: drain, pause, resume and forget.
 
-All four apply to web servers. Apps can also be drained and resumed, and balancers can be forgotten. The
-balancer performs a drain and decides when a node is safe to stop, so a drain continues if the command exits.
+All four apply to web servers. Apps can also be drained and resumed, and balancers and front ends can be
+forgotten. The balancer performs a drain, so a drain continues if the command exits.
 """
 
 import time
@@ -17,7 +17,7 @@ from dws.cli.times import seconds_up_to
 from dws.diagnostics.app_summary import summarize_apps
 from dws.diagnostics.doctor import is_emptied
 from dws.errors import Refused, TimedOut, Unreachable
-from dws.protocol.messages import DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
+from dws.protocol.messages import AWAY, CONTESTED, DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
 
 _POLL_INTERVAL_S: Final = 0.5
 _PAUSE_MAX_S: Final = 86_400
@@ -222,6 +222,7 @@ Examples:
   dws node forget web-3
   dws node forget web-3 --force     even if it may have the last copy of a page
   dws node forget balancer-2        remove a balancer whose host was replaced
+  dws node forget http://192.0.2.7:8080    stop reporting the gateway that ran there
 """
 )
 @click.argument("name")
@@ -229,12 +230,26 @@ Examples:
 @_number_option
 @client_command
 def forget(session: Session, /, name: str, force: bool, number: int | None) -> None:
-    """Remove a dead web server or an offline balancer from the cluster.
+    """Remove a dead web server, balancer, gateway or console from the cluster.
 
     If a forgotten web server comes back, it joins as a new server with the pages that it has. A forgotten
-    balancer rejoins as a follower. If a balancer has the same name as a web server, specify it by its
-    address.
+    balancer rejoins as a follower. If several nodes have the same name, specify a balancer by its address,
+    and a gateway or console by its URL.
     """
     with session.client() as client:
-        reply = client.forget(name, number or 0, force=force)
+        if not number and _means_front_end(name, client.status()):
+            reply = client.forget_front_end(name)
+        else:
+            reply = client.forget(name, number or 0, force=force)
     session.print_result(to_plain(reply), f"{reply.name} is forgotten")
+
+
+def _means_front_end(name: str, status: ClusterStatus) -> bool:
+    """Return True if `name` selects a front end. Of several nodes with that name, one that is down is meant,
+    and otherwise a web server or balancer."""
+    front_ends_down = [each.is_down for each in status.front_ends if each.is_called(name)]
+    others_down = [each.state in (DEAD, CONTESTED) for each in status.servers if each.name == name]
+    others_down += [each.state == AWAY for each in status.balancers if each.name == name]
+    if not others_down:
+        return bool(front_ends_down)
+    return any(front_ends_down) and not any(others_down)

@@ -11,7 +11,14 @@ from math import isfinite
 from typing import Any, Final
 
 from dws.diagnostics.app_summary import AppSummary, summarize_apps
-from dws.protocol.messages import ALIVE, ClusterStatus, NodeStatsAre, RecentChoice, ServerStatus
+from dws.protocol.messages import (
+    ALIVE,
+    ClusterStatus,
+    FrontEndStatus,
+    NodeStatsAre,
+    RecentChoice,
+    ServerStatus,
+)
 from dws.protocol.names import format_version
 from dws.protocol.response_times import BUCKETS, quantile, sum_histograms
 
@@ -26,6 +33,7 @@ _HOT_MAX: Final = 10
 _CHOICES_MAX: Final = 8
 _CANDIDATES_MAX: Final = 4
 _SERVERS_MAX: Final = 100
+_FRONT_ENDS_MAX: Final = 20
 _APPS_MAX: Final = 50
 _TEXT_MAX: Final = 160
 
@@ -202,6 +210,8 @@ class DashboardModel:
             "servers": self._servers(status, servers_max),
             "servers_total": len(status.servers),
             **self._app_rows(status, min(servers_max, _APPS_MAX)),
+            "front_ends": _front_ends(status.front_ends, min(servers_max, _FRONT_ENDS_MAX)),
+            "front_ends_total": len(status.front_ends),
             "choices": [_choice(each) for each in status.choices[: min(_CHOICES_MAX, rows_max)]],
             "hot": self.hot()[:rows_max],
         }
@@ -337,6 +347,22 @@ class DashboardModel:
             | ({"copies": copies[name]} if name in copies else {})
             for name, (visits, size_bytes, servers) in ranked[:_HOT_MAX]
         ]
+
+
+def _front_ends(front_ends: list[FrontEndStatus], rows_max: int) -> list[dict[str, Any]]:
+    """Return the dashboard's table of gateways and consoles, with the unhealthy ones first."""
+    return [
+        {
+            "name": _truncate(each.name),
+            "at": _truncate(f"{each.url} on {each.host}"),
+            "state": _truncate(each.health),
+            "note": _truncate(each.trouble),
+            "serves": _truncate(", ".join(each.services)),
+            "version": _truncate(each.dws_version),
+            "silent": _rounded(each.last_beat_age_s),
+        }
+        for each in sorted(front_ends, key=lambda each: each.health == ALIVE)[:rows_max]
+    ]
 
 
 def _choice(choice: RecentChoice) -> dict[str, Any]:

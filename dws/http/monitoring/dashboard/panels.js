@@ -3,7 +3,7 @@
 import {Chart} from "./chart.js";
 import {$, known, make, write} from "./dom.js";
 import {bytes, count, many, percent, span, time} from "./format.js";
-import {buildApp, buildBalancer, buildChoice, buildHot, buildServer, fill, showApp, showBalancer, showServer} from "./tables.js";
+import {buildApp, buildBalancer, buildChoice, buildFrontEnd, buildHot, buildServer, fill, showApp, showBalancer, showFrontEnd, showServer} from "./tables.js";
 
 // The kind of process that serves this page: "gateway" or "console".
 export const SOURCE = document.body.dataset.source;
@@ -71,6 +71,9 @@ export const showFeed = (feed, points) => {
   fill("apps", feed.apps, "", 8, buildApp, showApp);
   $("balancers-card").hidden = !cluster.balancers.length;
   fill("balancers", cluster.balancers, "", 4, buildBalancer, (parts, balancer) => showBalancer(parts, balancer, cluster.log));
+  $("front-ends-card").hidden = !feed.front_ends.length;
+  write($("front-ends-note"), feed.front_ends_total > feed.front_ends.length ? `${feed.front_ends.length} of ${feed.front_ends_total} shown: unhealthy first` : "");
+  fill("front-ends", feed.front_ends, "", 5, buildFrontEnd, showFrontEnd);
   fill("hot", feed.hot, "No recent visits.", 4, buildHot, (parts, page) => {
     write(parts.name, page.name); write(parts.visits, count(page.visits)); write(parts.sent, bytes(page.bytes)); write(parts.on, count(page.servers));
     write(parts.copies, page.copies ? `hot: ${page.copies[0]} of ${page.copies[1]} copies` : "");

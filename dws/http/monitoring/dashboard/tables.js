@@ -21,7 +21,7 @@ export const fill = (id, items, empty, columns, build, update) => {
 };
 const cell = (label, className = "", ...inside) => make("td", {class: className, role: "cell", "data-label": label}, ...inside);
 const bar = className => { const fillIn = make("i", {class: className}); return [make("span", {class: "bar", "aria-hidden": "true"}, fillIn), fillIn]; };
-const tone = {alive: "good", suspect: "warn", joining: "warn", contested: "bad", dead: "bad"};
+const tone = {alive: "good", suspect: "warn", joining: "warn", contested: "bad", dead: "bad", unhealthy: "bad"};
 const safeLink = address => {
   try { const url = new URL(address); return /^https?:$/.test(url.protocol) ? url : null; } catch { return null; }
 };
@@ -84,6 +84,7 @@ export const showApp = (parts, app) => {
   write(parts.p99, time(app.p99));
   write(parts.cpu, percent(app.cpu));
 };
+const lastSeen = seconds => seconds < 3 ? "now" : span(seconds) + " ago";
 export const buildBalancer = () => {
   const name = make("span"), at = make("span", {class: "sub"}), state = make("span", {class: "pill"});
   const behind = make("span"), heard = make("span");
@@ -98,7 +99,19 @@ export const showBalancer = (parts, balancer, trouble) => {
   write(parts.state, trouble ? "unknown" : balancer.state);
   parts.state.className = "pill " + (trouble ? "warn" : balancer.state === "away" ? "bad" : "good");
   write(parts.behind, leads || trouble ? "–" : count(balancer.behind));
-  write(parts.heard, leads ? "–" : balancer.silent < 3 ? "now" : span(balancer.silent) + " ago");
+  write(parts.heard, leads ? "–" : lastSeen(balancer.silent));
+};
+export const buildFrontEnd = () => {
+  const name = make("span"), at = make("span", {class: "sub"}), state = make("span", {class: "pill"}), note = make("span", {class: "sub"});
+  const serves = make("span"), version = make("span"), heard = make("span");
+  const row = make("tr", {role: "row"}, make("th", {scope: "row", role: "rowheader"}, name, at), cell("", "plain state", state, note),
+    cell("Serves", "", serves), cell("Version", "n", version), cell("Last seen", "n", heard));
+  return {row, name, at, state, note, serves, version, heard};
+};
+export const showFrontEnd = (parts, frontEnd) => {
+  for (const key of ["name", "at", "state", "note", "serves", "version"]) write(parts[key], frontEnd[key]);
+  parts.state.className = "pill " + (tone[frontEnd.state] || "warn");
+  write(parts.heard, lastSeen(frontEnd.silent));
 };
 export const buildHot = () => {
   const name = make("span", {class: "name"}), visits = make("td", {class: "n"}), sent = make("td", {class: "n"}), on = make("td", {class: "n"});
