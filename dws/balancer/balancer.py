@@ -167,7 +167,7 @@ class Balancer:
         """True if clients may still hold cache leases that the balancer granted before it restarted."""
         self.partitions = Partitions(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.dispatcher, self.partitions)
-        placement = Placement(*parts, rng)
+        self.placement = placement = Placement(*parts, rng)
         self.clock = Clock(head.time, self.catalog.last_known_time(), config.clock_hold_s, now)
         versions, history = (
             VersionCounter(head.epoch),

@@ -25,6 +25,7 @@ from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair
 from dws.balancer.requests.batches import Batches
 from dws.balancer.requests.lookup import Lookup
+from dws.balancer.requests.placement import Placement
 from dws.protocol.config import Config
 from dws.protocol.messages import (
     AppStatus,
@@ -55,6 +56,7 @@ class BalancerComponents(Protocol):
     partitions: Partitions
     decisions: CommitQueue
     batches: Batches
+    placement: Placement
     garbage: GarbageCollector
     health: Health
     rejected: RejectedHellos
@@ -149,6 +151,7 @@ class StatusReporter:
             __version__, parts.catalog.kept_versions, parts.catalog.kept_bytes,
             parts.catalog.tenants.files, parts.catalog.tenants.file_bytes,
             closed=CLOSED if parts.closure.is_closed else "",
+            refused_bytes=parts.placement.refused_bytes(now),
             clock=parts.clock.warning(now),
             front_ends=parts.front_ends(now),
         )  # fmt: skip
@@ -218,4 +221,8 @@ class StatusReporter:
             place=server.place,
             dws_version=server.dws_version,
             http_lag_s=beat.http_lag_s if beat else 0.0,
+            inodes=beat.inodes if beat else 0,
+            inodes_free=beat.inodes_free if beat else 0,
+            refused_bytes=beat.refused_bytes if beat else 0,
+            full_in_s=parts.loads.full_in_s(server.number),
         )

@@ -16,44 +16,69 @@ _LOW_SHARE: Final = 0.2
 #: History is named as a cause if it is more than this fraction of all stored data.
 _HISTORY_SHARE: Final = 0.05
 _BUCKETS_MAX: Final = 5
+#: A server is reported if less than this fraction of its disk's inodes is free.
+_INODES_SHARE: Final = 0.1
+#: A server gets a notice if it will be full within this time.
+_FILLING_S: Final = 7 * 86_400
+_RUNNING: Final = (ALIVE, SUSPECT, DRAINING)
 
 
 def server_space_findings(server: ServerStatus, status: ClusterStatus) -> Iterator[Finding]:
-    """Yield a problem for a full web server, or a notice for one that is nearly full."""
-    if not _is_low(server):
+    """Yield problems for a web server that refuses uploads, and notices for one that soon will."""
+    if server.state not in _RUNNING:
         return
+    if server.inodes_free < _INODES_SHARE * server.inodes:
+        yield (problem if server.disk_full else notice)(
+            "inodes-low", server.name,
+            f"its disk has {server.inodes_free:,} of {server.inodes:,} inodes left, and is full without any",
+            "delete other files on that file system (see `du --inodes`), enlarge it, or add a disk",
+        )  # fmt: skip
     purge = "purge history, " if _has_much_history(status) else ""
     quota = "" if server.disk_full else "raise its --quota if the disk has space, "
     remedy = f"{purge}free disk space, {quota}or add another server"
-    if _has_space(server):
-        text = f"is nearly full: {server.bytes_free:,} of {_capacity(server):,} bytes are left"
-        yield notice("disk-low", server.name, text, f"{remedy} and run `dws rebalance`")
-    else:
+    if not _has_space(server):
         yield problem(
             "disk-full", server.name,
             f"{'its disk' if server.disk_full else 'it'} is full: {server.bytes_free:,} bytes are left for "
             "uploads, and larger uploads skip this server",
             f"{remedy} and drain this one",
         )  # fmt: skip
+        return
+    if server.refused_bytes:
+        text = f"recently refused an upload for lack of space, at {server.refused_bytes:,} bytes"
+        if server.refused_bytes <= server.bytes_free:
+            text += "; the disk shows free space, so check the file system's own quotas"
+        yield problem("uploads-refused", server.name, text, remedy)
+    left = f"{server.bytes_free:,} of {_capacity(server):,} bytes are left"
+    remedy += " and run `dws rebalance`"
+    if _is_low(server):
+        yield notice("disk-low", server.name, f"is nearly full: {left}", remedy)
+    if _is_filling(server):
+        text = f"will be full in {server.full_in_s / 86_400:.1f} days at its recent rate: {left}"
+        yield notice("disk-filling", server.name, text, remedy)
 
 
 def cluster_space_findings(status: ClusterStatus, live: Sequence[ServerStatus]) -> Iterator[Finding]:
     """Yield a problem if there are enough live servers for all copies, but too few of them have space."""
     full = [server for server in live if not _has_space(server)]
-    if len(live) - len(full) < status.copies <= len(live):
-        free = sorted((server.bytes_free for server in live), reverse=True)[status.copies - 1]
-        remove = "purge history" if _has_much_history(status) else "remove pages and purge any history"
-        quotas = "" if all(server.disk_full for server in full) else "raise --quota where disks have space, "
-        yield problem(
-            "no-room", "cluster",
-            f"at most {free:,} more bytes fit on {status.copies} web servers: larger puts fail",
-            f"{remove}, {quotas}free disk space, or add web servers",
-        )  # fmt: skip
+    if len(live) < status.copies:
+        return
+    free = sorted((server.bytes_free for server in live), reverse=True)[status.copies - 1]
+    fits = f"at most {free:,} more bytes fit on {status.copies} web servers"
+    remove = "purge history" if _has_much_history(status) else "remove pages and purge any history"
+    quotas = "" if full and all(it.disk_full for it in full) else "raise --quota where disks have space, "
+    remedy = f"{remove}, {quotas}free disk space, or add web servers"
+    if len(live) - len(full) < status.copies:
+        yield problem("no-room", "cluster", f"{fits}: larger puts fail", remedy)
+    elif status.refused_bytes:
+        text = f"an upload of {status.refused_bytes:,} bytes was recently refused for lack of space: {fits}"
+        yield problem("uploads-refused", "cluster", text, remedy)
 
 
 def is_filled_by_history(status: ClusterStatus) -> bool:
     """Return True if a web server is short of space, and purging kept versions would help."""
-    return _has_much_history(status) and any(map(_is_low, status.servers))
+    is_short = any(_is_low(it) or _is_filling(it) or it.refused_bytes for it in status.servers)
+    return _has_much_history(status) and (is_short or status.refused_bytes > 0)
 
 
 def history_finding(status: ClusterStatus, kept: Mapping[str, int]) -> Finding:
@@ -84,7 +109,11 @@ def _capacity(server: ServerStatus) -> int:
 
 
 def _is_low(server: ServerStatus) -> bool:
-    return server.state in (ALIVE, SUSPECT, DRAINING) and server.bytes_free <= _LOW_SHARE * _capacity(server)
+    return server.state in _RUNNING and server.bytes_free <= _LOW_SHARE * _capacity(server)
+
+
+def _is_filling(server: ServerStatus) -> bool:
+    return 0 <= server.full_in_s < _FILLING_S
 
 
 def _has_space(server: ServerStatus) -> bool:

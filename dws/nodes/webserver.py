@@ -27,6 +27,7 @@ from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
 from dws.nodes.process_stats import ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
+from dws.nodes.space_samples import SpaceSamples
 from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
@@ -205,6 +206,7 @@ class _DiskThreads:
         used: "Callable[[zmq.Socket[bytes]], None]",
     ) -> None:
         self._store = store
+        self._samples = SpaceSamples(store.path, lambda: store.usage().bytes_free)
         self._pending_writes, self._pending_reads = _PendingIo(), _PendingIo()
         # The error with which the disk fails all writes or all reads. The respective thread sets it.
         self._write_error = self._read_error = ""
@@ -257,7 +259,8 @@ class _DiskThreads:
         written, read = self._pending_writes, self._pending_reads
         return ProcessMetrics(
             cpu_share, written.age(now), read.age(now), written.wait(now), read.wait(now),
-            self._write_error or self._read_error, self._store.is_disk_full,
+            self._write_error or self._read_error, self._store.is_disk_full, self._store.inodes,
+            self._store.inodes_free, self._samples.poll(time.time()), self._store.refused_bytes,
         )  # fmt: skip
 
     def close(self) -> None:

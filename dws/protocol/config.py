@@ -194,8 +194,8 @@ class Config(Struct, frozen=True, kw_only=True):
 
     # A web server's resources
 
-    quota_bytes: int = 1024 * GIB
-    """The maximum number of bytes that one web server stores. Free disk space is a limit too."""
+    quota_bytes: int = 1024 * 1024 * GIB
+    """The maximum number of bytes that one web server stores. The default lets it use its whole disk."""
 
     free_reserve: float = 0.05
     """The share of the disk that uploads leave free. A server accepts a batch only if free − reserve × (free

@@ -149,3 +149,6 @@ CERTIFICATE_WARNING_S: Final = 21 * 86_400
 #: large `_headers` file or a download's read-ahead would not fit.
 CACHE_BYTES: Final = 256 * MIB
 CACHE_MIN_BYTES: Final = 32 * MIB
+
+#: How long the status shows that an upload was refused for lack of space, unless it would fit again.
+REFUSAL_MEMORY_S: Final = 900.0

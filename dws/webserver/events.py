@@ -26,6 +26,10 @@ class ProcessMetrics(Struct):
     refuses: str = ""
     """The error text if the disk rejects all reads or all writes. That also counts as being stalled."""
     disk_full: bool = False
+    inodes: int = 0
+    inodes_free: int = 0
+    growth_bytes_s: float = 0.0
+    refused_bytes: int = 0
 
 
 class PeerAsked(Struct):

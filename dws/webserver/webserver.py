@@ -448,6 +448,8 @@ class WebServer:
             last_write_age_s=metrics.write_age_s, last_read_age_s=metrics.read_age_s,
             write_wait_s=metrics.write_wait_s, read_wait_s=metrics.read_wait_s,
             damaged=self._integrity.suspects.set_aside, refuses=metrics.refuses, disk_full=metrics.disk_full,
+            inodes=metrics.inodes, inodes_free=metrics.inodes_free, growth_bytes_s=metrics.growth_bytes_s,
+            refused_bytes=metrics.refused_bytes,
             http_lag_s=self._http_lag.lag_s(now), uploads=self._uploads.staging.receiving(now),
         )  # fmt: skip
 

@@ -3,12 +3,12 @@
 import os
 import random
 from itertools import count
-from types import SimpleNamespace
 
 import pytest
 
 from dws.errors import Refused
 from dws.stores.pages import page_store, segments
+from tests.stores.disk_space import DiskSpace
 from tests.stores.pages import Opener, blob, content, dropping, storing
 
 SEGMENT = 50_000
@@ -58,6 +58,6 @@ def test_full_disk_finishes_a_segment_that_needs_most_of_the_reserve(
     log = store._segment_log
     full_bytes = log.bytes
     disk_bytes = full_bytes + page_store.DISK_RESERVE_BYTES
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=disk_bytes - log.bytes, f_frsize=1))
+    monkeypatch.setattr(os, "statvfs", lambda _: DiskSpace(disk_bytes - log.bytes))
     assert any(store.rest() is None for _ in range(100))
     assert log.bytes < 0.8 * full_bytes

@@ -1,13 +1,13 @@
 """A full page store still accepts a bounded amount of control records."""
 
 import os
-from types import SimpleNamespace
 
 import pytest
 
 from dws.protocol.limits import KIB
 from dws.stores.pages import control_reserve
 from dws.stores.pages.page_store import LmdbPageStore
+from tests.stores.disk_space import DiskSpace
 from tests.stores.pages import Opener, blob, codes, storing
 
 STATE, KEY = "/shop/_dws-releases/state", "/_dws/config/keys/key"
@@ -28,7 +28,7 @@ def test_reserve_file_shrinks_on_a_full_file_system_and_grows_again(store: LmdbP
     file = store.path / "reserve"
     whole = file.stat().st_size
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=0, f_frsize=1))
+        patch.setattr(os, "statvfs", lambda _: DiskSpace(0))
         assert stored(store, "/b") == ["full"] and file.stat().st_size == whole
         assert stored(store, KEY) == [""] and file.stat().st_size < whole
     assert stored(store, "/b") == [""] and file.stat().st_size == whole

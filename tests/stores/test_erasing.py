@@ -2,7 +2,6 @@
 
 import os
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +10,7 @@ from dws.protocol.messages import Wiped
 from dws.stores.interface import Damaged, EraseStep, SetAside
 from dws.stores.pages import erasing, page_store, segments
 from dws.stores.pages.page_store import LmdbPageStore
+from tests.stores.disk_space import DiskSpace
 from tests.stores.pages import (
     INLINE,
     Opener,
@@ -126,7 +126,7 @@ def test_erasure_uses_the_reserve_of_a_full_disk(
     store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delete_a_secret(store)
-    disk = SimpleNamespace(f_bavail=0, f_frsize=1)
+    disk = DiskSpace(0)
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
     assert "the disk is full" in erase(store, "/a/")[0]
     disk.f_bavail = page_store.DISK_RESERVE_BYTES // 2

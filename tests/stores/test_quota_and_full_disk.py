@@ -2,7 +2,6 @@
 
 import errno
 import os
-from types import SimpleNamespace
 
 import lmdb
 import pytest
@@ -13,6 +12,7 @@ from dws.stores.interface import DiscardStaged, KeepCursor, WriteStaged
 from dws.stores.pages import page_store, segments
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
+from tests.stores.disk_space import DiskSpace
 from tests.stores.pages import (
     CHUNK,
     INLINE,
@@ -91,7 +91,7 @@ def test_an_index_that_cannot_grow_refuses_pages_and_takes_them_when_some_are_dr
 
 def test_the_last_of_the_disk_is_not_used(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) -> None:
     free = page_store.DISK_RESERVE_BYTES
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=free, f_frsize=1))
+    monkeypatch.setattr(os, "statvfs", lambda _: DiskSpace(free))
     # Some free pages inside LMDB's file there always are.
     assert store.usage()[2] < 1 << 20
     results = store.commit([storing(store, blob("/a", 1, INLINE)), WriteStaged(1, 0, b"x")])
@@ -106,9 +106,9 @@ def test_a_full_disk_gives_back_what_nobody_wants(opener: Opener, monkeypatch: p
     store = opener()
     disk_bytes = page_store.DISK_RESERVE_BYTES + 50 * INLINE
 
-    def statvfs(_: object) -> SimpleNamespace:
+    def statvfs(_: object) -> DiskSpace:
         used = sum(each.stat().st_size for each in (store.path / "segments").iterdir())
-        return SimpleNamespace(f_bavail=disk_bytes - used, f_frsize=1)
+        return DiskSpace(disk_bytes - used)
 
     monkeypatch.setattr(os, "statvfs", statvfs)
     names = [f"/{number}" for number in range(40)]
@@ -145,7 +145,7 @@ def test_a_full_disk_has_room_again_when_it_is_enough(
     """Or its server would be told as full, and not, with each page that comes or goes."""
     told = []
     for free in (10 * MIB, 1, -MIB, -5 * MIB, 1, MIB, -MIB, 3 * MIB, 5 * MIB, MIB):
-        disk = SimpleNamespace(f_bavail=free + page_store.DISK_RESERVE_BYTES, f_frsize=1)
+        disk = DiskSpace(free + page_store.DISK_RESERVE_BYTES)
         monkeypatch.setattr(os, "statvfs", lambda _, disk=disk: disk)
         bytes_free = store.usage()[2]
         assert (bytes_free == 0) == store.is_disk_full
@@ -160,7 +160,7 @@ def test_a_small_write_on_a_full_disk_moves_no_pages(opener: Opener, monkeypatch
     names = [f"/{number}" for number in range(40)]
     store.commit([storing(store, blob(name, 1, INLINE)) for name in names])
     store.commit([dropping(store, *((name, 1) for name in names[::2]))])
-    full = SimpleNamespace(f_bavail=page_store.DISK_RESERVE_BYTES - 1, f_frsize=1)
+    full = DiskSpace(page_store.DISK_RESERVE_BYTES - 1)
     monkeypatch.setattr(os, "statvfs", lambda _: full)
     before = store._segment_log.end
     assert codes(store.commit([KeepCursor(b"place")])) == [""]
@@ -204,10 +204,40 @@ def test_an_io_error_of_the_index_ends_the_store_unless_the_disk_is_full(
     store = opener(clock=lambda: now)
     assert codes(store.commit([storing(store, blob("/a", 1, INLINE))])) == [""]
     monkeypatch.setattr(page_store, "write_checkpoint", cut_short)
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=free, f_frsize=1))
+    monkeypatch.setattr(os, "statvfs", lambda _: DiskSpace(free))
     now = 60.0
     store.rest()
     assert store.get("/a", 1) == content("/a", 1, INLINE)
     free = page_store.DISK_RESERVE_BYTES + MIB
     with pytest.raises(lmdb.Error):
         store.rest()
+
+
+def test_store_without_inodes_is_full_but_deletes_pages(
+    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.commit([storing(store, blob("/a", 1, INLINE))])
+    spare = store.path / "spare-inodes"
+    disk = DiskSpace(1 << 30, f_files=1000, f_favail=0)
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    writes = [storing(store, blob("/b", 1, INLINE)), WriteStaged(1, 0, b"x")]
+    assert codes(store.commit([*writes, dropping(store, ("/a", 1))])) == ["full", "full", ""]
+    assert (store.usage().bytes_free, store.is_disk_full, store.inodes) == (0, True, 1000)
+    assert store.refused_bytes and not any(spare.iterdir())
+    disk.f_favail = 100
+    assert not store.refused_bytes
+    assert codes(store.commit(writes)) == ["", ""] and any(spare.iterdir())
+
+
+def test_write_that_a_user_quota_refuses_is_reported_until_one_succeeds(
+    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> int:
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    writes = [storing(store, blob("/a", 1, INLINE))]
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwritev", refuse)
+        assert codes(store.commit(writes)) == ["full"]
+    assert store.refused_bytes == INLINE
+    assert codes(store.commit(writes)) == [""] and not store.refused_bytes

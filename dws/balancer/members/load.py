@@ -256,6 +256,13 @@ class LoadTracker:
         reserve = int(self._config.free_reserve * (load.beat.bytes_free + load.beat.bytes_stored))
         return load.beat.bytes_free - placed - reserve
 
+    def full_in_s(self, number: int) -> float:
+        """Return the seconds until a server is full at its lasting rate of growth, or -1 if it has none."""
+        beat = self.servers[number].beat
+        if beat is None or beat.growth_bytes_s < 1:
+            return -1.0
+        return max(0, self.bytes_free(number)) / beat.growth_bytes_s
+
     def upload(self, numbers: list[int]) -> dict[int, float]:
         """Return a score per server for placing uploads (lower is better). It adds up stored bytes, visits
         and round-trip time, each relative to the mean of these servers."""

@@ -161,6 +161,7 @@ class Batches:
         if pages:
             targets = self._placement.place(batch, set(request.avoid), now)
             if isinstance(targets, Error):
+                self._placement.note_refusal(batch, targets, now)
                 return targets
             if request.place:
                 targets = self._placement.nearest_first(targets, request.place, request.avoid)

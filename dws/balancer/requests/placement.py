@@ -20,7 +20,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.control_allowance import ControlAllowance
 from dws.errors import Full, TooFewServers, TryAgain, space_remedy
-from dws.protocol.limits import CONTROL_LEVEL
+from dws.protocol.limits import CONTROL_LEVEL, REFUSAL_MEMORY_S
 from dws.protocol.messages import ALIVE, DEAD, Dropped, Error, PutPage, Record, ServerRef
 from dws.protocol.names import MULTIPART_UPLOADS
 from dws.protocol.places import nearness
@@ -57,6 +57,14 @@ class _Run(Struct):
     until: float
 
 
+class _Refusal(Struct):
+    """The last upload that found too few servers with free space."""
+
+    size_bytes: int
+    copies: int
+    until: float
+
+
 class Placement:
     """Chooses the servers that store uploads."""
 
@@ -77,6 +85,7 @@ class Placement:
         self._rng = rng
         self._allowance = ControlAllowance(catalog.tenants)
         self._run = _Run([], 0, 0.0, 0.0)
+        self._refusal = _Refusal(0, 0, -inf)
 
     def holders(self, batch: Batch) -> list[int]:
         """Return the live servers that are known to store the whole batch."""
@@ -460,6 +469,17 @@ class Placement:
     def by_upload_load(self, numbers: list[int]) -> Iterator[int]:
         """Lazily yield the given servers in order of preference for an upload."""
         return draw_targets(self._loads.upload(numbers), self._rng)
+
+    def note_refusal(self, batch: Batch, error: Error, now: float) -> None:
+        if error.code == Full.code:
+            self._refusal = _Refusal(batch.size_bytes, batch.copies, now + REFUSAL_MEMORY_S)
+
+    def refused_bytes(self, now: float) -> int:
+        """Return the size of an upload that was recently refused and that still does not fit, or 0."""
+        last = self._refusal
+        servers = (server for server in self._members.by_id.values() if server.accepts_writes)
+        with_space = sum(self._loads.bytes_free(server.number) >= last.size_bytes for server in servers)
+        return last.size_bytes if now < last.until and with_space < last.copies else 0
 
     def _no_targets(self, copies: int, size_bytes: int) -> Error:
         servers = self._members.by_number.values()

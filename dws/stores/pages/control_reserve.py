@@ -14,6 +14,7 @@ from dws.protocol.control import is_control_record, reserve_cost
 from dws.protocol.limits import MIB
 from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX
 from dws.stores.interface import Blob
+from dws.stores.pages.inodes import hold_spare_inodes, release_spare_inodes
 
 _log = logging.getLogger("dws.store")
 
@@ -47,7 +48,9 @@ class ControlReserve:
         return True
 
     def free_blocks(self) -> None:
-        """Give a part of the file back if the file system has too little space for a small write."""
+        """Give a part of the reserve back if the file system has too little space for a small write."""
+        if release_spare_inodes(self._path.parent):
+            self._is_allocated = False
         disk = os.statvfs(self._path.parent)
         if disk.f_bavail * disk.f_frsize < _STEP_BYTES and self._path.exists():
             os.truncate(self._path, max(0, self._path.stat().st_size - _STEP_BYTES))
@@ -62,5 +65,6 @@ class ControlReserve:
             try:
                 with self._path.open("r+b" if self._path.exists() else "wb") as file:
                     os.posix_fallocate(file.fileno(), 0, _FILE_BYTES)
+                hold_spare_inodes(self._path.parent)
             except OSError as error:
                 _log.warning("cannot reserve space for control records in %s: %s", self._path, error)

@@ -26,7 +26,9 @@ from typing import IO, Any, Final
 
 from dws.errors import Refused
 from dws.stores.atomic_files import write_atomic
+from dws.stores.mounts import refuse_unmounted
 from dws.stores.pages.consistency_check import CheckResult
+from dws.stores.pages.inodes import release_spare_inodes
 from dws.stores.store_directory import (
     ASIDE_NAME,
     CATALOG_NAME,
@@ -69,7 +71,7 @@ class StoreLifecycle:
 
     def __init__(self, path: Path, walk: Walk) -> None:
         """Lock the data directory and check the store if the last shutdown was unclean. Raises OSError,
-        SyncFailed, or Refused (directory in use, unknown format, or too many damaged stores kept)."""
+        SyncFailed, or Refused (in use, not mounted, unknown format, or too many damaged stores kept)."""
         self.path = path
         self.set_aside = ""
         """Why the store was moved to `aside/` as damaged during this startup, or an empty string."""
@@ -77,10 +79,13 @@ class StoreLifecycle:
         self._faults_file: IO[bytes] | None = None
         self._earlier_crash: float | None = None
         self._began = 0.0
+        if not (path / STORE_NAME).exists():
+            refuse_unmounted(path)
         make_directory(path)
         self.lock = DirectoryLock(path)
         try:
             refuse_foreign(path, CATALOG_NAME, "balancer")
+            release_spare_inodes(path)
             self._begin(walk)
         except BaseException:
             self.lock.close()

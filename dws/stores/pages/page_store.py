@@ -42,6 +42,7 @@ from dws.stores.interface import (
 from dws.stores.pages.compaction import Compactor
 from dws.stores.pages.control_reserve import ControlReserve
 from dws.stores.pages.erasing import Eraser
+from dws.stores.pages.inodes import inodes_of, lacks_inodes
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import Edits, IndexCounters, LiveBytes, PendingIndex
 from dws.stores.pages.page_reader import PageReader
@@ -49,6 +50,7 @@ from dws.stores.pages.page_tables import open_tables, record_key, set_format
 from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreParts, full
 from dws.stores.pages.quarantine import Quarantine
 from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
+from dws.stores.pages.refused_writes import RefusedWrites
 from dws.stores.pages.segments import SEGMENT_BYTES, Segments
 from dws.stores.pages.staged_files import Gap, StagedFiles
 from dws.stores.store_directory import (
@@ -86,6 +88,8 @@ _MOVED_ERASING_BYTES: Final = 2 * MIB
 _INDEX_RESERVE_BYTES: Final = 4 * MIB
 #: A full disk accepts writes again only with this much free space, so that its state does not flap.
 _FULL_RECOVERY_BYTES: Final = 4 * MIB
+#: A disk with fewer free inodes counts as full. Deleting pages and restarting need new files too.
+_INODES_RESERVE: Final = 16
 #: Hard links to a damaged file that are reported at once. The rest follow when these are quarantined.
 _LINKS_MAX: Final = 500
 
@@ -167,6 +171,9 @@ class LmdbPageStore(PageReader):
         # The error of the last index checkpoint, or empty if it succeeded.
         self._index_error = ""
         self._is_full = False
+        self.inodes = self.inodes_free = 0
+        """The file system's inodes at the last call to `usage`, or 0 if it has no fixed number."""
+        self._refusals = RefusedWrites(clock)
         self._reported_links: set[bytes] = set()
         make_directory(path)
         with ExitStack() as undo:
@@ -223,9 +230,13 @@ class LmdbPageStore(PageReader):
 
     def usage(self) -> StoreUsage:
         """Return the number of pages, their total size, and the free space."""
-        state, free = self._counters.state, self._disk_free()
+        disk = os.statvfs(self.path)
+        self.inodes, self.inodes_free = inodes_of(disk)
+        state, free = self._counters.state, _free_bytes(disk)
         if self._can_move(free):
             free += self._parts.compactor.waste()
+        if self._index_error or lacks_inodes(disk, _INODES_RESERVE):
+            free = 0
         self._is_full = free < (_FULL_RECOVERY_BYTES if self._is_full else 1)
         free = 0 if self._is_full else max(0, min(self._quota_free(), free))
         return StoreUsage(state.pages, state.bytes, free)
@@ -234,6 +245,11 @@ class LmdbPageStore(PageReader):
     def is_disk_full(self) -> bool:
         """True if the last call to `usage` found the disk full."""
         return self._is_full
+
+    @property
+    def refused_bytes(self) -> int:
+        """The size of a recent write for which there is still no space, or 0."""
+        return self._refusals.size_bytes(lambda: self.usage().bytes_free)
 
     def place(self) -> bytes:
         """Return the saved position of the background corruption scan."""
@@ -318,6 +334,7 @@ class LmdbPageStore(PageReader):
         """Run the operations in one transaction, or one by one if there is no space for all of them."""
         space = self._make_space_for(ops) if ops else self._free_space()
         self._parts.reserve.refill(*space)
+        before_bytes = self._counters.state.bytes
         # This transaction only reads. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as held:
             edits = Edits(self._tables, held, self._pending, self._counters, self._live)
@@ -345,6 +362,7 @@ class LmdbPageStore(PageReader):
                 # would consider a page damaged if its file were gone.
                 self._checkpoint()
             txn.finish()
+            self._refusals.written(self._counters.state.bytes - before_bytes)
             return results
         if len(ops) == 1:
             return [self._refuse(ops[0], refusal)]
@@ -378,6 +396,7 @@ class LmdbPageStore(PageReader):
                 self._segment_log.remove(segment)
 
     def _refuse(self, op: Recorded, reason: str) -> OpResult:
+        self._refusals.refused(_bytes_of(op), is_unforeseen=True)
         return full(_bytes_of(op), self._free_space().disk, f"on the disk: {reason}")
 
     def _stage(self, op: WriteStaged | DiscardStaged) -> OpResult:
@@ -391,6 +410,7 @@ class LmdbPageStore(PageReader):
         growth = max(0, end - (self._staged.size(op.handle) or 0))
         quota, disk = self._quota_free(), self._disk_free()
         if growth > min(quota, disk):
+            self._refusals.refused(end, is_unforeseen=False)
             return full(growth, min(quota, disk), "under the quota" if quota < disk else "on the disk")
         try:
             shared = self._share_origin(op)
@@ -401,6 +421,7 @@ class LmdbPageStore(PageReader):
         except (OSError, lmdb.Error) as error:
             if not _is_out_of_space(error):
                 raise
+            self._refusals.refused(end, is_unforeseen=True)
             return full(growth, disk, f"on the disk: {error}")
         return OpResult()
 
@@ -508,8 +529,7 @@ class LmdbPageStore(PageReader):
         return self.quota_bytes - self._counters.state.bytes - self._staged.bytes
 
     def _disk_free(self) -> int:
-        disk = os.statvfs(self.path)
-        return disk.f_bavail * disk.f_frsize - DISK_RESERVE_BYTES
+        return _free_bytes(os.statvfs(self.path))
 
     # -- opening -------------------------------------------------------------------------
 
@@ -542,6 +562,15 @@ class LmdbPageStore(PageReader):
                     raw = txn.get(key, db=self._tables.records)
                     if raw is not None:
                         self.note_damage(decode_record(raw))
+
+
+def _free_bytes(disk: os.statvfs_result) -> int:
+    """Return the space for new pages. It is negative if a part of the reserve is used."""
+    free_bytes = disk.f_bavail * disk.f_frsize - DISK_RESERVE_BYTES
+    if not lacks_inodes(disk, _INODES_RESERVE):
+        return free_bytes
+    # Compaction may use the reserve only while it can create a segment file.
+    return min(0, free_bytes) if disk.f_favail else -DISK_RESERVE_BYTES
 
 
 def _fits(moved_bytes: int, free_bytes: int) -> bool:
