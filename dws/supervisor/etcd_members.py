@@ -1,13 +1,14 @@
-"""Configuration and startup of the etcd members that back the balancers of a single-host cluster.
+"""The startup of every etcd member that dws runs, and the member list of a single-host cluster.
 
-etcd members remember each other's addresses permanently. The addresses are therefore saved in etcd.json
-before the first start, and the number of members never changes afterwards.
+etcd members remember each other's addresses permanently. A single-host cluster therefore saves the addresses
+in etcd.json before the first start, and its number of members never changes afterwards.
 """
 
 import os
+import platform
 import random
 import shutil
-from importlib.util import find_spec
+import subprocess
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -17,20 +18,24 @@ from msgspec import Struct
 from dws.errors import ConfigError, Refused
 from dws.runtime.endpoints import announce
 from dws.stores.atomic_files import write_atomic
-from dws.stores.etcd import how_to_install
 from dws.supervisor.options import fault_of_port
 from patterns.address import Address
+from patterns.zeromq.resolver import addresses_of
 
 HOST: Final = "127.0.0.1"
+QUOTA_BYTES: Final = 2 << 30
 _FILE: Final = "etcd.json"
 _BINARY: Final = "etcd"
 _TRIES: Final = 50
+_HELP_TIMEOUT_S: Final = 60.0
+#: etcd refuses to start on these processors (3.4 also on arm64), unless a variable confirms Go's name.
+_GO_ARCHITECTURES: Final = {"aarch64": "arm64", "armv7l": "arm", "i686": "386", "riscv64": "riscv64"}
 
 _FLAGS: Final = (
     # Detect a dead leader in half a second. Pre-vote keeps a returning member from forcing an election.
     *("--heartbeat-interval", "100", "--election-timeout", "500", "--pre-vote"),
     # etcd keeps log entries in memory until the next snapshot, and some have hundreds of kilobytes.
-    *("--snapshot-count", "5000", "--quota-backend-bytes", str(2 << 30)),
+    *("--snapshot-count", "5000", "--quota-backend-bytes", str(QUOTA_BYTES)),
     *("--logger", "zap", "--log-outputs", "stderr", "--log-level", "warn"),
 )
 
@@ -49,15 +54,24 @@ class _MembersFile(Struct, frozen=True):
     members: tuple[EtcdMember, ...]
 
 
+class Tls(Struct, frozen=True):
+    """The PEM files for mutual TLS. `pair` holds a host's certificate and its private key."""
+
+    authority: Path
+    pair: Path
+
+
+def is_installed() -> bool:
+    return shutil.which(_BINARY) is not None
+
+
 def check_installed() -> None:
-    """Raise ConfigError if the etcd binary or its Python client is not installed."""
-    if shutil.which(_BINARY) is None:
+    """Raise ConfigError if the etcd binary is not installed."""
+    if not is_installed():
         raise ConfigError(
             "running several balancers requires etcd, which was not found in PATH: install it (Debian: apt"
             " install etcd-server), or start one balancer"
         )
-    if find_spec("etcd3gw") is None:
-        raise ConfigError(f"running several balancers requires the package etcd3gw: {how_to_install()}")
 
 
 def members_in(data: Path, balancers: int) -> tuple[EtcdMember, ...]:
@@ -105,26 +119,91 @@ def peers_of(members: tuple[EtcdMember, ...]) -> str:
 
 
 def flags_of(member: EtcdMember, members: tuple[EtcdMember, ...]) -> list[str]:
-    """Return the `dws serve` arguments that start this etcd member."""
+    """Return the `dws serve` arguments that start this member of a single-host cluster."""
     cluster = ",".join(f"{each.name}={Address(each.host, each.peer_port).url('http')}" for each in members)
+    return serve_arguments(member, cluster)
+
+
+def serve_arguments(member: EtcdMember, cluster: str) -> list[str]:
+    """Return the `dws serve` arguments for a member, given the value of etcd's --initial-cluster option."""
     own = ["--name", member.name, "--port", str(member.port), "--peer-port", str(member.peer_port)]
     return ["etcd", *own, "--cluster", cluster]
 
 
-def run(member: EtcdMember, data: Path, cluster: str) -> NoReturn:
-    """Replace this process with etcd, running as `member`. `cluster` is the value for etcd's
-    --initial-cluster option, which also determines this member's host."""
+def has_data(data: Path) -> bool:
+    """Return True if the member that runs in `data` has its Raft log and its database."""
+    state = data / "member" / "member"
+    return any(state.glob("wal/*.wal")) and (state / "snap" / "db").exists()
+
+
+def run(
+    member: EtcdMember,
+    data: Path,
+    cluster: str,
+    *,
+    token: str = "dws",
+    joins: bool = False,
+    tls: Tls | None = None,
+    bind: str = "",
+) -> NoReturn:
+    """Replace this process with etcd, running as `member`.
+
+    Args:
+        cluster: The value for etcd's --initial-cluster option, which also determines this member's host.
+        token: Tells this etcd cluster from earlier ones on the same addresses.
+        joins: True if the member was added to a running cluster.
+        bind: The address to listen on, if it is not the member's host.
+    """
     check_installed()
-    peer = dict(each.split("=", 1) for each in cluster.split(","))[member.name]
-    client = Address(Address.parse(peer).host, member.port).url("http")
-    announce(data, "etcd", member.name, client)
+    scheme = "https" if tls else "http"
+    peer = Address.parse(dict(each.split("=", 1) for each in cluster.split(","))[member.name])
+    client = Address(peer.host, member.port).url(scheme)
+    listen = _ip_address(bind or peer.host)
     arguments = [
         *(_BINARY, "--name", member.name, "--data-dir", str(data / "member"), *_FLAGS),
-        *("--listen-client-urls", client, "--advertise-client-urls", client),
-        *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
-        *("--initial-cluster", cluster, "--initial-cluster-token", "dws"),
+        *("--listen-client-urls", Address(listen, member.port).url(scheme)),
+        *("--listen-peer-urls", Address(listen, peer.port).url(scheme)),
+        *("--advertise-client-urls", client, "--initial-advertise-peer-urls", peer.url(scheme)),
+        *("--initial-cluster", cluster, "--initial-cluster-token", token),
+        *("--initial-cluster-state", "existing" if joins else "new"),
+        *(_tls_flags(tls) if tls else ()),
     ]
-    # Drop ETCD_* variables meant for another etcd on this host, which would override etcd's defaults.
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("ETCD_")}
+    announce(data, "etcd", member.name, client)
     # etcd inherits the lifeline pipe to the parent process.
-    os.execvpe(_BINARY, arguments, environment)
+    os.execvpe(_BINARY, arguments, _environment())
+
+
+def _ip_address(host: str) -> str:
+    """Resolve a host name, because etcd listens only on IP addresses."""
+    try:
+        return addresses_of(host)[0]
+    except OSError as error:
+        raise ConfigError(f"etcd cannot listen on {host}: {error}; add that name to /etc/hosts") from None
+
+
+def _tls_flags(tls: Tls) -> list[str]:
+    flags = [
+        *(f"cert-file={tls.pair}", f"key-file={tls.pair}"),
+        *(f"trusted-ca-file={tls.authority}", "client-cert-auth"),
+    ]
+    # A host with several addresses may connect from one that is not in its certificate. The authority's
+    # signature is still verified. The option has lost its prefix in etcd 3.6.
+    any_source = "peer-skip-client-san-verification"
+    usage = subprocess.run(
+        [_BINARY, "--help"], env=_environment(), capture_output=True, text=True, timeout=_HELP_TIMEOUT_S,
+        check=False,
+    )  # fmt: skip
+    prefix = "--" if f"--{any_source}" in usage.stdout + usage.stderr else "--experimental-"
+    return [*(f"--{side}{flag}" for side in ("", "peer-") for flag in flags), prefix + any_source]
+
+
+def _environment() -> dict[str, str]:
+    # Drop the settings of another etcd on this host, and proxies, which etcd would use to reach its peers.
+    environment = {
+        key: value
+        for key, value in os.environ.items()
+        if not key.startswith("ETCD_") and not key.lower().endswith("_proxy")
+    }
+    if architecture := _GO_ARCHITECTURES.get(platform.machine()):
+        environment["ETCD_UNSUPPORTED_ARCH"] = architecture
+    return environment

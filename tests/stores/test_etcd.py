@@ -19,7 +19,8 @@ from typing import Any
 import pytest
 
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
-from dws.stores.etcd import Etcd, EtcdAddress, _Unavailable, parse_etcd_address
+from dws.stores.etcd import Etcd, EtcdAddress, parse_etcd_address
+from dws.stores.etcd.connection import Unavailable
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from tests.waiting import until
 
@@ -297,12 +298,12 @@ def test_only_the_time_to_connect_is_divided(
     """An answer takes as long as etcd's disks and lines do, however many members there are."""
     given: list[tuple[float, float]] = []
 
-    def post(member: Any, path: str, asked: Any, connect_s: float, answer_s: float) -> Any:
+    def post(member: Any, path: str, asked: Any, kind: Any, connect_s: float, answer_s: float) -> Any:
         given.append((connect_s, answer_s))
-        raise _Unavailable("dead", was_sent=False)
+        raise Unavailable("dead", was_sent=False)
 
-    monkeypatch.setattr("dws.stores.etcd._post", post)
-    monkeypatch.setattr("dws.stores.etcd.time.monotonic", lambda: 100.0)
+    monkeypatch.setattr("dws.stores.etcd.connection.MemberLink.call", post)
+    monkeypatch.setattr("dws.stores.etcd.failover.time.monotonic", lambda: 100.0)
     with pytest.raises(Unreachable):
         etcd("a.invalid:1", "b.invalid:1", "c.invalid:1").transact(WRITE, 6.0)
     assert given == [(2.0, 6.0), (3.0, 6.0), (6.0, 6.0)]
@@ -356,9 +357,9 @@ def test_nobody_answers_in_time(etcd: Callable[..., Etcd]) -> None:
 def test_back_to_the_member_on_this_machine(
     member: Callable[..., Member], etcd: Callable[..., Etcd], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dws.stores.etcd._is_local", lambda host: host == "127.0.0.1")
-    monkeypatch.setattr("dws.stores.etcd._LOCAL_RETRY_S", 0.0)
-    monkeypatch.setattr("dws.stores.etcd._LOCAL_PROBE_S", PATIENT_S)
+    monkeypatch.setattr("dws.stores.etcd.failover._is_local", lambda host: host == "127.0.0.1")
+    monkeypatch.setattr("dws.stores.etcd.failover._LOCAL_RETRY_S", 0.0)
+    monkeypatch.setattr("dws.stores.etcd.failover._LOCAL_PROBE_S", PATIENT_S)
     here, other = member((503, told("etcdserver: no leader", 14))), member()
     store = etcd(other.address.replace("127.0.0.1", "localhost"), here)
     store.transact(READ, PATIENT_S)

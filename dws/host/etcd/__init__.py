@@ -1,0 +1,1 @@
+"""The etcd that dws manages: its certificates, its members and their upkeep."""

@@ -1,0 +1,53 @@
+"""The files with which a host's etcd member, balancer and agent authenticate to the managed etcd."""
+
+import fcntl
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from dws.auth.keys import ClusterKeys
+from dws.errors import Refused
+from dws.host.directory import HostDirectory
+from dws.stores.atomic_files import write_atomic
+from dws.stores.store_directory import make_directory
+from dws.supervisor.etcd_members import Tls
+
+_ISSUE_TIMEOUT_S: Final = 120.0
+
+
+def ensure_certificates(directory: HostDirectory, etcd_id: str, address: str) -> Tls:
+    """Return the host's TLS files. Write them if they are missing or for another etcd, address or cluster."""
+    tls = Tls(directory.etcd / "authority.pem", directory.etcd / "host.pem")
+    files = tls.authority, tls.pair
+    identity = ClusterKeys.load(directory.keys).identity
+    # Readers of PEM ignore text before the first block.
+    heading = f"For {address} in the etcd {etcd_id} of the cluster {identity.public.hex()}\n"
+    try:
+        make_directory(directory.etcd)
+        with (directory.etcd / "certificates.lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not all(_starts_with(file, heading) for file in files):
+                for file, text in zip(files, _issue(identity.secret, etcd_id, address), strict=True):
+                    write_atomic(file, heading + text, mode=0o600, keep_owner=True)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise Refused(f"cannot write the certificates for etcd in {directory.etcd}: {error}") from None
+    return tls
+
+
+def _starts_with(file: Path, heading: str) -> bool:
+    return file.exists() and file.read_bytes().startswith(heading.encode())
+
+
+def _issue(secret: bytes, etcd_id: str, address: str) -> list[str]:
+    """Issue the certificates in a child process, because the library would stay in the agent's memory."""
+    done = subprocess.run(
+        [sys.executable, "-P", "-m", "dws.host.etcd.authority"],
+        input=json.dumps([secret.decode(), etcd_id, address]),
+        capture_output=True, text=True, timeout=_ISSUE_TIMEOUT_S, check=False,
+    )  # fmt: skip
+    if done.returncode:
+        reason = done.stderr.strip().rpartition("\n")[2] or f"exit status {done.returncode}"
+        raise Refused(f"cannot issue the certificates for etcd: {reason}")
+    return list(json.loads(done.stdout))

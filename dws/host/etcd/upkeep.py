@@ -1,0 +1,110 @@
+"""The upkeep of a host's own etcd member: it frees unused space, and ends etcd's NOSPACE alarm.
+
+Each agent does this by itself, because no balancer can lead while that alarm blocks all writes.
+"""
+
+import logging
+import math
+import shutil
+import time
+from contextlib import closing
+from typing import Final
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from dws.errors import DwsError, Full, Unreachable
+from dws.host.directory import HostDirectory
+from dws.host.etcd.seats import own_entry, peers_of
+from dws.host.etcd.upkeep_policy import Database, should_defragment
+from dws.protocol.etcd_states import is_nearly_full
+from dws.stores.etcd import Etcd, EtcdAddress, parse_etcd_address
+from dws.stores.etcd.connection import Done
+from dws.stores.etcd.survey import Status, Surveyor
+from dws.supervisor.etcd_members import QUOTA_BYTES
+from patterns.address import Address
+
+_log = logging.getLogger("dws.host")
+
+_EVERY_S: Final = 15.0
+_WORK_TIMEOUT_S: Final = 60.0
+_NO_SPACE: Final = "NOSPACE"
+
+
+class _Alarm(Struct, frozen=True):
+    member_id: int = field(default=0, name="memberID")
+    alarm: str = ""
+
+
+class _Alarms(Struct, frozen=True):
+    alarms: tuple[_Alarm, ...] = ()
+
+
+class Upkeep:
+    """The periodic upkeep of the member that the saved roster gives this host, if there is one."""
+
+    def __init__(self, directory: HostDirectory) -> None:
+        self._directory = directory
+        self._defragmented_at = -math.inf
+
+    def step(self) -> float:
+        """Do what is due, and return the pause until the next step. Errors are logged."""
+        try:
+            roster = self._directory.roster()
+            host = own_entry(self._directory, roster) if roster else None
+            if roster and host and host.seat and host.seat.is_voter:
+                cluster = parse_etcd_address(peers_of(self._directory, roster))
+                with closing(Surveyor(cluster)) as surveyor:
+                    self._maintain(cluster, surveyor, host.etcd_client)
+        except Unreachable as error:
+            # The balancers and `dws doctor` already report a member that does not respond.
+            _log.debug("postponed the upkeep of etcd: %s", error)
+        except (DwsError, OSError) as error:
+            _log.warning("the upkeep of etcd failed: %s", error)
+        return _EVERY_S
+
+    def _maintain(self, cluster: EtcdAddress, surveyor: Surveyor, own: Address) -> None:
+        status = _status(surveyor, own)
+        if self._is_due(surveyor, own, _database(status)):
+            self._defragmented_at = time.monotonic()
+            # Balancers never read old revisions, and they compact only while one of them leads.
+            with closing(Etcd(replace(cluster, members=((own.host, own.port),)))) as etcd:
+                etcd.compact(status.header.revision, _WORK_TIMEOUT_S, waits=True)
+            status = self._defragment(surveyor, own)
+        has_alarm = any(_NO_SPACE in error for error in status.errors)
+        if has_alarm and not is_nearly_full(status.size_bytes, QUOTA_BYTES):
+            _disarm(surveyor, own)
+
+    def _is_due(self, surveyor: Surveyor, own: Address, database: Database) -> bool:
+        # The other members matter only for a routine defragmentation.
+        members = surveyor.survey([own]).members if database.is_fragmented else ()
+        healthy = [_database(each.status) for each in members if each.is_healthy and each.status]
+        since_last_s = time.monotonic() - self._defragmented_at
+        return should_defragment(database, healthy, len(members), QUOTA_BYTES, since_last_s)
+
+    def _defragment(self, surveyor: Surveyor, own: Address) -> Status:
+        before = _status(surveyor, own)
+        # etcd writes a second copy of the database, and crashes if the disk fills up meanwhile.
+        if shutil.disk_usage(self._directory.etcd).free < before.used_bytes:
+            raise Full(f"free {before.used_bytes:,} bytes on the disk of {self._directory.etcd}")
+        surveyor.call(own, "maintenance/defragment", {}, Done, _WORK_TIMEOUT_S)
+        after = _status(surveyor, own)
+        _log.info("defragmented etcd from %d to %d MiB", before.size_bytes >> 20, after.size_bytes >> 20)
+        return after
+
+
+def _status(surveyor: Surveyor, own: Address) -> Status:
+    return surveyor.call(own, "maintenance/status", {}, Status)
+
+
+def _database(status: Status) -> Database:
+    return Database(status.header.member_id, status.size_bytes, status.used_bytes)
+
+
+def _disarm(surveyor: Surveyor, own: Address) -> None:
+    """End the NOSPACE alarms of all members, also dead ones. A member that is still full raises a new one."""
+    for each in surveyor.call(own, "maintenance/alarm", {"action": "GET"}, _Alarms).alarms:
+        if each.alarm == _NO_SPACE:
+            body = {"action": "DEACTIVATE", "memberID": str(each.member_id), "alarm": _NO_SPACE}
+            surveyor.call(own, "maintenance/alarm", body, Done)
+            _log.warning("etcd was full; ended the alarm of its member %x", each.member_id)
