@@ -43,6 +43,8 @@ PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.https.issuance",
     "dws.https.problems", "dws.https.renewal", "dws.stores.catalog.rebuild_state",
     "dws.console.services.traffic", "dws.host.roster", "dws.host.report",
+    "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
+    "dws.host.coordinator.removal", "dws.host.etcd.member", "dws.host.etcd.upkeep_policy",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values",
 )  # fmt: skip
@@ -50,7 +52,7 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("access",), ("client", "balancer", "webserver", "diagnostics", "auth", "runtime"),
     ("recording", "settings", "sdk", "httpd"), ("sim", "nodes", "deploy", "supervisor", "https"),
-    ("gateway", "apps", "host"), ("http", "s3", "backup"), ("console", "filesystem"), ("cli",),
+    ("gateway", "apps", "host"), ("http", "s3", "backup"), ("console", "filesystem"), ("combined",), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 

@@ -27,7 +27,7 @@ from dws.errors import DwsError, IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ObjectLock, Record
-from dws.protocol.names import TENANCY_PREFIXES, format_version, parse_version
+from dws.protocol.names import ROSTER_PAGE, TENANCY_PREFIXES, format_version, parse_version
 from dws.protocol.namespace import kind_of
 from dws.protocol.releases import blob_name, read_state
 from dws.sdk.batching import get_batch, grouped_by_size
@@ -163,7 +163,8 @@ class _Saver:
                 yield entry
         # The configuration comes last, so that a bucket created meanwhile has its settings in the backup.
         for prefix in TENANCY_PREFIXES:
-            yield from self._save_pages(self._client.list(prefix))
+            # The roster describes this cluster's hosts, and would be wrong wherever the backup is restored.
+            yield from self._save_pages(it for it in self._client.list(prefix) if it.name != ROSTER_PAGE)
 
     def _rest_of_site(self, blobs: SiteBlobs, state: BackupEntry) -> Iterator[BackupEntry]:
         """Complete the backup of a deployed site: save the files of its releases that are not saved yet.

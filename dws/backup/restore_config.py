@@ -36,6 +36,7 @@ from dws.protocol.names import (
     RELEASES_FOLDER,
     RESERVED_PREFIX,
     S3_BUCKETS,
+    ROSTER_PAGE,
     UNLISTED_PREFIXES,
     is_in_releases,
     parse_version,
@@ -100,7 +101,8 @@ class ConfigRestore:
             self._guards[name] = entry
         if name.startswith(MULTIPART_UPLOADS):
             self.uploads.append(entry)
-        if kind_of(name) is Kind.CONFIG:
+        # A backup that an older release has made includes the roster of hosts.
+        if kind_of(name) is Kind.CONFIG and name != ROSTER_PAGE:
             self._entries[name] = entry
         elif kind_of(name) is Kind.LOG and self._job.is_wanted(name):
             self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)

@@ -32,6 +32,10 @@ class HostState(StrEnum):
     STOPPING = "stopping"
     """The host must stop all its nodes, so that the balancer can forget them. Its agent keeps running."""
 
+    @property
+    def is_leaving(self) -> bool:
+        return self in (HostState.LEAVING, HostState.STOPPING)
+
 
 class Seat(Struct, frozen=True):
     """A host's membership in the etcd that dws manages.

@@ -1,0 +1,118 @@
+"""`dws host remove`: drain a live host, or forget a dead one."""
+
+import time
+from typing import Final
+
+import click
+from msgspec.structs import replace
+
+from dws.cli import output
+from dws.cli.hosts.connection import host_command, open_roster
+from dws.cli.progress import ProgressBar
+from dws.cli.session import Session
+from dws.errors import NotFound, Refused, TimedOut, TryAgain, Unavailable, Unreachable
+from dws.host.coordinator.removal import begin_removal
+from dws.host.coordinator.runner import REPORT_TIMEOUT_S
+from dws.host.coordinator.steps import Observation
+from dws.host.link.client import fetch_reports
+from dws.host.roster import Host, HostState, Roster
+from dws.host.roster_store import RosterStore
+
+_POLL_S: Final = 1.0
+#: The command stops waiting after this time without any progress.
+_STALLED_S: Final = 120.0
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws host remove dws-3              move its pages and its vote, and wait until it is gone
+  dws host remove dws-3 --cancel     keep the host after all
+"""
+)
+@click.argument("name")
+@click.option("--force", is_flag=True, help="Remove a dead host even if it may have the last copy of a page.")
+@click.option("--no-wait", is_flag=True, help="Return as soon as the removal has started.")
+@click.option("--cancel", is_flag=True, help="Cancel a removal that has not finished.")
+@host_command
+def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: bool) -> None:
+    """Remove a live or dead host from the cluster.
+
+    A live host keeps serving until other hosts have taken over its pages and its vote. It then stops, and
+    keeps its files. First take its address out of your DNS records.
+
+    Ctrl-C stops waiting, but the removal continues. Run the command again to keep waiting.
+    """
+    if cancel and (force or no_wait):
+        raise click.UsageError("--cancel cannot be combined with --force or --no-wait")
+    with open_roster(session) as store:
+        host = _named(store.read(), name)
+        if cancel:
+            _cancel(store, name)
+            state = "staying"
+        else:
+            _begin(store, name, force)
+            if not no_wait:
+                _wait(store, host)
+            state = "leaving" if no_wait else "removed"
+    session.print_result({"name": host.name, "state": state}, f"{host.name} is {state}; see `dws host ls`")
+
+
+def _named(roster: Roster, name: str) -> Host:
+    if (host := roster.named(name)) is None:
+        raise NotFound(f"unknown host {name!r}; the hosts are {', '.join(it.name for it in roster.hosts)}")
+    return host
+
+
+def _begin(store: RosterStore, name: str, force: bool) -> None:
+    def edit(roster: Roster) -> Roster:
+        reports = fetch_reports(roster.hosts, store.keys, REPORT_TIMEOUT_S)
+        seen = Observation(roster, store.client.status(), reports)
+        return begin_removal(seen, _named(roster, name), force=force)
+
+    before = store.read()
+    if (copies := store.change(edit).copies) < before.copies:
+        output.warn(f"the number of copies of each page falls to {copies} until another host joins")
+
+
+def _cancel(store: RosterStore, name: str) -> None:
+    def edit(roster: Roster) -> Roster:
+        host = _named(roster, name)
+        kept = replace(host, state=HostState.ACTIVE, is_forced_out=False)
+        return roster.with_host(kept) if host.state.is_leaving else roster
+
+    host = _named(store.change(edit), name)
+    for server in store.client.status().servers:
+        if server.name in host.servers and server.draining:
+            store.client.resume(server.name, server.number)
+
+
+def _wait(store: RosterStore, host: Host) -> None:
+    """Show the progress until the host has left the roster. Raise DwsError if the removal stalls."""
+    last, changed_at = "", time.monotonic()
+    with ProgressBar(f"remove {host.name}") as bar:
+        while (progress := _progress(store, host)) is not None:
+            if progress != last:
+                last, changed_at = progress, time.monotonic()
+            elif time.monotonic() - changed_at > _STALLED_S:
+                raise TimedOut(
+                    f"the removal of {host.name} is still {progress}. It continues in the background;"
+                    f" `dws host remove {host.name} --cancel` ends it"
+                )
+            bar.report(output.printable(progress))
+            time.sleep(_POLL_S)
+
+
+def _progress(store: RosterStore, host: Host) -> str | None:
+    """Return what the removal is waiting for, or None if it has finished."""
+    try:
+        roster = store.read()
+    except (Unreachable, TimedOut, TryAgain, Unavailable):
+        # The leading balancer may be the one that is leaving.
+        return "waiting for a balancer to answer"
+    if (current := roster.host(host.id)) is None:
+        return None
+    if not current.state.is_leaving:
+        raise Refused(f"the removal of {host.name} was cancelled")
+    reports = fetch_reports([it for it in roster.hosts if it.runs_balancer], store.keys, REPORT_TIMEOUT_S)
+    return f"waiting for {max((it.waiting_for for it in reports.values()), default='') or 'the next step'}"

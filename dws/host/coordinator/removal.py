@@ -1,0 +1,101 @@
+"""The removal of a host: when it may begin, and its steps."""
+
+from msgspec.structs import replace
+
+from dws.diagnostics.doctor import is_emptied
+from dws.errors import Refused
+from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
+from dws.host.roster import Host, HostState, Roster
+from dws.protocol.messages import ALIVE, DEAD, ServerStatus
+
+
+def begin_removal(seen: Observation, host: Host, *, force: bool) -> Roster:
+    """Return the roster in which `host` is leaving. Raise Refused if the cluster cannot do without it."""
+    state = host.state if host.state.is_leaving else HostState.LEAVING
+    roster = seen.roster.with_host(replace(host, state=state, is_forced_out=force))
+    staying = staying_servers(seen, roster)
+    if not roster.wanted_copies:
+        roster = replace(roster, copies=min(roster.copies, len(staying)))
+    if reason := _needed_for_votes(seen, roster, host) or _needed_for_pages(seen, roster, host, force):
+        raise Refused(f"cannot remove {host.name}: {reason}")
+    return roster
+
+
+def staying_servers(seen: Observation, roster: Roster) -> list[ServerStatus]:
+    """Return the web servers that are not being removed, including those that no agent runs."""
+    leaving = {name for host in roster.hosts if host.state.is_leaving for name in host.servers}
+    return [server for server in seen.status.servers if server.name not in leaving and not server.draining]
+
+
+def _needed_for_votes(seen: Observation, roster: Roster, host: Host) -> str:
+    staying = [it for it in roster.hosts if not it.state.is_leaving]
+    if not staying:
+        return "it is the last host"
+    if host.runs_balancer and not any(
+        it.runs_balancer and it.balancer.endpoint in seen.live_balancers for it in staying
+    ):
+        return (
+            "no other host has a working balancer. Add hosts until `dws host ls` shows three balancers, and"
+            " try again"
+        )
+    voters = [it for it in staying if it.seat and it.seat.is_voter]
+    down = [it.name for it in voters if not seen.running(it, "etcd")]
+    if roster.uses_etcd and host.seat and down and 2 * len(down) >= len(voters):
+        return f"etcd would lose its majority. First bring back or remove {', '.join(down)}"
+    return ""
+
+
+def _needed_for_pages(seen: Observation, roster: Roster, host: Host, force: bool) -> str:
+    states = {server.state for server in seen.servers_of(host)}
+    live = sum(server.state == ALIVE for server in staying_servers(seen, roster))
+    if not live:
+        return "no other host has a live web server"
+    if states - {DEAD} and host.id in seen.reports and live < roster.copies:
+        return (
+            f"{roster.copies} copies need {roster.copies} live web servers, but only {live} would remain."
+            " First add a host, or bring back or remove those that are down"
+        )
+    if DEAD in states and seen.status.page_copies[0] and not force:
+        return (
+            f"it may have the last copy of pages that have no live copy ({seen.status.page_copies[0]:,})."
+            " Bring it back, or accept the loss of these pages with --force"
+        )
+    return ""
+
+
+def plan_removal(seen: Observation, host: Host) -> Steps:
+    """Move a host's pages away, stop it once it has given up its vote too, and then forget its nodes."""
+    roster, servers = seen.roster, seen.servers_of(host)
+    if host.state is HostState.LEAVING:
+        for server in servers:
+            yield from _empty(seen, host, server)
+        is_empty = all(is_emptied(server) and server.state != DEAD for server in servers)
+        if is_empty and not (host.seat or host.runs_balancer):
+            yield Save(f"stopping {host.name}", roster.with_host(replace(host, state=HostState.STOPPING)))
+    elif any(server.state != DEAD for server in servers):
+        yield Wait(f"{host.name} to stop")
+    elif servers:
+        yield from (_forget(host, server) for server in servers)
+    elif all(each.endpoint != host.balancer.endpoint for each in seen.status.balancers):
+        if any(each.name == host.name for each in seen.status.front_ends):
+            yield ForgetGateway(f"forgetting the gateway on {host.name}", host.name)
+        else:
+            yield Save(f"{host.name} is removed", roster.without_host(host.id))
+
+
+def _empty(seen: Observation, host: Host, server: ServerStatus) -> Steps:
+    if server.state == DEAD and server.name in seen.running(host, "webserver") and not host.is_forced_out:
+        yield Wait(f"the web server {server.name} to reach the balancer")
+    elif server.state == DEAD:
+        yield _forget(host, server)
+    elif not server.draining:
+        yield DrainServer(f"draining {server.name}", server)
+    elif not is_emptied(server):
+        reason = f": {seen.status.repair.text}" if seen.status.repair.text else ""
+        yield Wait(f"the pages of {server.name} to move ({server.to_move:,} left{reason})")
+
+
+def _forget(host: Host, server: ServerStatus) -> ForgetNode:
+    """Return the step that forgets a dead web server. The balancer refuses it for a page's last copy."""
+    text = f"forgetting the web server {server.name}"
+    return ForgetNode(text, server.name, server.number, host.is_forced_out)

@@ -1,0 +1,132 @@
+"""Observes the cluster, and carries out the coordinator's steps."""
+
+import logging
+import time
+from contextlib import closing
+from typing import Final
+
+from dws.auth.keys import ClusterKeys
+from dws.errors import DwsError
+from dws.host.coordinator import steps
+from dws.host.coordinator.plan import plan
+from dws.host.directory import HostDirectory
+from dws.host.etcd.admin import EtcdAdmin
+from dws.host.etcd.member import Member
+from dws.host.etcd.seats import peers_of
+from dws.host.link.client import fetch_reports
+from dws.host.roster import Host, Roster
+from dws.host.roster_store import RosterStore
+from dws.protocol.messages import LEADING, ClusterStatus
+
+_log = logging.getLogger("dws.hosts")
+
+_AFTER_STEP_S: Final = 0.05
+_POLL_S: Final = 1.0
+#: How often a cluster with nothing to do is examined, unless its roster changes.
+_IDLE_S: Final = 10.0
+_LOG_WAITING_S: Final = 60.0
+REPORT_TIMEOUT_S: Final = 2.0
+
+
+class Coordinator:
+    """Changes the cluster while this host's balancer is the leader. Use it from one thread.
+
+    Two coordinators can overlap after a failover. That is safe, because the roster changes by
+    compare-and-swap, and etcd and the balancer refuse what would cost a majority or a last copy.
+    """
+
+    def __init__(self, directory: HostDirectory, host_id: str, store: RosterStore) -> None:
+        self.waiting_for = ""
+        self._directory = directory
+        self._host_id = host_id
+        self._store = store
+        self._idle_generation = 0
+        self._idle_until = 0.0
+        self._log_at = 0.0
+
+    def step(self) -> float:
+        """Take at most one step, and return the pause before the next call."""
+        reasons: list[str] = []
+        try:
+            has_acted = self._step(reasons)
+        except (DwsError, OSError) as error:
+            has_acted, reasons = False, [f"the cluster to answer ({error})"]
+        self.waiting_for = "; ".join(dict.fromkeys(reasons))
+        now = time.monotonic()
+        if has_acted or not reasons:
+            self._log_at = 0.0
+        elif now >= self._log_at:
+            if self._log_at:
+                _log.warning("still waiting for %s", self.waiting_for)
+            self._log_at = now + _LOG_WAITING_S
+        return _AFTER_STEP_S if has_acted else _POLL_S
+
+    def _step(self, reasons: list[str]) -> bool:
+        """Return True after a step. Add whatever holds up other steps to `reasons`."""
+        roster = self._store.read()
+        host = roster.host(self._host_id)
+        is_idle = roster.generation == self._idle_generation and time.monotonic() < self._idle_until
+        if host is None or not host.runs_balancer or is_idle:
+            return False
+        if _leads(host, status := self._store.client.status()):
+            # The key file is read again, because it changes when the keys are rotated.
+            reports = fetch_reports(roster.hosts, ClusterKeys.load(self._directory.keys), REPORT_TIMEOUT_S)
+            seen = steps.Observation(roster, status, reports, self._members(roster, reasons))
+            if self._store.read() != roster or self._take_first(seen, reasons):
+                return True
+        if not reasons and not any(each.state.is_leaving for each in roster.hosts):
+            self._idle_generation, self._idle_until = roster.generation, time.monotonic() + _IDLE_S
+        return False
+
+    def _members(self, roster: Roster, reasons: list[str]) -> tuple[Member, ...]:
+        if not roster.etcd_id:
+            return ()
+        try:
+            with self._etcd(roster) as etcd:
+                return etcd.members()
+        except DwsError as error:
+            reasons.append(f"etcd to answer ({error})")
+            return ()
+
+    def _take_first(self, seen: steps.Observation, reasons: list[str]) -> bool:
+        """Try the planned steps until one succeeds, so that a stuck change does not hold up the others."""
+        for step in plan(seen):
+            if isinstance(step, steps.Wait):
+                reasons.append(step.text)
+                continue
+            try:
+                self._take(step, seen.roster)
+            except DwsError as error:
+                reasons.append(f"another attempt at {step.text} ({error})")
+            else:
+                _log.info("%s", step.text)
+                return True
+        return False
+
+    def _take(self, step: steps.Action, roster: Roster) -> None:
+        client = self._store.client
+        match step:
+            case steps.Save(roster=changed):
+                self._store.change(lambda current: changed if current == roster else current)
+            case steps.AddLearner():
+                with self._etcd(roster) as etcd:
+                    etcd.add_learner(step.peer_url)
+            case steps.PromoteLearner():
+                with self._etcd(roster) as etcd:
+                    etcd.promote(step.member.id)
+            case steps.RemoveMember():
+                with self._etcd(roster) as etcd:
+                    etcd.remove(step.member.id)
+            case steps.DrainServer():
+                client.drain(step.server.name, step.server.number)
+            case steps.ForgetNode():
+                client.forget(step.name, step.number, force=step.force)
+            case steps.ForgetGateway():
+                client.forget_front_end(step.name)
+
+    def _etcd(self, roster: Roster) -> closing[EtcdAdmin]:
+        return closing(EtcdAdmin(peers_of(self._directory, roster)))
+
+
+def _leads(host: Host, status: ClusterStatus) -> bool:
+    return all(each.endpoint == host.balancer.endpoint for each in status.balancers if each.state == LEADING)

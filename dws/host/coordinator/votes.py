@@ -1,0 +1,203 @@
+"""Decides which hosts run a balancer and an etcd member, and how to get there without losing the majority.
+
+A host gains a vote in this order: a seat in the roster, a learner in etcd, its promotion, a balancer. It
+gives the vote up in the reverse order. The first balancer moves to etcd only when etcd has three voters, so
+until then a failed attempt can be thrown away.
+"""
+
+from collections import Counter
+
+from msgspec.structs import replace
+
+from dws.host.coordinator.steps import (
+    AddLearner,
+    ForgetNode,
+    Observation,
+    PromoteLearner,
+    RemoveMember,
+    Save,
+    Steps,
+    Wait,
+    peer_url,
+)
+from dws.host.etcd.member import Member
+from dws.host.roster import VOTERS, Host, HostState, Roster, Seat
+
+
+def plan_votes(seen: Observation) -> Steps:
+    roster, wanted = seen.roster, _wanted_voters(seen)
+    if roster.external_peers:
+        yield from _plan_balancers(seen, wanted)
+    elif roster.uses_etcd:
+        yield from _plan_balancers(seen, wanted)
+        yield from _plan_members(seen, wanted)
+    else:
+        yield from _build_etcd(seen, wanted)
+
+
+def _wanted_voters(seen: Observation) -> list[Host]:
+    """Return the hosts that should vote. They are in different regions if possible, and change rarely.
+
+    A voter that is down keeps its vote, because only the operator knows that it will not return.
+    """
+    roster = seen.roster
+    candidates = [
+        host
+        for host in roster.hosts
+        if host.state is HostState.ACTIVE
+        and (_has_vote(host) or (host.id in seen.reports and (host.can_vote or roster.external_peers)))
+    ]
+    unmanaged = seen.live_balancers - {host.balancer.endpoint for host in roster.hosts}
+    # An installation that is being converted has balancers outside the roster, and may have more than three.
+    count = max(VOTERS - len(unmanaged), 1) if roster.external_peers else VOTERS
+    regions: Counter[str] = Counter()
+    chosen: list[Host] = []
+    while candidates and len(chosen) < count:
+        host = min(candidates, key=lambda it: (regions[_region(it)], not it.runs_balancer, not it.seat))
+        candidates.remove(host)
+        regions[_region(host)] += 1
+        chosen.append(host)
+    return chosen
+
+
+def _keeps_majority(seen: Observation, without: Member | None = None) -> bool:
+    voters = [member for member in seen.members if not member.is_learner and member != without]
+    return 2 * sum(voter.is_healthy for voter in voters) > len(voters)
+
+
+def without_etcd(roster: Roster) -> Roster:
+    hosts = tuple(replace(host, seat=None) for host in roster.hosts)
+    return replace(roster, hosts=hosts, etcd_id="", uses_etcd=False)
+
+
+def _build_etcd(seen: Observation, wanted: list[Host]) -> Steps:
+    roster = seen.roster
+    seated = [host for host in roster.hosts if host.seat]
+    if any(_has_vote(host) and (host not in wanted or _has_lost_data(seen, host)) for host in seated) or (
+        seated and sum(host.state is HostState.ACTIVE for host in roster.hosts) < VOTERS
+    ):
+        yield Save("discarding the unfinished etcd", without_etcd(roster))
+    elif sum(it.is_healthy and not it.is_learner for it in seen.members) == VOTERS and all(
+        host.seat and host.seat.is_voter for host in seated
+    ):
+        yield Save("moving the balancer to etcd", replace(roster, uses_etcd=True))
+    elif seated:
+        yield from _plan_members(seen, wanted)
+    elif len(wanted) == VOTERS and wanted[0].can_vote:
+        first = wanted[0]
+        name = _seat_id(roster, first)
+        seat = Seat(name, f"{name}={peer_url(first)}", is_first=True)
+        founded = roster.with_host(replace(first, seat=seat))
+        etcd_id = f"{roster.id}-{roster.generation}"
+        yield Save(f"starting etcd on {first.name}", replace(founded, etcd_id=etcd_id))
+    else:
+        yield from _missing_voters(seen)
+
+
+def _missing_voters(seen: Observation) -> Steps:
+    active = [host for host in seen.roster.hosts if host.state is HostState.ACTIVE]
+    if len(active) >= VOTERS:
+        for host in active:
+            if not host.can_vote:
+                yield Wait(f"etcd to be installed on {host.name} (apt install etcd-server)")
+            elif host.id not in seen.reports:
+                yield Wait(f"{host.name} to answer at {host.agent}")
+
+
+def _plan_members(seen: Observation, wanted: list[Host]) -> Steps:
+    if not _keeps_majority(seen):
+        yield Wait("a majority of the etcd members to answer")
+        return
+    seats = {host: host.seat for host in seen.roster.hosts if host.seat}
+    if strays := [it for it in seen.members if it.peer_url not in map(peer_url, seats)]:
+        yield RemoveMember(f"removing the unknown etcd member {strays[0].peer_url}", strays[0])
+        return
+    for host, seat in seats.items():
+        yield from _plan_seat(seen, host, seat, wanted)
+    # etcd accepts only one learner at a time.
+    if all(seat.is_voter for seat in seats.values()):
+        if newcomer := next((host for host in wanted if not host.seat), None):
+            seat = Seat(_seat_id(seen.roster, newcomer))
+            yield _with_seat(seen, newcomer, seat, f"choosing {newcomer.name} as an etcd member")
+        elif len(wanted) < VOTERS:
+            yield from _missing_voters(seen)
+
+
+def _plan_seat(seen: Observation, host: Host, seat: Seat, wanted: list[Host]) -> Steps:
+    member = seen.member_of(host)
+    if member is None:
+        if seat.initial_cluster or host not in wanted:
+            yield _with_seat(seen, host, None, f"{host.name} has left etcd")
+        else:
+            yield AddLearner(f"adding {host.name} to etcd as a learner", peer_url(host))
+    elif not (member.is_learner or seat.is_voter):
+        yield _with_seat(seen, host, replace(seat, is_voter=True), f"{host.name} votes in etcd")
+    elif _has_lost_data(seen, host) or (host not in wanted and not host.runs_balancer):
+        if _keeps_majority(seen, without=member):
+            yield RemoveMember(f"removing {host.name} from etcd", member)
+        else:
+            yield Wait(f"the other etcd members to form a majority without {host.name}")
+    elif member.is_learner:
+        # A learner that has not started yet must be given exactly the current members.
+        members = [(it.seat.id, it) for it in seen.roster.hosts if it.seat and seen.member_of(it)]
+        cluster = ",".join(f"{name}={peer_url(it)}" for name, it in members)
+        if seat.initial_cluster == cluster:
+            yield PromoteLearner(f"promoting {host.name} in etcd", member)
+        else:
+            seat = replace(seat, initial_cluster=cluster)
+            yield _with_seat(seen, host, seat, f"starting etcd on {host.name}")
+
+
+def _plan_balancers(seen: Observation, wanted: list[Host]) -> Steps:
+    roster = seen.roster
+    if not seen.live_balancers:
+        # The first leader's catalog initializes the shared log, so no empty catalog may compete with it.
+        yield Wait("the balancer to move to etcd")
+        return
+    known = {each.endpoint for each in seen.status.balancers}
+    for host in roster.hosts:
+        if host in wanted:
+            if not host.runs_balancer and (roster.external_peers or _has_vote(host)):
+                started = roster.with_host(replace(host, runs_balancer=True))
+                yield Save(f"starting a balancer on {host.name}", started)
+            elif host.runs_balancer and host.balancer.endpoint not in known:
+                yield Wait(f"the balancer on {host.name} to start")
+        elif host.runs_balancer:
+            yield from _retire_balancer(seen, host, wanted)
+        elif host.balancer.endpoint in known:
+            yield ForgetNode(f"forgetting the balancer on {host.name}", host.balancer.endpoint)
+
+
+def _retire_balancer(seen: Observation, host: Host, wanted: list[Host]) -> Steps:
+    live = seen.live_balancers
+    late = [it.name for it in wanted if not (it.runs_balancer and it.balancer.endpoint in live)]
+    member = seen.member_of(host)
+    # A working voter stays until its successor is ready. A broken one goes first, because etcd accepts no
+    # learner while a voter is down.
+    is_working = host.balancer.endpoint in live and (member is None or member.is_healthy)
+    if len(late) == len(wanted) or (late and is_working):
+        yield Wait(f"the balancer on {', '.join(late) or 'another host'}, before that on {host.name} stops")
+    else:
+        stopped = seen.roster.with_host(replace(host, runs_balancer=False))
+        yield Save(f"stopping the balancer on {host.name}", stopped)
+
+
+def _has_vote(host: Host) -> bool:
+    return host.runs_balancer or bool(host.seat and host.seat.is_voter)
+
+
+def _has_lost_data(seen: Observation, host: Host) -> bool:
+    report = seen.reports.get(host.id)
+    return bool(report and host.seat and report.lost_seat == host.seat.id)
+
+
+def _region(host: Host) -> str:
+    return host.place.partition("/")[0]
+
+
+def _seat_id(roster: Roster, host: Host) -> str:
+    return f"{host.name}-{roster.generation}"
+
+
+def _with_seat(seen: Observation, host: Host, seat: Seat | None, text: str) -> Save:
+    return Save(text, seen.roster.with_host(replace(host, seat=seat)))
