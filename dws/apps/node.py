@@ -35,6 +35,7 @@ from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.reactor_calls import reactor_calls
 from dws.protocol import messages
+from dws.protocol.addresses import split_list
 from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
 from dws.protocol.messages import (
     AppBeat,
@@ -55,7 +56,7 @@ from dws.protocol.messages import (
     encode,
 )
 from dws.runtime.endpoints import advertised, bind, endpoints_of
-from dws.webserver.events import BalancerAdded, BalancerUp
+from dws.webserver.events import BalancerEvent, BalancerUp
 from patterns.address import Address
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM, Replier, Requester
@@ -155,7 +156,7 @@ class AppNode:
         self._settings = settings
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         host = advertised(settings.bind, settings.advertise)
-        balancers = endpoints_of(settings.balancer)
+        endpoints_of(settings.balancer)  # raises before any socket is open
         try:
             self._guard = guard = SocketSecurity(self._context, settings.keys)
             socket = make_socket(
@@ -179,9 +180,9 @@ class AppNode:
             self._context, self._reactor, requester, guard.connecting, self._on_welcome, _ROUND
         )
         key = guard.keyring.key if guard.keyring is not None else None
-        self._balancers = len(balancers)
+        balancers = split_list(settings.balancer)
         self._links = BalancerLinks(
-            settings.balancer.split(","), self._calls, self._beats, self._reactor, key, self._balancer_changed
+            balancers, self._calls, self._beats, self._reactor, key, self._balancer_changed
         )
         self._hello = AppHello(
             peer,
@@ -443,7 +444,7 @@ class AppNode:
 
     def _wake_at(self) -> float:
         expiry = self._calls.requester.wake_at()
-        wake_at = min(self._tick_at, self._poll_due_at)
+        wake_at = min(self._tick_at, self._poll_due_at, self._links.look_up_at)
         return wake_at if expiry is None else min(wake_at, expiry)
 
     def _on_round(self, now: float) -> None:
@@ -451,11 +452,12 @@ class AppNode:
             self._reply_to_polls(now)
         for _, number in self._calls.requester.expire(now):
             self._links.silent(number)
+        if now >= self._links.look_up_at:
+            self._links.look_up(now)
         if now < self._tick_at:
             return
         self._tick_at = now + (_TICK_S if self._ends_at is None else 0.1)
         self._guard.refresh()
-        self._links.look_up(now)
         self._expire_proxies(now)
         self._check_calls(now)
         self._report(now)
@@ -510,7 +512,7 @@ class AppNode:
 
     def _report(self, now: float) -> None:
         hello = encode(self._hello)
-        for number in range(self._balancers):
+        for number in self._links.numbers:
             self._register(number, hello, now)
         realm = self._calls.requester.realm
         if realm != NO_REALM:
@@ -526,12 +528,10 @@ class AppNode:
     # -- balancers -----------------------------------------------------------------------------------
 
     def _register(self, number: int, hello: bytes, now: float) -> None:
-        self._calls.call(self._links.endpoint(number), hello, number, now + _HELLO_S)
+        self._links.call(number, hello, number, now + _HELLO_S)
 
-    def _balancer_changed(self, event: BalancerAdded | BalancerUp) -> None:
-        if isinstance(event, BalancerAdded):
-            self._balancers += 1
-        else:
+    def _balancer_changed(self, event: BalancerEvent) -> None:
+        if isinstance(event, BalancerUp):
             self._register(event.balancer, encode(self._hello), time.monotonic())
 
     def _on_welcome(self, balancer: int, body: memoryview, data: "zmq.Frame | None") -> None:

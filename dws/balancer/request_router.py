@@ -24,12 +24,13 @@ from dws.balancer.rebuild import Rebuild
 from dws.errors import BadRequest, Refused, TryAgain
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Effect
-from dws.protocol.limits import LEASE_MAX_S, MIB
+from dws.protocol.limits import BALANCERS_MAX, LEASE_MAX_S, MIB
 from dws.protocol.messages import (
     FRONT_END_TOPIC,
     AppBeat,
     AppHello,
     Apps,
+    BalancersAre,
     CatalogData,
     Drain,
     Error,
@@ -156,6 +157,11 @@ class RequestRouter:
         """With several balancers, reads a chunk of the catalog for another balancer that is copying it."""
         self.forget_balancer: Callable[[str], Maintained | Error | None] = lambda name: None
         """Removes an offline balancer from the cluster by name. Returns None if no balancer has that name."""
+        self.endpoint = ""
+        """The client endpoint that this balancer advertises."""
+        self.peers: Callable[[], list[str]] = list
+        """With several balancers, returns their client endpoints."""
+        self._incarnation = table
         self._repliers = repliers
         self._relays = Relays()
         self._old_leases_until = now + LEASE_MAX_S
@@ -232,6 +238,8 @@ class RequestRouter:
         """Return the immediate reply to a request, or None if the state machine has to handle it."""
         if self.key_refusal is not None and (refusal := self.key_refusal(user, message)):
             return refusal
+        if type(message) is Ping and message.wants_balancers:
+            return self._balancers()
         if self.log_refusal is not None and (refusal := self.log_refusal()) and not self._is_report(message):
             return refusal
         if type(message) is Locate:
@@ -243,6 +251,11 @@ class RequestRouter:
         if type(message) is Relay:
             return Error(BadRequest.code, "a request to forward to the leader must not contain another one")
         return self._about_others(message, now)
+
+    def _balancers(self) -> BalancersAre:
+        leads = isinstance(self.machine, Balancer) and not self._may_be_deposed()
+        endpoints = list(dict.fromkeys([self.endpoint, *self.peers()]))[:BALANCERS_MAX]
+        return BalancersAre(self._repliers[CLIENTS].realm, self.endpoint, self._incarnation, leads, endpoints)
 
     def _is_report(self, message: Any) -> bool:
         """Return True for status requests, which a leader serves even without etcd to help operators."""

@@ -5,16 +5,21 @@ or delaying its reply until a write finishes. So the client switches only to a b
 or, if a ping goes unanswered, to a relay: a standby that forwards requests to the leader. Relaying doubles
 the number of messages, so the client retries the direct route every DIRECT_RETRY_S.
 
+While the client has requests to send, it also asks its balancer for the list of all balancers (a survey). A
+learned endpoint may be unreachable or reassigned, so it gets only probes until a leader replies there.
+
 This module does no I/O. Its user sends each request to `asked`, encoded by `wrapped`, sends the pings from
-`probes`, and passes their replies and any Error that names a leader to `answered`.
+`probes` and `due_probes`, and passes their replies and any Error that names a leader to `answered`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from dws.client.operation import Directory
-from dws.protocol.addresses import endpoint_error
-from dws.protocol.messages import Error, Ping, Pong, Relay, encode
+from dws.errors import WrongCluster
+from dws.protocol.addresses import endpoint_error, host_port, is_wildcard
+from dws.protocol.limits import BALANCERS_MAX
+from dws.protocol.messages import BalancersAre, Error, Ping, Pong, Relay, encode
 
 #: How long the current balancer may be silent before the other balancers are probed.
 SILENT_S: Final = 0.3
@@ -23,8 +28,18 @@ PROBE_S: Final = 0.2  # the interval between probes
 DIRECT_RETRY_S: Final = 1.0
 #: The timeout of a probe. A balancer replies to a Ping immediately, so a later reply is useless.
 PING_S: Final = 1.0
+SURVEY_EVERY_S: Final = 1.0
+#: The limit on learned endpoints. It leaves room for a new set of balancers beside the old one.
+LEARNED_MAX: Final = 2 * BALANCERS_MAX
 
+SURVEY: Final = Ping(wants_balancers=True)
 _RELAYED_PING: Final = Relay(encode(Ping()), PING_S)
+
+
+def usable_endpoints(advertised: Iterable[str]) -> list[str]:
+    """Return those of the balancers' advertised endpoints that are valid to connect to."""
+    valid = [each for each in advertised if not endpoint_error(each, ports=3)]
+    return [each for each in valid if not is_wildcard(host_port(each)[0])]
 
 
 class LeaderTracker:
@@ -40,6 +55,13 @@ class LeaderTracker:
         self.why_leaderless = ""
         """The latest explanation from a standby balancer of why there is no leader."""
         self._endpoints = list(endpoints)
+        self.incarnation = 0
+        """Changes when a survey finds a restarted or another balancer. It is 0 before the first reply."""
+        self.learned: list[str] = []
+        """The endpoints that surveys have reported."""
+        self._foreign: set[str] = set()
+        """The configured endpoints at which another cluster has replied."""
+        self._survey_at = self._guess_probe_at = 0.0
         self._directory = directory
         self._reported_leader = ""
         """The leader according to a standby balancer. It may be missing from the configured endpoints."""
@@ -52,7 +74,11 @@ class LeaderTracker:
         self._direct_retry_at = 0.0
 
     def set_endpoints(self, endpoints: Sequence[str]) -> None:
-        """Replace the configured endpoints with the result of resolving their host names."""
+        """Replace the configured endpoints with the result of reading files and resolving host names."""
+        if self.endpoint in self._endpoints and self.endpoint not in endpoints:
+            # The same leader may now have another address, so do not insist on a later election term.
+            self._is_guess = True
+        self._foreign.intersection_update(endpoints)
         self._endpoints = list(endpoints)
 
     @property
@@ -66,8 +92,25 @@ class LeaderTracker:
     @property
     def others(self) -> list[str]:
         """The endpoints of all known balancers except the presumed leader."""
-        known = dict.fromkeys([self._reported_leader, *self._endpoints])
+        known = dict.fromkeys([self._reported_leader, *self._endpoints, *self.learned])
         return [each for each in known if each and each != self.endpoint]
+
+    @property
+    def trusted(self) -> list[str]:
+        """The endpoints whose rejection of the client's key counts. A learned address may be reassigned."""
+        return list(filter(None, dict.fromkeys([self.endpoint, self._reported_leader, *self._endpoints])))
+
+    def due_probes(self, now: float) -> list[tuple[str, Ping | Relay]]:
+        """Return the periodic pings that are due. Call this before each request to the balancer."""
+        probes = self.direct_probes(now) if self.relay else []
+        if now >= self._survey_at:
+            self._survey_at = now + SURVEY_EVERY_S
+            probes.append((self.asked, SURVEY))
+        if self._is_guess and now >= self._guess_probe_at:
+            # A balancer that is cut off from etcd keeps replying, so no silence would start a search.
+            self._guess_probe_at = now + PROBE_S
+            probes += [(each, Ping()) for each in self.learned if each not in self._endpoints]
+        return probes
 
     def probes(self) -> list[tuple[str, Ping | Relay]]:
         """Return the (endpoint, message) probes that find the leader when the current balancer is silent."""
@@ -84,7 +127,6 @@ class LeaderTracker:
 
     def direct_probes(self, now: float) -> list[tuple[str, Ping | Relay]]:
         """While a standby forwards our requests, return periodic pings that try the leader directly."""
-        # Callers check this on every send.
         if not self.relay or now < self._direct_retry_at:
             return []
         self._direct_retry_at = now + DIRECT_RETRY_S
@@ -99,6 +141,14 @@ class LeaderTracker:
 
         Return True if a ping reply made the client switch balancers, so all pending requests must be resent.
         """
+        if look == SURVEY:
+            if type(answer) is BalancersAre:
+                self._learn(endpoint, answer)
+            return False
+        if type(answer) is Error and answer.code == WrongCluster.code and endpoint in self._endpoints:
+            self._foreign.add(endpoint)
+        else:
+            self._foreign.discard(endpoint)
         if type(look) is Relay:
             return self._on_relayed_reply(endpoint, answer)
         if type(answer) is Pong:
@@ -108,6 +158,15 @@ class LeaderTracker:
             self.why_leaderless = "" if answer.leader else answer.text
         # Even after a switch, nothing needs resending: each failed request has its own retry (`retry_s`).
         return False
+
+    def _learn(self, endpoint: str, answer: BalancersAre) -> None:
+        """Take a leader's list of balancers, or add that of a standby, which may be incomplete."""
+        if endpoint == self.asked:
+            self.incarnation = answer.incarnation
+        # The replying balancer keeps the address at which it was reached, which may be that of a tunnel.
+        others = usable_endpoints(each for each in answer.balancers if each != answer.endpoint)
+        kept = [] if answer.leads else self.learned
+        self.learned = list(dict.fromkeys([endpoint, *others, *kept]))[:LEARNED_MAX]
 
     def _on_relayed_reply(self, endpoint: str, answer: Any) -> bool:
         """Switch to the standby `endpoint` as a relay if it reached the leader. Return True if so."""
@@ -153,11 +212,12 @@ class LeaderTracker:
     def _switch_to(self, endpoint: str, relay: str = "") -> None:
         self.endpoint = endpoint
         self.relay = relay
+        self._survey_at = 0.0
         self.others_stand_by = self._has_timed_out = self._is_guess = self._has_pinged = False
         self.why_leaderless = ""
         self._leader_by_standby.clear()
 
     def _next(self, endpoint: str) -> str:
         """Return the configured endpoint after `endpoint`, or the first one if `endpoint` is not listed."""
-        known = self._endpoints
+        known = [each for each in self._endpoints if each not in self._foreign] or [endpoint]
         return known[(known.index(endpoint) + 1) % len(known)] if endpoint in known else known[0]

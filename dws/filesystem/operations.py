@@ -32,6 +32,7 @@ from dws.protocol.namespace import (
     kind_of,
     kinds_below,
 )
+from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
 from dws.sdk.paging import pages_of
@@ -94,7 +95,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _checked_page_name(self, path: LocalPath) -> str:
         named = urls.balancer_of(path)
-        if named and not set(split_list(named)) <= set(split_list(own := self._client.balancer)):
+        if named and not set(split_list(named)) <= set(endpoints_of(own := self._client.balancer)):
             raise ValueError(f"{path} is not in the cluster of this file system ({own})")
         return urls.page_name(path)
 

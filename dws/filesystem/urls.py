@@ -7,7 +7,8 @@ from typing import Final
 from fsspec.core import get_fs_token_paths
 from fsspec.utils import stringify_path
 
-from dws.protocol.addresses import split_list
+from dws.protocol.addresses import FILE, split_list
+from dws.runtime.endpoints import endpoints_of
 from dws.sdk.inputs.arguments import LocalPath
 
 #: The first part of a URL names a balancer only if it has a port. Otherwise, it is a top-level folder.
@@ -34,6 +35,8 @@ def balancer_of(path: LocalPath) -> str | None:
 def url_of(path: str, balancer: str | None) -> str:
     """Return the URL of a path in the cluster of `balancer`. A URL that names a balancer keeps it."""
     endpoints = split_list(balancer_of(path) or balancer or "")
+    if any(each.startswith(FILE) for each in endpoints):
+        endpoints = endpoints_of(",".join(endpoints))
     return "dws://" + ",".join(each.removeprefix("tcp://") for each in endpoints) + page_name(path)
 
 

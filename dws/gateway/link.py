@@ -1,6 +1,7 @@
 """A process's link to the cluster, from which its front ends are built."""
 
 import asyncio
+import time
 
 from dws.auth.keyring import Keyring
 from dws.gateway.auth.key_use import KeyUseLog
@@ -11,6 +12,7 @@ from dws.gateway.sites.site_files import SiteFiles
 from dws.primitives.cache import Cache
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.balancer_watch import POLL_EVERY_S, BalancerWatch
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.lease_keeper import LeaseKeeper
@@ -28,6 +30,10 @@ class ClusterLink:
         self.key = keyring.key if keyring else None
         secure = keyring.secure if keyring else None
         self.calls = LeaderCalls(self.loop, self.balancer, secure, settings.max_stale_s, settings.place)
+        leader = self.calls.balancers
+        leader.watch = BalancerWatch(self.calls.context, leader.addresses, self.key, settings.data)
+        self.balancers = leader.watch
+        self._poll_timer = self.loop.call_soon(self._poll_balancers)
         self.runner = LoopRunner(self.calls, key=self.key)
         self.client = AsyncClient(self.runner)
         self.lookups = LookupBatcher(self.calls, self.balancer)
@@ -52,4 +58,10 @@ class ClusterLink:
         self.watch.release()
 
     def close(self) -> None:
+        self._poll_timer.cancel()
+        self.balancers.close()
         self.runner.close()
+
+    def _poll_balancers(self) -> None:
+        self._poll_timer = self.loop.call_later(POLL_EVERY_S, self._poll_balancers)
+        self.balancers.poll(self.calls.cluster, time.monotonic())

@@ -27,8 +27,9 @@ from dws.nodes.decision_log import Handle, Used
 from dws.nodes.directives_watcher import DirectivesWatcher
 from dws.nodes.map_writer import MapWriter
 from dws.nodes.shared_log import SharedLog, lease_clock
+from dws.protocol.messages import ALIVE
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
-from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
+from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore, install_copy
 from dws.stores.etcd import Etcd
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
@@ -52,9 +53,27 @@ def run_with_peers(settings: BalancerSettings) -> bool:
     left = incarnation.run()
     if left is None:
         return False
+    if left.is_diverged and settings.directives and _is_followed(settings, incarnation.leader):
+        _log.warning("the web servers follow the leader, so this catalog is set aside as %s", REPLACED_NAME)
+        return _copy_from(settings, incarnation.leader)
     if left.error:
         raise Refused(left.text)
     return not left.copy or _copy_from(settings, incarnation.leader)
+
+
+def _is_followed(settings: BalancerSettings, leader: str) -> bool:
+    """Return True if web servers work with the leader. They refuse a catalog that lacks a change they saw."""
+    from dws.sdk.client import Client
+
+    interrupts.reset()
+    keyring = keyring_of(settings.keys)
+    try:
+        with Client(leader, key=keyring.key if keyring is not None else None) as client:
+            status = client.status()
+    except DwsError as error:
+        _log.warning("cannot ask the leader whether its catalog is current: %s", error)
+        return False
+    return any(server.state == ALIVE for server in status.servers)
 
 
 def _copy_from(settings: BalancerSettings, leader: str) -> bool:
@@ -95,6 +114,7 @@ class _Incarnation:
             store.close()
             raise
         self._snapshots = CatalogSnapshots(store)
+        self._node.front.peers = self._election.endpoints
         self._node.front.read_catalog = self._snapshots.answer
         self._standby.counted_elsewhere = self._node.counters
         self._node.on_tick = DirectivesWatcher(settings, self._node, self._etcd).poll

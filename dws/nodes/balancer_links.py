@@ -1,10 +1,11 @@
-"""A web server's connections to its balancers, including DNS refresh and reconnection."""
+"""The connections of a web server or app worker to its current balancers."""
 
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from pathlib import Path
+from typing import Any
 
 import zmq
 
@@ -12,7 +13,9 @@ from dws.auth.key_mismatch import KeyMismatchLog
 from dws.auth.keys import ClientKey, RotatingKey
 from dws.runtime.dns import Addresses
 from dws.runtime.endpoints import BEATS_OFFSET, SERVERS_OFFSET, with_offset
-from dws.webserver.events import BalancerAdded, BalancerUp
+from dws.sdk.transport.balancer_watch import POLL_EVERY_S, BalancerWatch
+from dws.webserver.balancer_slots import BalancerSlots
+from dws.webserver.events import BalancerEvent, BalancerUp
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.endpoints import connect
@@ -22,19 +25,16 @@ from patterns.zeromq.sockets import is_readable
 
 _log = logging.getLogger("dws.balancers")
 
-_DNS_INTERVAL_S: Final = 10.0
-
 
 class BalancerLinks:
     """A node's connections to all balancers. The state machine identifies each balancer by an index.
 
-    When a host name resolves to different addresses, a new address reuses the index of a removed address.
-
     Args:
-        balancers: The balancers' client endpoints.
+        balancers: The items of the `balancer` setting.
         beats: The PUB socket that sends heartbeats to all balancers.
         key: Returns the key that this node connects with.
         on_event: Receives the events for the state machine. It is called from the reactor and `look_up`.
+        data: The directory in which the node remembers the balancers that it has learned of.
     """
 
     def __init__(
@@ -44,7 +44,8 @@ class BalancerLinks:
         beats: "zmq.Socket[bytes]",
         reactor: Reactor,
         key: Callable[[], ClientKey] | None,
-        on_event: Callable[[BalancerAdded | BalancerUp], None],
+        on_event: Callable[[BalancerEvent], None],
+        data: Path | None = None,
     ) -> None:
         self._calls = calls
         self._secure = RotatingKey(key).secure if key is not None else None
@@ -52,38 +53,52 @@ class BalancerLinks:
         self._reactor = reactor
         self._key = key
         self._on_event = on_event
-        self._addresses = Addresses(balancers, _DNS_INTERVAL_S)
-        balancers = self._addresses.endpoints
-        self._links = [self._connect(number, balancer) for number, balancer in enumerate(balancers)]
+        self._watch = BalancerWatch(beats.context, Addresses(balancers), key, data)
+        self.look_up_at = 0.0
+        """The time at which `look_up` is next due."""
+        # The state machine starts with one balancer. The first `look_up` reports the others.
+        first = self._watch.endpoints[0]
+        self._slots = BalancerSlots([first])
+        self._links = {0: self._connect(0, first)}
+
+    @property
+    def numbers(self) -> list[int]:
+        return list(self._links)
 
     def endpoint(self, number: int) -> str:
         """Return the endpoint at which balancer `number` accepts requests from web servers."""
         return self._links[number].endpoint
 
+    def call(self, number: int, body: bytes, tag: object, deadline: float) -> None:
+        """Send a request to balancer `number`. If that balancer has been removed, the request times out."""
+        if number in self._links:
+            self._calls.call(self.endpoint(number), body, tag, deadline)
+        else:
+            self._calls.requester.request(b"", tag, deadline)
+
     def silent(self, number: int) -> None:
         """Record that a request to balancer `number` timed out."""
-        self._links[number].silent()
+        if number in self._links:
+            self._links[number].silent()
 
     def look_up(self, now: float) -> None:
-        """Refresh the DNS results and connect to new balancer addresses. Call this a few times a second."""
-        balancers = self._addresses.look_up(now)
-        known = [link.balancer for link in self._links]
-        gone = [number for number, balancer in enumerate(known) if balancer not in balancers]
-        for balancer in balancers:
-            if balancer in known:
-                continue
-            _log.info("discovered a balancer at %s", balancer)
-            if gone:
-                number = gone.pop(0)
-                self._links[number].disconnect()
+        """Connect to new balancers, and disconnect from those that have been dropped."""
+        self.look_up_at = now + POLL_EVERY_S
+        self._watch.poll(self._calls.requester.realm, now)
+        for number, balancer, event in self._slots.assign(self._watch.endpoints):
+            if (old := self._links.pop(number, None)) is not None:
+                _log.info("no longer using the balancer at %s", old.balancer)
+                old.disconnect()
+            if balancer:
+                _log.info("discovered a balancer at %s", balancer)
                 self._links[number] = self._connect(number, balancer)
-            else:
-                self._links.append(self._connect(len(self._links), balancer))
-                self._on_event(BalancerAdded())
+            if event is not None:
+                self._on_event(event)
 
     def close(self) -> None:
         """Stop monitoring the connections to the balancers. Call this before their sockets are closed."""
-        for link in self._links:
+        self._watch.close()
+        for link in self._links.values():
             link.unwatch()
         self._beats.unwatch()
 

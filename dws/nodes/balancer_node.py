@@ -179,7 +179,7 @@ class BalancerNode:
             self.front.key_refusal = security.keyring.refusal
         # The next node of this process must listen on the same port, even if it was chosen automatically.
         settings.port = port
-        self.endpoint = Address(host, port).endpoint
+        self.endpoint = self.front.endpoint = Address(host, port).endpoint
         self._reactor = Reactor(self._wake_at, self._on_round)
         security.attend(self._reactor)
         for socket in (clients, servers):

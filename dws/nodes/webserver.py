@@ -29,6 +29,7 @@ from dws.nodes.process_stats import ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
 from dws.nodes.space_samples import SpaceSamples
 from dws.protocol import messages
+from dws.protocol.addresses import split_list
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
@@ -341,10 +342,8 @@ class _Sockets:
 class _StateMachine:
     """A wrapper around the web server's state machine and its optional recorder."""
 
-    def __init__(
-        self, settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints, balancers: int
-    ) -> None:
-        arguments = settings.name, store, endpoints, settings.config, time.monotonic(), balancers
+    def __init__(self, settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints) -> None:
+        arguments = settings.name, store, endpoints, settings.config, time.monotonic(), 1
         recorded = None  # stays None without `--record`, or if too many recordings exist
         if settings.record is not None:
             from dws.nodes.recording import recorded_webserver
@@ -377,14 +376,13 @@ class WebServerNode:
         self._settings = settings
         self._store = store
         self._lifecycle = lifecycle
-        balancers = endpoints_of(settings.balancer)
-        for balancer in balancers:
+        for balancer in endpoints_of(settings.balancer):
             with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
         self._context = make_context()
         try:
             self._security = security = SocketSecurity(self._context, settings.keys)
             self._sockets = _Sockets(self._context, settings, host, security)
-            self._machine = _StateMachine(settings, store, self._sockets.endpoints, len(balancers))
+            self._machine = _StateMachine(settings, store, self._sockets.endpoints)
         except BaseException:
             self._context.destroy(0)
             raise
@@ -406,8 +404,9 @@ class WebServerNode:
         )
         key = security.keyring.key if security.keyring is not None else None
         self._balancers = BalancerLinks(
-            settings.balancer.split(","), self._calls, self._sockets.beats, self._reactor, key, self._handle
-        )
+            split_list(settings.balancer), self._calls, self._sockets.beats, self._reactor, key, self._handle,
+            settings.data,
+        )  # fmt: skip
         self._disk = _DiskThreads(self._context, store, settings.config, used)
         self._cpu_share = _CpuShare()
         self._http = self._make_http()
@@ -574,12 +573,13 @@ class WebServerNode:
             if self._http is not None:
                 self._http.watch(now)
             self._lifecycle.tick(now)
+        if now >= self._balancers.look_up_at:
             self._balancers.look_up(now)
         self._disk.begin()
 
     def _wake_at(self) -> float:
         expiry = self._calls.requester.wake_at()
-        wake_at = self._machine.wake_at()
+        wake_at = min(self._machine.wake_at(), self._balancers.look_up_at)
         return wake_at if expiry is None else min(wake_at, expiry)
 
     # -- effects out ---------------------------------------------------------------------------
@@ -593,7 +593,7 @@ class WebServerNode:
 
     def _do_report(self, effect: Report) -> None:
         deadline = time.monotonic() + effect.timeout_s
-        self._calls.call(self._balancers.endpoint(effect.balancer), encode(effect.message), effect, deadline)
+        self._balancers.call(effect.balancer, encode(effect.message), effect, deadline)
 
     def _do_ask_peer(self, effect: AskPeer) -> None:
         deadline = time.monotonic() + effect.timeout_s

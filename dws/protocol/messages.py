@@ -1032,7 +1032,17 @@ class Erasing(_Message, tag="erasing"):
 
 
 class Ping(_Message, tag="ping"):
-    pass
+    wants_balancers: bool = False  # if set, a balancer of level 6 or later replies with BalancersAre
+
+
+class BalancersAre(_Message, tag="balancers-are"):
+    """A balancer's list of its cluster's balancers, itself included. A standby balancer replies too."""
+
+    cluster: Id
+    endpoint: Text  # the client endpoint that the replying balancer advertises
+    incarnation: U64  # changes when that balancer restarts, which loses its pending requests
+    leads: bool
+    balancers: Annotated[list[Text], Meta(max_length=BALANCERS_MAX)]  # the advertised client endpoints
 
 
 class Pong(_Message, tag="pong"):
@@ -1761,7 +1771,7 @@ ClientRequest = (
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
-    | Pong | Error | Rebalancing | AppsAre | Held | UsageIs | VersionList | Erasing
+    | Pong | Error | Rebalancing | AppsAre | Held | UsageIs | VersionList | Erasing | BalancersAre
 )  # fmt: skip
 ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed
 ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply

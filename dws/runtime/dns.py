@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from queue import Empty, SimpleQueue
 from typing import Final
 
@@ -78,15 +79,15 @@ class Addresses:
     name with one IPv4 address is kept, so that libzmq resolves it on each connect and the host can move. A
     name with only IPv6 addresses is always expanded, because a socket may have tried that name over IPv4."""
 
-    def __init__(self, items: Sequence[str], lookup_interval_s: float = _LOOKUP_INTERVAL_S) -> None:
-        self._setting = ",".join(items)
-        self._found = {endpoint: [endpoint] for endpoint in endpoints_of(self._setting)}
+    def __init__(self, items: Sequence[str]) -> None:
+        self.setting = ",".join(items)
+        self._found = {endpoint: [endpoint] for endpoint in endpoints_of(self.setting)}
         self.has_file = any(item.startswith(FILE) for item in items)
         self.is_pending = False
         """True while a lookup is in progress, so a later call may return more addresses."""
         self._is_resolving = False
-        self._lookup_interval_s = lookup_interval_s
-        self._next_lookup_at = self._next_read_at = 0.0
+        self._looked_up_at = -inf
+        self._next_read_at = 0.0
         self._file_error = ""
 
     @property
@@ -99,15 +100,15 @@ class Addresses:
         """The endpoints as last read and resolved. The list is never empty."""
         return list(dict.fromkeys(each for found in self._found.values() for each in found))
 
-    def look_up(self, now: float) -> list[str]:
+    def look_up(self, now: float, dns_interval_s: float = _LOOKUP_INTERVAL_S) -> list[str]:
         """Read the files again, and return the endpoints. Start a background DNS refresh if one is due."""
         if self.has_file and now >= self._next_read_at:
             self._next_read_at = now + _READ_INTERVAL_S
             self._read_files()
         self.is_pending = self._is_resolving
         found = self.endpoints
-        if not self.is_pending and now >= self._next_lookup_at:
-            self._next_lookup_at = now + self._lookup_interval_s
+        if not self.is_pending and now >= self._looked_up_at + dns_interval_s:
+            self._looked_up_at = now
             if named := self.named:
                 self._is_resolving = self.is_pending = True
                 _in_thread(partial(self._resolve, named, self._found))
@@ -115,7 +116,7 @@ class Addresses:
 
     def _read_files(self) -> None:
         try:
-            endpoints = endpoints_of(self._setting)
+            endpoints = endpoints_of(self.setting)
         except ConfigError as error:
             if str(error) != self._file_error:
                 _log.warning("%s; keeping the previous balancers", error)
@@ -124,7 +125,7 @@ class Addresses:
         self._file_error = ""
         if endpoints != list(self._found):
             self._found = {each: self._found.get(each, [each]) for each in endpoints}
-            self._next_lookup_at = 0.0
+            self._looked_up_at = -inf
 
     def _resolve(self, endpoints: list[str], results: dict[str, list[str]]) -> None:
         for endpoint in endpoints:

@@ -88,6 +88,12 @@ class BalancerAdded(Struct):
     """A balancer was added to the server's list of balancers."""
 
 
+class BalancerRemoved(Struct):
+    """A balancer was dropped from the list. Its index is unused until the next `BalancerUp` for it."""
+
+    balancer: int
+
+
 class BalancerUp(Struct):
     """The connection to a balancer was established or re-established. The balancer may have restarted."""
 
@@ -105,9 +111,10 @@ class Tick(Struct):
     wall: float = 0.0  # the Unix time, or 0 if it is unknown
 
 
+BalancerEvent = BalancerAdded | BalancerRemoved | BalancerUp
 Event = (
     PeerAsked | JobCame | ReportAnswered | ReportUnanswered | PeerAnswered | PeerUnanswered | Written
-    | Inspected | Doubted | BalancerAdded | BalancerUp | HttpUp | Tick
+    | Inspected | Doubted | BalancerEvent | HttpUp | Tick
 )  # fmt: skip
 
 

@@ -8,6 +8,7 @@ In HA mode, standby balancers leave a Hello pending until they become the leader
 therefore reply at once. The server switches to another balancer only for a later epoch.
 """
 
+from math import inf
 from typing import Any, Final, assert_never
 
 from msgspec import Struct
@@ -69,6 +70,10 @@ class _Balancer(Struct):
     is_confirmed: bool = False
     """True if the balancer knows that this server has accepted it as the current leader."""
 
+    @property
+    def is_removed(self) -> bool:
+        return self.hello_at == inf
+
 
 class StartWrite(Purpose, frozen=True):
     """The I/O label for saving a balancer's registration reply to disk. The web server starts working for
@@ -106,6 +111,15 @@ class Registration:
         self._balancers.append(_Balancer(now))
         return [self.hello(len(self._balancers) - 1, now)]
 
+    def remove(self, index: int, now: float) -> Effects:
+        """Stop registering with a balancer. If it was the leader, ask the others: one may be the same
+        balancer at another address."""
+        self._balancers[index] = _Balancer(inf, _SILENT)
+        return [self.hello(other, now) for other in self._in_use()] if index == self.leader else []
+
+    def _in_use(self) -> list[int]:
+        return [index for index, each in enumerate(self._balancers) if not each.is_removed]
+
     def poll(self, now: float) -> Effects:
         """Return the registration requests (Hello) that are due to be sent or repeated."""
         due = [index for index, each in enumerate(self._balancers) if now >= each.hello_at]
@@ -132,13 +146,15 @@ class Registration:
     def http_up(self, endpoint: str, now: float) -> Effects:
         """Announce the HTTP endpoint's new address to all balancers. An empty address means it is down."""
         self._endpoints = replace(self._endpoints, http=endpoint)
-        return [self.hello(index, now) for index in range(len(self._balancers))]
+        return [self.hello(index, now) for index in self._in_use()]
 
     def answered(self, tag: Greeting | ChangesReport, index: int, message: Any, now: float) -> Effects:
         if tag.epoch != self.epoch:
             return []  # a late reply to a request from an earlier epoch
         match tag:
             case Greeting():
+                if self._balancers[index].is_removed:
+                    return []
                 return self._welcomed(index, message, tag.nonce, now)
             case ChangesReport():
                 self._reported(message, now)
@@ -175,7 +191,9 @@ class Registration:
 
     def _reported(self, message: Any, now: float) -> None:
         leader = self._balancers[self.leader]
-        if isinstance(message, Applied):
+        if leader.is_removed:
+            self._feed.unanswered(now)
+        elif isinstance(message, Applied):
             self._feed.answered(message.number, now)
             leader.hello_at = min(leader.hello_at, now + _HELLO_CHANGED_S)
         else:
@@ -254,7 +272,7 @@ class Registration:
         """Start working for a new or restarted balancer, and reject uploads and jobs from earlier balancers.
         Return new registration requests: the balancer uses this server only after it has received one."""
         self.epoch = welcome.epoch
-        for index in range(len(self._balancers)):
+        for index in self._in_use():
             if index != self.leader:
                 self._balancers[index] = _Balancer(now)
         # The balancer compares manifests after a Hello. Later changes are pushed to it.
@@ -262,7 +280,7 @@ class Registration:
         self._feed.follow(self._store.number)
         log = Log("info", f"{self._name} registered as server {welcome.number} in epoch {welcome.epoch}")
         # Notify the other balancers too, so that the previous leader learns that it was replaced.
-        unaware = [index for index, each in enumerate(self._balancers) if not each.is_confirmed]
+        unaware = [index for index in self._in_use() if not self._balancers[index].is_confirmed]
         return [log, *(self.hello(index, now) for index in unaware)]
 
     def changed(self) -> None:

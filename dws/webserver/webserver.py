@@ -56,6 +56,7 @@ from dws.webserver.copying import ChunkWrite, CopyLink, Question
 from dws.webserver.effects import AnswerData, AskPeer, FilesDiscard, Publish, Report, Write
 from dws.webserver.events import (
     BalancerAdded,
+    BalancerRemoved,
     BalancerUp,
     Doubted,
     Event,
@@ -151,6 +152,7 @@ class WebServer:
             Inspected: self._inspected,
             Doubted: lambda event, now: self._integrity.doubt(event.pages, "its data is missing or damaged"),
             BalancerAdded: lambda event, now: self._registration.add(now),
+            BalancerRemoved: lambda event, now: self._registration.remove(event.balancer, now),
             BalancerUp: self._balancer_up,
             HttpUp: self._http_up,
             Tick: self._tick,

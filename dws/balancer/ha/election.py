@@ -210,6 +210,8 @@ class LeaderElection:
         self._unanswered_since: float | None = None
         self._writer: LogWriter | None = None
         self._followers = Followers(me)
+        self._statuses: Sequence[Item] = ()
+        """The balancers' status records, as last read from etcd."""
         self._publish_at = now
         self._is_publishing = False
         self._pace = pace
@@ -251,7 +253,7 @@ class LeaderElection:
             self._publish_at = now + STATUS_EVERY_S
             self._is_publishing = True
             status = Put(self._status_key, encode(self._own_status()))
-            effects.append(self._transact(Transaction(then=(status,)), StatusUpdate()))
+            effects.append(self._transact(Transaction(then=(status, ReadRange(*BALANCERS))), StatusUpdate()))
         if self._should_renew() and now >= self._renew_at and self._in_flight < LANES[LEASE_LANE]:
             effects += self._renew(now)
         if self.state == FOLLOWING and now >= self._poll_at and self._in_flight < LANES[LEASE_LANE]:
@@ -284,6 +286,7 @@ class LeaderElection:
                 effects = self._writer.answered(tag.number, answer, now)
                 return self._deposed() if effects is None else effects
             case StatusUpdate():
+                self._statuses = answer.found[0]
                 self._is_publishing = False
                 return []
             case Housekeeping():
@@ -389,6 +392,12 @@ class LeaderElection:
         own = BalancerStatus(self._me.name, self._me.endpoint, self.state, dws_version=__version__)
         return [own, *self._followers.status(self._position.number, now)][:BALANCERS_MAX]
 
+    def endpoints(self) -> list[str]:
+        """Return the client endpoints of the known balancers: the leader, then the most recently active."""
+        latest = sorted(self._statuses, key=lambda item: -item.revision)
+        leader = [self.leader.endpoint] if self.leader is not None and self.state == FOLLOWING else []
+        return leader + [item.key.removeprefix(BALANCERS[0]) for item in latest]
+
     def forget(self, name: str, now: float) -> Maintained | Error | None:
         """Handle a request to forget an offline balancer. See `Followers.forget` for the result."""
         answer = self._followers.forget(name, now)
@@ -422,7 +431,10 @@ class LeaderElection:
         self._log_seen_at = now
         self._error = ""
         self._observe_leader(leader, alive, now)
-        if end_run := self._check_log(decode_log_identity(cluster[0].value), leader, oldest):
+        identity = decode_log_identity(cluster[0].value)
+        if self._has_created(identity, oldest, end):
+            self._position = Position(identity.log, 1)
+        if end_run := self._check_log(identity, leader, oldest):
             return end_run
         self._oldest = number_of(oldest[0]) if oldest else 0
         self._has_all = bool(end) and int(end[0].value, 16) <= self._position.number
@@ -453,6 +465,13 @@ class LeaderElection:
         )  # fmt: skip
         return self._claim(Transaction((Unchanged(CLUSTER, 0),), then), now)
 
+    def _has_created(self, identity: LogIdentity, oldest: Sequence[Item], end: Sequence[Item]) -> bool:
+        """Return True if this balancer created the log from its catalog, but stopped before it saved that."""
+        if self._position.log or identity.cluster != self._cluster or not (self.leader and oldest and end):
+            return False
+        is_own = (self.leader.endpoint, self.leader.epoch) == (self._me.endpoint, self._epoch + 1)
+        return is_own and number_of(oldest[0]) == 2 and end[0].value == end_at(2)
+
     def _check_log(self, identity: LogIdentity, leader: Sequence[Item], oldest: Sequence[Item]) -> Effects:
         """Return [] if the log in etcd matches the local catalog, otherwise an order to stop or restart."""
         self._identity = identity
@@ -478,11 +497,12 @@ class LeaderElection:
             )
         if self._position.log and leader and decode_leader(leader[0].value).epoch >= self._epoch:
             return self._leave("the log in etcd was recreated: copying the leader's catalog", copy=True)
-        return self._leave(
+        self._step("leaves")
+        text = (
             "this catalog has diverged from its cluster's log in etcd. To keep this catalog, stop the other "
-            "balancers and delete the log (`etcdctl del --prefix`). Otherwise, move this catalog away",
-            error=True,
+            "balancers and delete the log (`etcdctl del --prefix`). Otherwise, move this catalog away"
         )
+        return [EndRun(text, error=True, is_diverged=True)]
 
     def _observe_leader(self, leader: Sequence[Item], alive: Sequence[Item], now: float) -> None:
         revisions = leader[0].revision if leader else 0, alive[0].revision if alive else 0
@@ -604,6 +624,7 @@ class LeaderElection:
         self._unanswered_since = None
         self._serves_until = max(self._serves_until, tag.at + ANSWERS_S)
         self._error = ""
+        self._statuses = answer.found[0]
         self._followers.read([item for item in answer.found[0] if item.key != self._status_key], now)
         return []
 

@@ -61,6 +61,11 @@ class LoopCalls:
         self._receiving: zmq.Socket[bytes] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
+    @property
+    def cluster(self) -> bytes:
+        """The id of the cluster that replied first, or NO_REALM. Other clusters reject the requests."""
+        return self._calls.requester.realm
+
     def call(self, endpoint: str, message: Any, timeout_s: float, answered: Answered) -> None:
         """Send `message`, and later call `answered` with the reply or a DwsError (Unreachable on timeout).
 

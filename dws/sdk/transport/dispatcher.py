@@ -11,6 +11,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
@@ -250,11 +251,11 @@ class Dispatcher(ABC):
 
     def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
         balancers = self.balancers
-        if balancers.relay:
-            self._send_probes(balancers.direct_probes(time.monotonic()))
         for send in sends:
             message = send.message
             if send.server == 0:
+                if probes := balancers.due_probes(time.monotonic()):
+                    self._send_probes(probes)
                 endpoint = balancers.asked
                 message = balancers.wrapped(message, send.timeout_s)
             elif send.server in self.directory.servers:
@@ -393,7 +394,7 @@ class Dispatcher(ABC):
         if is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._key_check_at:
             from dws.auth.key_mismatch import refusal
 
-            endpoints, key = ",".join([balancers.endpoint, *others]), self._key() if self._key else None
+            endpoints, key = ",".join(balancers.trusted), self._key() if self._key else None
             self._check_key_rejection(partial(refusal, endpoints, key, _REFUSED_WITHIN_S))
             self._key_check_at = time.monotonic() + _REFUSED_LATER_S
         self._silence_limit_s = SILENT_S if balancers.may_move else _REFUSED_LATER_S
@@ -402,11 +403,15 @@ class Dispatcher(ABC):
 
     def _send_probes(self, probes: Sequence[tuple[str, Any]]) -> None:
         for endpoint, probe in probes:
-            self._request((None, probe, endpoint), probe, PING_S)
+            # An endpoint that libzmq rejects counts as silent. A request to it reports the error.
+            with suppress(zmq.ZMQError):
+                self._request((None, probe, endpoint), probe, PING_S)
 
     def _update_leader(self, endpoint: str, answer: Any, probe: Any, now: float) -> None:
         if left := self.balancers.told(endpoint, answer, probe, now):
             self._expire_requests(left)
+        for forgotten in self.balancers.take_forgotten() - {endpoint}:
+            self._drop(forgotten)
         # Even a client with one configured balancer may now know of a second one, the leader.
         self._silence_limit_s = SILENT_S if self.balancers.may_move else _REFUSED_LATER_S
 

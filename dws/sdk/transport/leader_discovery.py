@@ -1,13 +1,16 @@
 """Finds the leading balancer for a client or HTTP process: resolves host names and schedules probes."""
 
 from math import inf
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from dws.client.balancers import PROBE_S, LeaderTracker
 from dws.client.operation import Directory
 from dws.protocol.addresses import split_list
 from dws.protocol.messages import Error, Ping, Relay
 from dws.runtime.dns import Addresses
+
+if TYPE_CHECKING:
+    from dws.sdk.transport.balancer_watch import BalancerWatch
 
 #: The balancers' host names are resolved again after this long without a reply.
 _RESOLVE_AFTER_S: Final = 1.0
@@ -20,12 +23,15 @@ class LeaderDiscovery(LeaderTracker):
         self.addresses = Addresses(split_list(given))
         super().__init__(self.addresses.endpoints, directory)
         self.given = given
+        self.watch: BalancerWatch | None = None
+        """In a node, the source of further balancers, which is current even after a long idle time."""
         self._search_at = -inf
+        self._contacted: set[str] = set()
 
     @property
     def may_move(self) -> bool:
         """True if the leader may soon appear at another endpoint."""
-        return self.addresses.has_file or bool(self.others)
+        return self.addresses.has_file or bool(self.others or (self.watch and self.watch.has_learned))
 
     def search(self, heard_at: float, now: float) -> list[tuple[str, Ping | Relay]]:
         """Return the pings that look for the leader, rate-limited. `heard_at` is the last reply's time."""
@@ -33,13 +39,24 @@ class LeaderDiscovery(LeaderTracker):
             return []
         self._search_at = now + PROBE_S
         if self.addresses.has_file or now >= heard_at + _RESOLVE_AFTER_S:
-            self.set_endpoints(self.addresses.look_up(now))
+            self.addresses.look_up(now)
+        self._refresh()
         return self.probes()
+
+    def _refresh(self) -> None:
+        watched = self.watch.endpoints if self.watch is not None else []
+        self.set_endpoints(list(dict.fromkeys(self.addresses.endpoints + watched)))
+
+    def take_forgotten(self) -> set[str]:
+        """Return the endpoints that were dropped since the last call, whose sockets can be closed."""
+        before, self._contacted = self._contacted, {self.endpoint, self.asked, *self.others}
+        return before - self._contacted
 
     def told(self, endpoint: str, answer: Any, look: Ping | Relay | None, now: float) -> str:
         """Update the known leader from a balancer's reply. Return the old endpoint if it changed, else ""."""
         if type(answer) is Error and answer.leader == "":
-            self.set_endpoints(self.addresses.look_up(now))
+            self.addresses.look_up(now)
+            self._refresh()
         silent = self.asked
         # The caller must resend the requests that are pending at the returned endpoint.
         return silent if self.answered(endpoint, answer, look) else ""

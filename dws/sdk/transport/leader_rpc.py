@@ -76,6 +76,7 @@ class LeaderCalls(LoopCalls):
         self.is_heard = False
         """True if the balancer has replied since the last periodic check for timeouts."""
         self._heard_at = 0.0
+        self._incarnation = 0
         self._closed = False
 
     @property
@@ -126,7 +127,7 @@ class LeaderCalls(LoopCalls):
         now = time.monotonic()
         if body is None:
             if now < pending.ends_at:
-                # The request expired early because the leader changed.
+                # The request expired early because the leader changed or restarted.
                 self._resend(pending)
                 return True
             self.balancers.late()
@@ -148,7 +149,7 @@ class LeaderCalls(LoopCalls):
             pending(None, None)
 
     def _send_to_leader(self, pending: _BalancerRequest, now: float) -> None:
-        for endpoint, probe in self.balancers.direct_probes(now):
+        for endpoint, probe in self.balancers.due_probes(now):
             self._send_probe(endpoint, probe)
         left_s = pending.ends_at - now
         message = self.balancers.wrapped(pending.message, left_s)
@@ -160,8 +161,14 @@ class LeaderCalls(LoopCalls):
             self.is_heard = False
             self._heard_at = now
         if self.waiting and now >= self._heard_at + SILENT_S:
-            for endpoint, probe in self.balancers.search(self._heard_at, now):
+            probes = self.balancers.search(self._heard_at, now) + self.balancers.due_probes(now)
+            for endpoint, probe in probes:
                 self._send_probe(endpoint, probe)
+        if self._incarnation != self.balancers.incarnation:
+            if self._incarnation:
+                # A restart loses the pending requests. Operations resend theirs after a short timeout.
+                self._calls.requester.hasten(lambda replied: type(replied) is _BalancerRequest)
+            self._incarnation = self.balancers.incarnation
         super()._expire()
 
     def _send_probe(self, endpoint: str, probe: Ping | Relay) -> None:
@@ -181,6 +188,8 @@ class LeaderCalls(LoopCalls):
             return 0.0
         if left := self.balancers.told(endpoint, answer, probe, time.monotonic()):
             self.hasten(left)
+        for forgotten in self.balancers.take_forgotten() - {endpoint}:
+            self.drop(forgotten)
         if type(answer) is not Error:
             return 0.0
         if answer.leader is None:

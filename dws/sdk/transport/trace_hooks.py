@@ -1,12 +1,15 @@
 """Tracing hooks that report every request, reply and timeout of a client. Unused, they cost nothing."""
 
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol, TypeVar
 
 import zmq
 
+from dws.client.balancers import SURVEY
 from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.protocol.messages import encode
 from patterns.request_reply import HEADER_BYTES, Requester, request_id_of
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
@@ -16,6 +19,8 @@ Tag = TypeVar("Tag")
 
 #: The maximum number of pending requests per client.
 PENDING_MAX: Final = 65_536
+_SURVEY_BODY: Final = encode(SURVEY)
+_SURVEYS_KEPT: Final = 64
 
 
 class Observer(Protocol):
@@ -45,12 +50,14 @@ class _ObservedRequester(Requester[Tag]):
         self.last_id = 0
         self.endpoint = ""
         self.observer = observer
+        self.surveys: deque[int] = deque(maxlen=_SURVEYS_KEPT)
+        """The ids of recent requests for the list of balancers. They serve no call, and are not reported."""
 
     def receive(self, frame: bytes) -> tuple[int, Tag, memoryview] | None:
         received = super().receive(frame)
         if received is not None:
             self.last_id = received[0]
-        elif (request_id := request_id_of(frame)) is not None:
+        elif (request_id := request_id_of(frame)) is not None and request_id not in self.surveys:
             body = memoryview(frame)[HEADER_BYTES:]
             self.observer.late(time.monotonic(), request_id, self.endpoint, body)
         return received
@@ -60,7 +67,8 @@ class _ObservedRequester(Requester[Tag]):
     ) -> list[tuple[int, Tag]]:
         expired = super().expire(now, hoped_until)
         for request_id, _ in expired:
-            self.observer.expired(now, request_id)
+            if request_id not in self.surveys:
+                self.observer.expired(now, request_id)
         return expired
 
 
@@ -74,6 +82,9 @@ class ObservedCalls(Calls[Tag]):
     ) -> int:
         now, not_sent = time.monotonic(), self.counters["not-sent-full"]
         request_id = super().call(endpoint, body, tag, deadline, data)
+        if body == _SURVEY_BODY:
+            self.requester.surveys.append(request_id)
+            return request_id
         is_on_the_way = self.counters["not-sent-full"] == not_sent
         data_bytes = 0 if data is None else len(data)
         self.requester.observer.sent(
@@ -84,7 +95,7 @@ class ObservedCalls(Calls[Tag]):
     def receive(self, socket: "zmq.Socket[bytes]") -> "tuple[Tag, memoryview, zmq.Frame | None] | None":
         self.requester.endpoint = next((name for name, link in self._links.items() if link is socket), "")
         received = super().receive(socket)
-        if received is not None:
+        if received is not None and self.requester.last_id not in self.requester.surveys:
             _, body, data = received
             data_bytes = 0 if data is None else len(data)
             self.requester.observer.received(time.monotonic(), self.requester.last_id, body, data_bytes)

@@ -133,6 +133,7 @@ class SimBalancerNode(Node):
         self.front = RequestRouter(
             self.machine, [service.replier for service in self.services], table, self.now
         )
+        self.front.endpoint = self.clients_endpoint
         self.calls = Calls(self, self._answered, cluster)
         self._beats = Socket(self.host, SUB, _BEATS_HWM)
         self._beats.on_message = self._on_heartbeat

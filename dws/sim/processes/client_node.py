@@ -8,8 +8,8 @@ from dws.client.balancers import PING_S, PROBE_S, SILENT_S, LeaderTracker
 from dws.client.operation import Directory, Operation, Send
 from dws.protocol import messages
 from dws.protocol.messages import Error, Ping, Relay, encode
-from dws.sim.processes.nodes import CLIENTS_PORT, Calls, Node, NodeEnvironment
-from patterns.address import Address
+from dws.sim.processes.balancer_links import configured_balancers
+from dws.sim.processes.nodes import Calls, Node, NodeEnvironment
 
 Finished = Callable[[Any], None]
 
@@ -26,8 +26,7 @@ class ClientNode(Node):
         self.directory = Directory(self.max_stale_s, self.place)
         self.running: dict[Operation, Finished] = {}
         self.calls = Calls(self, self._answered, learn_realm=True)
-        endpoints = [Address(each.name, CLIENTS_PORT).endpoint for each in self.world.balancers]
-        self._balancers = LeaderTracker(endpoints, self.directory)
+        self._balancers = LeaderTracker(configured_balancers(self.world, self.host.life), self.directory)
         self._search_at = inf
 
     def run(self, operation: Operation, finished: Finished) -> None:
@@ -68,7 +67,7 @@ class ClientNode(Node):
 
     def _reset_idle_timer(self) -> None:
         """Restart the timer that makes the client look for a new leader if its balancer stays silent."""
-        self._search_at = self.now + SILENT_S if self._balancers.others else inf
+        self._search_at = self.now + SILENT_S if len(self.world.balancers) > 1 else inf
 
     def _send_probes(self, looks: list[tuple[str, Ping | Relay]]) -> None:
         for endpoint, look in looks:
@@ -89,10 +88,11 @@ class ClientNode(Node):
 
     def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
         self.world.acted()
-        self._send_probes(self._balancers.direct_probes(self.now))
         for send in sends:
             message = send.message
             if send.server == 0:
+                if len(self.world.balancers) > 1:
+                    self._send_probes(self._balancers.due_probes(self.now))
                 endpoint = self._balancers.asked
                 message = self._balancers.wrapped(message, send.timeout_s)
             elif send.server in self.directory.servers:

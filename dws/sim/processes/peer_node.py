@@ -54,6 +54,7 @@ class PeerNode(SimBalancerNode):
             me, disk.position, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
         )
         self.front.log_refusal = lambda: self.election.refusal(self.now)
+        self.front.peers = self.election.endpoints
         self.front.grant = lambda lease_s: self.election.grant(lease_s, self.now)
         self.entries: DiskWriter[list[LogStep], None] = DiskWriter(
             self, {"steps": (1, 100_000)}, 1, self._write_steps, self._sync_steps, self._on_entries_applied

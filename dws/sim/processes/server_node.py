@@ -1,24 +1,17 @@
 """A simulated web server: it runs the production state machine on a simulated network and disk."""
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
+from dws.client.known_balancers import Learned
 from dws.errors import TryAgain
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Log
 from dws.protocol.messages import Error, Fetch, Read, encode
 from dws.sim.environment.disks import PageDisk
 from dws.sim.environment.wall_clock import true_time
-from dws.sim.processes.nodes import (
-    BEATS_PORT,
-    SERVERS_PORT,
-    Calls,
-    DiskWriter,
-    Node,
-    NodeEnvironment,
-    SimService,
-)
+from dws.sim.processes.balancer_links import SimBalancerLinks, configured_balancers
+from dws.sim.processes.nodes import Calls, DiskWriter, Node, NodeEnvironment, SimService
 from dws.stores.interface import OpResult
 from dws.webserver.copying import Question
 from dws.webserver.effects import (
@@ -32,7 +25,6 @@ from dws.webserver.effects import (
     write_classes,
 )
 from dws.webserver.events import (
-    BalancerUp,
     Inspected,
     JobCame,
     PeerAsked,
@@ -49,9 +41,8 @@ from patterns.address import Address
 from patterns.errors import RemoteError
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM
-from patterns.sim.network import PUB, PULL, Frames, Socket
+from patterns.sim.network import PULL, Frames, Socket
 
-_BEATS_HWM = 16
 _JOBS_PORT, _PAGES_PORT = 30_000, 10_000
 _FIGURES = ProcessMetrics()
 
@@ -77,6 +68,7 @@ class ServerNode(Node):
         self.place = world.topology.first_place(number)
         self._number = number
         self._starts = 0
+        self._learned = Learned()
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             Answer: self._do_answer,
             AnswerData: self._do_answer_data,
@@ -99,9 +91,9 @@ class ServerNode(Node):
         port = world.topology.port_offset(self._number, self._starts)
         pages, jobs = (Address(self.host_name, first + port).endpoint for first in (_PAGES_PORT, _JOBS_PORT))
         self.endpoints = Endpoints(pages, jobs, place=self.place)
-        hosts = [balancer.name for balancer in world.balancers]
+        configured = configured_balancers(world, self._number)
         self.machine = WebServer(
-            self.server_name, self.disk, self.endpoints, world.config, self.now, len(hosts)
+            self.server_name, self.disk, self.endpoints, world.config, self.now, len(configured)
         )
         identity = self.disk.identity
         realm = identity.cluster or NO_REALM
@@ -109,15 +101,9 @@ class ServerNode(Node):
         self._jobs = Socket(self.host, PULL, world.hwm)
         self._jobs.on_message = self._job_came
         self._jobs.bind(jobs)
-        # Production uses one PUB socket for all balancers, but a simulated socket has only one connection.
-        self._beats = [Socket(self.host, PUB, _BEATS_HWM) for _ in hosts]
-        for host, beats in zip(hosts, self._beats, strict=True):
-            beats.connect(Address(host, BEATS_PORT).endpoint)
         self._beater = Beater(realm, identity.server, identity.incarnation)
         self.calls = Calls(self, self._answered, realm)
-        self._balancers = [Address(host, SERVERS_PORT).endpoint for host in hosts]
-        for index, balancer in enumerate(self._balancers):
-            self.calls.link(balancer).on_link = partial(self._linked, index)
+        self.balancers = SimBalancerLinks(self, self.calls, configured, self._learned, self.handle)
         self.writer: DiskWriter[Write, OpResult] = DiskWriter(
             self,
             write_classes(world.config.write_queue_bytes),
@@ -129,11 +115,13 @@ class ServerNode(Node):
 
     def ended(self) -> None:
         self.disk.crash()
+        self._learned = self.balancers.known.learned
 
     def wake_at(self) -> float:
-        return min(self.machine.wake_at(), self.calls.wake_at())
+        return min(self.machine.wake_at(), self.calls.wake_at(), self.balancers.wake_at())
 
     def woken(self) -> None:
+        self.balancers.woken()
         for asked in self.calls.expire(self.now, self.machine.hoped_until):
             self.handle(unanswered(asked))
         if self.now >= self.machine.wake_at():
@@ -173,11 +161,6 @@ class ServerNode(Node):
     def _answered(self, asked: Report | AskPeer, body: memoryview, data: memoryview) -> None:
         self.handle(answered(asked, body, data))
 
-    def _linked(self, index: int, came_up: bool) -> None:
-        if came_up:
-            self.handle(BalancerUp(index))
-            self.arm()
-
     def _do_answer(self, effect: Answer) -> None:
         self.service.send(*self.service.replier.resolve(effect.token, encode(effect.message)))
 
@@ -187,7 +170,8 @@ class ServerNode(Node):
 
     def _do_report(self, effect: Report) -> None:
         deadline = self.now + effect.timeout_s
-        self.calls.call(self._balancers[effect.balancer], encode(effect.message), effect, deadline)
+        endpoint = self.balancers.endpoints.get(effect.balancer, "")
+        self.calls.call(endpoint, encode(effect.message), effect, deadline)
 
     def _do_ask_peer(self, effect: AskPeer) -> None:
         deadline = self.now + effect.timeout_s
@@ -210,9 +194,7 @@ class ServerNode(Node):
         cluster = self.disk.identity.cluster
         if cluster and self._beater.realm != cluster:
             self._beater.realm = self.service.replier.realm = self.calls.requester.realm = cluster
-        frame = self._beater.beat(encode(effect.beat))
-        for beats in self._beats:
-            beats.send((frame,))
+        self.balancers.publish(self._beater.beat(encode(effect.beat)))
 
     def _sync(self, writes: list[Write]) -> list[OpResult]:
         results = self.disk.sync()
