@@ -36,7 +36,7 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.httpd", "dws.nodes",
     "dws.deploy", "dws.supervisor", "dws.https", "dws.http", "dws.apps", "dws.s3", "dws.console",
-    "dws.filesystem", "dws.backup", "dws.gateway", "dws.host", "dws.cli",
+    "dws.filesystem", "dws.backup", "dws.gateway", "dws.combined", "dws.host", "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (

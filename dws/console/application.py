@@ -1,21 +1,31 @@
-"""The console as an application for the HTTP server (dws/httpd/service.py): routing and error responses."""
+"""The console's request handler: its services, routing and error responses."""
 
 import logging
+from pathlib import Path
 from typing import Final
 
 from dws.console.api.call import Call, Services
-from dws.console.api.routes import handler_for
+from dws.console.api.routes import handler_for, operation_name
 from dws.console.assets import Assets
+from dws.console.requests.authentication import Authenticator
 from dws.console.requests.owners import owner_of
 from dws.console.requests.responses import INERT, send_error, send_json
-from dws.console.services.links import LINKS
+from dws.console.services.doctor import Doctor
+from dws.console.services.links import LINKS, Links
+from dws.console.services.site_runner import SiteRunner
+from dws.console.services.traffic import TrafficHistory
+from dws.console.settings import ConsoleSettings
 from dws.errors import DwsError
+from dws.gateway.link import ClusterLink
+from dws.http.monitoring.routes import MonitoringRoutes
+from dws.http.uploads import UploadHandler
 from dws.httpd.bodies import BodyLimits, BodyReader
 from dws.httpd.budget import Claim, SharedBudget
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import READS, TEXT, HttpError
 from dws.httpd.writer import ClientGone
 from dws.protocol.error_table import report_of
+from dws.sdk.client import Client
 
 _log = logging.getLogger("dws.console")
 
@@ -24,12 +34,36 @@ _REQUESTS_MAX: Final = 256
 
 
 class Console:
-    def __init__(self, services: Services, assets: Assets) -> None:
-        self._services = services
-        self._assets = assets
+    def __init__(
+        self, link: ClusterLink, settings: ConsoleSettings, traffic: TrafficHistory, spool: Path | None
+    ) -> None:
+        client, watch, balancer, permission = link.client, link.watch, link.balancer, link.permission()
+        self._services = Services(
+            client=client,
+            watch=watch,
+            authenticator=Authenticator(permission, watch),
+            uploads=UploadHandler(client, settings.name, permission=permission, send_error=send_error),
+            links=Links(link),
+            sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
+            traffic=traffic,
+            monitoring=MonitoringRoutes(link.calls, balancer, settings.name),
+            doctor=Doctor(balancer, settings.keys),
+            gateway_url=settings.gateway_url,
+            spool=spool,
+        )
+        self._assets = Assets()
         busy = "the console has too many requests in progress; retry later"
         self._requests = SharedBudget(_REQUESTS_MAX, busy)
         self._unverified = SharedBudget(_REQUESTS_MAX, busy)
+        self._services.monitoring.start()
+
+    def ending(self) -> None:
+        self._services.doctor.stop()
+        self._services.monitoring.close()
+        self._services.uploads.ending()
+
+    def close(self) -> None:
+        self._services.sites.close()
 
     async def handle(self, request: Exchange) -> None:
         reader = BodyReader(request, -1, BodyLimits())
@@ -57,6 +91,7 @@ class Console:
         services, path = self._services, request.path
         services.authenticator.check_host(request)
         if path.startswith(_API):
+            request.operation = operation_name(request.method, path)
             with Claim(self._unverified, 1):
                 caller = await services.authenticator.caller_of(request)
             with Claim(self._requests, 1, owner_of(caller.principal)):
@@ -66,10 +101,12 @@ class Console:
         elif request.method not in READS:
             raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))
         elif path.startswith(f"{LINKS}/"):
+            request.operation = "link"
             with Claim(self._unverified, 1):
                 download = await services.links.verified(request)
             await services.links.send(request, download)
         elif path in self._assets:
+            request.operation = "asset"
             self._assets.send(request)
         else:
             raise HttpError(404, "there is no such page in the console")

@@ -4,6 +4,7 @@ A `Process` opens the ports, and serves them itself or passes them to workers. E
 to the cluster once, and builds a `FrontEndApp` from that link. A front end only answers requests.
 """
 
+import mmap
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -15,15 +16,17 @@ from msgspec import Struct
 
 from dws.auth.keyring import keyring_of
 from dws.gateway.link import ClusterLink
+from dws.gateway.metrics.request_counts import WORKER_BYTES, RequestCounts
 from dws.gateway.settings import ProcessSettings
 from dws.httpd.access_log import AccessLog, access_log_of
 from dws.httpd.certificates import certificate_of, url_of
 from dws.httpd.exchange import Exchange
-from dws.httpd.server import PlainPort, listeners_for, run_loop, serve_http
+from dws.httpd.server import ExtraPort, listeners_for, run_loop, serve_http
 from dws.httpd.workers import Worker, run_workers
 from dws.https.front import REDIRECT_PORT, HttpsFront, redirect_listeners
 from dws.https.plain_http import RedirectApplication
 from dws.runtime.endpoints import announce, withdraw
+from dws.stores.memory_file import memory_file
 
 _Settings = TypeVar("_Settings", bound=ProcessSettings)
 
@@ -41,6 +44,10 @@ class FrontEndApp(ABC):
     def ending(self) -> None:
         """Begin a graceful shutdown. Called before the server waits for responses to finish."""
 
+    def for_port(self, label: str) -> "FrontEndApp":
+        """Return the application for one of the process's extra ports."""
+        return self
+
     def close(self) -> None:  # noqa: B027
         """Release resources after the last response, before the link is closed."""
 
@@ -53,6 +60,10 @@ class Process(ABC, Generic[_Settings]):
 
     role: ClassVar[str]
     """The role in node.json and on a worker's command line."""
+    tls_labels: ClassVar[tuple[str, ...]] = ()
+    """The extra ports that speak TLS if the main port does."""
+    tables: ClassVar[dict[str, int]] = {"requests": WORKER_BYTES}
+    """The tables of counters that the workers share, with their bytes per worker. Add new ones at the end."""
 
     def __init__(self, settings: _Settings) -> None:
         self.settings = settings
@@ -60,17 +71,16 @@ class Process(ABC, Generic[_Settings]):
         # A parent validates the keys too, because it reports that it is up before its workers read them.
         self.keyring = keyring_of(settings.keys)
         self.worker_number = 0
-        self.plain_listeners: dict[str, socket.socket] = {}
-        """The ports without TLS, by label. REDIRECT_PORT redirects, and any other serves the front end."""
-        self.shared_files: tuple[int, ...] = ()
-        """The file descriptors that all workers inherit."""
+        self.extra_listeners: dict[str, socket.socket] = {}
+        """The further ports, by label. REDIRECT_PORT redirects, and any other serves the front end."""
+        self._table_files: tuple[int, ...] = ()
 
     @abstractmethod
     def front_end(self, link: ClusterLink, port: int) -> FrontEndApp:
         """Build the front end for the main port. Called on the event loop, once in each worker."""
 
     def prepare(self, stack: ExitStack) -> None:
-        """Check and open what the workers need, such as `plain_listeners`. `stack` closes at the end."""
+        """Check and open what the workers need, such as `extra_listeners`. `stack` closes at the end."""
 
     def on_listening(self, port: int) -> None:
         """Announce that the process is up. Workers do not call this."""
@@ -84,6 +94,18 @@ class Process(ABC, Generic[_Settings]):
     def url(self, port: int) -> str:
         return url_of(self.settings.host, port, self.settings.https.is_https or bool(self.settings.tls_cert))
 
+    def urls(self, port: int) -> dict[str, str]:
+        """Return the URL of each front end that the process serves, by role."""
+        return {self.role: self.url(port)}
+
+    def table(self, name: str) -> tuple[memoryview | None, int]:
+        """Return one of the shared `tables` and this worker's position in it, or (None, 0) if it has none."""
+        file = dict(zip(self.tables, self._table_files, strict=False)).get(name)
+        return (None, 0) if file is None else (memoryview(mmap.mmap(file, 0)), self.worker_number)
+
+    def request_counts(self) -> RequestCounts:
+        return RequestCounts(*self.table("requests"))
+
     def serve(self, previous_port: int = 0) -> int:
         """Run until SIGINT or SIGTERM, and return the exit code. Raises DwsError if the start fails."""
         settings = self.settings
@@ -91,22 +113,26 @@ class Process(ABC, Generic[_Settings]):
             listeners = listeners_for(settings.workers, settings.bind, settings.port, previous_port)
             for listener in listeners:
                 stack.enter_context(listener)
-            self.plain_listeners = redirect_listeners(settings.https, settings.bind, stack)
+            self.extra_listeners = redirect_listeners(settings.https, settings.bind, stack)
             self.prepare(stack)
             if settings.data is not None:
                 stack.callback(withdraw, settings.data)
             if settings.workers == 1:
                 run_loop(self._serve(listeners[0], self.on_listening))
                 return 0
+            for name, size_bytes in self.tables.items():
+                table = stack.enter_context(memory_file(name))
+                table.truncate(settings.workers * size_bytes)
+                self._table_files += (table.fileno(),)
             return run_workers(
-                self.role, self.worker_settings, listeners, self.on_listening, self.shared_files,
-                self.plain_listeners,
+                self.role, self.worker_settings, listeners, self.on_listening, self._table_files,
+                self.extra_listeners,
             )  # fmt: skip
 
     def serve_as_worker(self, worker: Worker) -> None:
         """Serve the ports that the parent process has opened, until SIGINT or SIGTERM."""
-        self.worker_number, self.shared_files = worker.number, worker.shared
-        self.plain_listeners = worker.plain_sockets()
+        self.worker_number, self._table_files = worker.number, worker.shared
+        self.extra_listeners = worker.extra_sockets()
         run_loop(self._serve(worker.listening_socket(), lambda port: None))
 
     async def _serve(self, listener: socket.socket, on_listening: Callable[[int], None]) -> None:
@@ -126,10 +152,11 @@ class Process(ABC, Generic[_Settings]):
                 link.client, lambda host: bool(certificate or https.context_for(host)),
                 self.public_port(port), front_end.__rsgi__, access_log,
             )  # fmt: skip
-            plain_ports = [
-                PlainPort(label, each, redirects if label == REDIRECT_PORT else front_end)
-                for label, each in self.plain_listeners.items()
-            ]
+            extra_ports = []
+            for label, each in self.extra_listeners.items():
+                app = redirects if label == REDIRECT_PORT else front_end.for_port(label)
+                app.access_log = access_log
+                extra_ports.append(ExtraPort(label, each, app, label in self.tls_labels))
 
             def on_ending() -> None:
                 https.stop()
@@ -138,6 +165,6 @@ class Process(ABC, Generic[_Settings]):
             https.start(link.client, link.watch)
             await serve_http(
                 front_end, listener, on_listening, certificate=certificate,
-                on_certificate=front_end.on_certificate, plain_ports=plain_ports, on_ending=on_ending,
+                on_certificate=front_end.on_certificate, extra_ports=extra_ports, on_ending=on_ending,
                 context_for=https.context_for if https.has_store else None,
             )  # fmt: skip

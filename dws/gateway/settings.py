@@ -46,6 +46,11 @@ class ProcessSettings(Struct, frozen=True, kw_only=True):
         return plain_host(self.advertise or self.bind)
 
     @property
+    def reserved_hosts(self) -> tuple[str, ...]:
+        """The names at which the process serves no domain. `*.NAME` stands for all names below NAME."""
+        return ()
+
+    @property
     def certificate_hosts(self) -> tuple[str, ...]:
         """The process's own names, which get certificates as the cluster's domains do."""
         return ()

@@ -15,11 +15,10 @@ Raise HttpError to end a request with an error. Apps get no such write checks, e
 from time import monotonic
 from typing import ClassVar, Final
 
-import msgspec
-
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.gateway.content import builtin_pages
-from dws.gateway.content.builtin_pages import JSON_HEADERS, PAGE_HEADERS, PREFLIGHT
+from dws.gateway.content.builtin_pages import PAGE_HEADERS, PREFLIGHT
+from dws.gateway.health import answer_health_check
 from dws.gateway.link import ClusterLink
 from dws.gateway.process import FrontEndApp
 from dws.gateway.settings import ProcessSettings
@@ -36,15 +35,7 @@ from dws.httpd.trusted_proxies import TrustedProxies
 from dws.httpd.writer import ClientGone
 from dws.https.plain_http import CHALLENGES, answer_challenge
 from dws.protocol.releases import DEPLOY
-from dws.protocol.urls import (
-    HEALTH,
-    HEALTH_PATHS,
-    TLS_ASK,
-    VERSIONS,
-    is_content,
-    is_reserved,
-    normalize_path,
-)
+from dws.protocol.urls import HEALTH_PATHS, TLS_ASK, VERSIONS, is_content, is_reserved, normalize_path
 from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import could_be_domain
 
@@ -78,7 +69,6 @@ class Application(FrontEndApp):
         self.apps = AppRouter(
             link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies
         )
-        self._health = msgspec.json.encode({"status": "healthy", "server": self.name})
         self._key_mismatches = KeyMismatchLog(link.key)
         self._expired = 0
         self._timer = link.loop.call_soon(self._tick)
@@ -86,13 +76,9 @@ class Application(FrontEndApp):
     def tick(self, now: float) -> None:
         """Run periodic work. Called once a second."""
 
-    async def readiness_error(self) -> str:
-        """Return the reason why this process should get no traffic now, or "" if it is ready."""
-        raise NotImplementedError
-
-    async def health_error(self) -> str:
-        """Return the reason why this process cannot serve anything, or "" if it is healthy."""
-        return ""
+    async def check_health(self, request: Exchange, path: str) -> None:
+        """Respond to a request for one of HEALTH_PATHS."""
+        await answer_health_check(request, path, self.name, self.link)
 
     async def handle_reserved(self, path: str, request: Exchange) -> bool:
         """Handle an authorized request for a subclass's route below /_dws/. Return False if none matches."""
@@ -197,15 +183,8 @@ class Application(FrontEndApp):
             await self._deploys.handle(request, path, key.name if key else "")
         elif request.method not in READS or path not in HEALTH_PATHS:
             _refuse_reserved(request, path)
-        elif path == HEALTH and (reason := await self.health_error()):
-            body = {"status": "unhealthy", "server": self.name, "reason": reason}
-            request.response_bytes(503, [*JSON_HEADERS, builtin_pages.RETRY_AFTER], msgspec.json.encode(body))
-        elif path in (HEALTH, "/_dws/livez"):
-            request.response_bytes(200, JSON_HEADERS, self._health)
-        elif reason := await self.readiness_error():
-            request.response_str(503, [*TEXT_HEADERS, builtin_pages.RETRY_AFTER], f"{reason}\n")
         else:
-            request.response_str(200, TEXT_HEADERS, "ok\n")
+            await self.check_health(request, path)
 
 
 def _matches(route: str, path: str) -> bool:

@@ -10,6 +10,7 @@ from msgspec.structs import asdict
 
 from dws.gateway.auth.csrf import own_hosts
 from dws.gateway.content.local_store import LocalStore
+from dws.gateway.health import send_health
 from dws.gateway.link import ClusterLink
 from dws.gateway.process import Process
 from dws.gateway.settings import ProcessSettings
@@ -18,9 +19,11 @@ from dws.http.monitoring.loop_lag import LoopLag
 from dws.http.monitoring.usage_reports import VisitReporter
 from dws.http.static.pipeline import Pipeline
 from dws.http.static.routes import PageTarget
+from dws.httpd.exchange import Exchange
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.protocol.addresses import PORT_MAX
 from dws.protocol.limits import DELAY_MAX_S
+from dws.protocol.urls import READY
 from dws.stores.atomic_files import write_atomic
 from dws.stores.pages.page_reader import SharedPageReader
 
@@ -84,10 +87,11 @@ class Endpoint(Application):
         self._local.close()
         self._reader.close()
 
-    async def readiness_error(self) -> str:
+    async def check_health(self, request: Exchange, path: str) -> None:
         reporter = self._reporter
         is_ready = reporter.number >= 0 and time.monotonic() - reporter.answered_at < _READY_S
-        return "" if is_ready else "not connected to the cluster"
+        problem = "not connected to the cluster" if path == READY and not is_ready else ""
+        send_health(request, self.name, problem, as_json=path != READY)
 
     # -- MetricsRecorder -------------------------------------------------------------------------
 

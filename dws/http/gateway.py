@@ -9,16 +9,17 @@ proxy: The gateway serves all pages itself, so browsers do not need to reach the
 """
 
 import logging
-import mmap
+from collections.abc import Sequence
 from contextlib import ExitStack
 from datetime import datetime
 from time import monotonic, time
-from typing import Final
+from typing import ClassVar, Final
 from urllib.parse import SplitResult, parse_qs, urlsplit
 
 import msgspec
 
 from dws.errors import DwsError
+from dws.gateway.api_front_end import ApiFrontEnd
 from dws.gateway.auth.csrf import own_hosts
 from dws.gateway.content.builtin_pages import JSON_HEADERS
 from dws.gateway.link import ClusterLink
@@ -34,7 +35,7 @@ from dws.http.static.pipeline import Pipeline
 from dws.http.static.routes import PageTarget
 from dws.httpd.certificates import url_of
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import ANY_ORIGIN, NO_STORE, READS, TEXT_HEADERS, Headers
+from dws.httpd.headers import ANY_ORIGIN, NO_STORE, READS, TEXT_HEADERS, Headers, HttpError
 from dws.httpd.server import listen
 from dws.https.settings import HTTPS_PORT
 from dws.protocol.addresses import host_name
@@ -42,8 +43,8 @@ from dws.protocol.config import REDIRECT
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Because, Ping, Why, to_plain
 from dws.protocol.names import format_version
-from dws.protocol.urls import INDEX, TLS_ASK, WHY, name_error_status, page_name_error
-from dws.stores.memory_file import memory_file
+from dws.protocol.public_names import is_local_name, public_names
+from dws.protocol.urls import INDEX, METRICS, TLS_ASK, WHY, name_error_status, page_name_error
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ORDERS, orders_of
@@ -61,6 +62,7 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
 
     Attributes:
         dashboard: The HOST:PORT that alone serves the monitoring routes, or "" for the main port.
+        hostname: The name for uploads and deploys, which no domain can take.
         public_urls: The origins under which browsers reach the gateway.
         sites: Maps a host name to the prefix of its pages, such as `/www`, or "" for all pages.
     """
@@ -70,6 +72,13 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
     public_urls: tuple[str, ...] = ()
     sites: dict[str, str] = msgspec.field(default_factory=dict)
     dashboard: str = ""
+    hostname: str = ""
+
+    @property
+    def site_hosts(self) -> frozenset[str]:
+        """The names that these settings give to the sites."""
+        public = (host_name(urlsplit(url).netloc) for url in self.public_urls)
+        return frozenset({self.hostname, *public, *self.sites} - {""})
 
     @property
     def https_urls(self) -> list[SplitResult]:
@@ -81,12 +90,21 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
 
 
 class Gateway(Application):
-    """The front end of an HTTP gateway. `url` is the gateway's public URL."""
+    """The front end of an HTTP gateway.
+
+    Args:
+        url: The gateway's public URL.
+        apis: The other front ends of the process, whose metrics the gateway adds to its own.
+    """
 
     routes = (*Application.routes, *MONITORING_PATHS, WHY + "{page}", TLS_ASK)
 
-    def __init__(self, link: ClusterLink, settings: GatewaySettings, url: str, stats: GatewayStats) -> None:
-        super().__init__(link, settings, own_hosts(settings.host, settings.public_urls, settings.sites))
+    def __init__(
+        self, link: ClusterLink, settings: GatewaySettings, url: str, stats: GatewayStats,
+        apis: Sequence[ApiFrontEnd] = (),
+    ) -> None:  # fmt: skip
+        super().__init__(link, settings, own_hosts(settings.host, settings.public_urls, settings.site_hosts))
+        self._apis = apis
         self.observe = stats.observe
         self._settings = settings
         self._public_hosts = frozenset(settings.certificate_hosts)
@@ -95,7 +113,7 @@ class Gateway(Application):
         self.pipeline = Pipeline(
             link, self.apps, self.permission, self.proxies, self,
             redirector=self._redirect_headers if settings.mode == REDIRECT else None, sites=settings.sites,
-            listings=settings.listings, url=url,
+            listings=settings.listings, url=url, hostname=settings.hostname,
         )  # fmt: skip
         self._choices = ChoiceSampler(self._directory)
         self._monitoring = MonitoringRoutes(
@@ -163,27 +181,15 @@ class Gateway(Application):
             headers.append(("link", f"<{urls[1]}{target}>; rel=duplicate"))
         return headers
 
-    async def readiness_error(self) -> str:
-        await self.link.lookups.ask(Ping())
-        return ""
-
-    async def health_error(self) -> str:
-        try:
-            return await self.readiness_error()
-        except DwsError as error:
-            return str(error)
-
     async def handle_reserved(self, path: str, request: Exchange) -> bool:
         is_public_port = self._settings.dashboard and request.connection.service.label != _DASHBOARD_PORT
         if is_public_port and (path in MONITORING_PATHS or path.startswith(WHY)):
             return False
-        if await self._monitoring.handle(path, request):
+        api_metrics = self._api_metrics(request) if path == METRICS else b""
+        if await self._monitoring.handle(path, request, api_metrics):
             return True
         if request.method not in READS:
             return False
-        if path == "/_dws/livez" and "application/json" not in request.headers.get("accept", "").lower():
-            request.response_str(200, TEXT_HEADERS, "ok\n")
-            return True
         if path.startswith(WHY):
             await self._why(path[len(WHY) - 1 :], request)
             return True
@@ -191,6 +197,15 @@ class Gateway(Application):
             self._answer_tls_ask(request)
             return True
         return False
+
+    def _api_metrics(self, request: Exchange) -> bytes:
+        """Return the metrics of S3 and the console. The public port omits them unless a token grants them."""
+        if self._apis and not self._settings.dashboard:
+            try:
+                self.permission.check_granted(request, METRICS)
+            except HttpError:
+                return b"# The metrics of S3 and the console need a token that may read /_dws/.\n"
+        return b"".join(api.metrics() for api in self._apis)
 
     def _answer_tls_ask(self, request: Exchange) -> None:
         """Tell a reverse proxy whether a name may get a certificate.
@@ -268,19 +283,18 @@ class Gateway(Application):
 
 
 class GatewayProcess(Process[GatewaySettings]):
+    """The part of a gateway's process that serves sites. dws/combined/ adds the other front ends."""
+
     role = "gateway"
+    tables: ClassVar[dict[str, int]] = {"redirects": ROW_BYTES, **Process.tables}
 
     def prepare(self, stack: ExitStack) -> None:
         if self.settings.dashboard:
             address = Address.parse(self.settings.dashboard)
             listener = stack.enter_context(listen(address.host, address.port))
-            self.plain_listeners[_DASHBOARD_PORT] = listener
+            self.extra_listeners[_DASHBOARD_PORT] = listener
             url = url_of(address.host, listener.getsockname()[1], is_https=False)
             _log.info("the dashboard and the metrics are served only at %s/_dws/", url)
-        if self.settings.workers > 1:
-            table = stack.enter_context(memory_file("redirects"))
-            table.truncate(self.settings.workers * ROW_BYTES)
-            self.shared_files = (table.fileno(),)
 
     def on_listening(self, port: int) -> None:
         _log.info("%s serves %s at %s/", self.settings.name, self.settings.balancer, self.url(port))
@@ -289,7 +303,15 @@ class GatewayProcess(Process[GatewaySettings]):
     def public_port(self, port: int) -> int:
         return next((url.port or HTTPS_PORT for url in self.settings.https_urls), port)
 
-    def front_end(self, link: ClusterLink, port: int) -> Gateway:
-        table = memoryview(mmap.mmap(self.shared_files[0], 0)) if self.shared_files else None
-        url = next(iter(self.settings.public_urls), self.url(port)).rstrip("/")
-        return Gateway(link, self.settings, url, GatewayStats(table, self.worker_number))
+    def public_url(self, port: int) -> str:
+        """Return the URL at which visitors reach the gateway, without a trailing slash."""
+        settings = self.settings
+        if settings.public_urls:
+            return settings.public_urls[0].rstrip("/")
+        if settings.hostname and not is_local_name(settings.hostname):
+            return public_names(settings.hostname).urls(port, settings.https.is_https)[self.role]
+        return self.url(port)
+
+    def sites(self, link: ClusterLink, port: int, apis: Sequence[ApiFrontEnd]) -> Gateway:
+        stats = GatewayStats(*self.table("redirects"))
+        return Gateway(link, self.settings, self.public_url(port), stats, apis)

@@ -69,6 +69,9 @@ class Exchange(Struct, eq=False):
         refusal: The error to respond with, if the request could not be parsed.
         site: The prefix of the site that the request belongs to, for the access log. The application sets it.
         extra_lines: Serialized headers that the application wants in the response, whatever that will be.
+        operation: The kind of request, for metrics. The application sets it.
+        status: The response's status, or 0 until the response begins.
+        sent_bytes: The bytes of the response body that were queued so far, except those sent from files.
     """
 
     connection: Channel
@@ -87,6 +90,10 @@ class Exchange(Struct, eq=False):
     unread: bytes | bytearray = b""
     site: str = ""
     extra_lines: bytes = b""
+    operation: str = ""
+    status: int = 0
+    received_bytes: int = 0
+    sent_bytes: int = 0
     _headers: HeaderFields | None = None
     _is_broken: bool = False
     _arrived: asyncio.Event | None = None
@@ -147,6 +154,7 @@ class Exchange(Struct, eq=False):
         return part
 
     def add_body(self, part: bytes) -> None:
+        self.received_bytes += len(part)
         if not self.unread:
             # A reader that keeps up gets each part without a copy.
             self.unread = part
@@ -277,6 +285,8 @@ class Exchange(Struct, eq=False):
         connection, lines = self.connection, head.lines + self.extra_lines
         service = connection.service
         size_bytes = head.length if self._has_body(status) else 0
+        self.status = status
+        self.sent_bytes = body_bytes = len(body) if size_bytes else 0
         if size_bytes is None:
             if self.http_version == "1.1":
                 lines += b"transfer-encoding: chunked\r\n"
@@ -289,7 +299,7 @@ class Exchange(Struct, eq=False):
             lines += b"connection: keep-alive\r\n"
         if not size_bytes:
             connection.write(lines + service.end_of_head())
-        elif len(body) < PIECE_BYTES:
+        elif body_bytes < PIECE_BYTES:
             connection.write(b"".join((lines, service.end_of_head(), body)))
         else:
             connection.write(lines + service.end_of_head())
@@ -317,6 +327,7 @@ class Stream:
             part = part[: self._left_bytes]
             self._left_bytes -= len(part)
         if part:
+            self._exchange.sent_bytes += len(part)
             connection.write(b"%x\r\n%b\r\n" % (len(part), bytes(part)) if self._is_chunked else part)
 
     def end(self) -> None:

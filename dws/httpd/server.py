@@ -51,12 +51,14 @@ _COLLECT_EVERY: Final = 20_000
 ContextFinder = Callable[[str], ssl.SSLContext | None]
 
 
-class PlainPort(NamedTuple):
-    """A further port of a process, without TLS. Its application gets no lifecycle calls through this port."""
+class ExtraPort(NamedTuple):
+    """A further port of a process. Its application gets no lifecycle calls through this port."""
 
     label: str
     listener: socket.socket
     app: object
+    shares_tls: bool = False
+    """True if the port speaks TLS whenever the main port does, with the same certificates."""
 
 
 def run_loop(main: Coroutine[object, None, None]) -> None:
@@ -152,7 +154,7 @@ async def serve_http(
     certificate: Certificate | None = None,
     on_certificate: Callable[[datetime], None] = lambda expiry: None,
     context_for: ContextFinder | None = None,
-    plain_ports: Sequence[PlainPort] = (),
+    extra_ports: Sequence[ExtraPort] = (),
     on_ending: Callable[[], None] = lambda: None,
 ) -> None:
     """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
@@ -166,13 +168,15 @@ async def serve_http(
     """
     loop = asyncio.get_running_loop()
     service = HttpService(app, loop)
-    services = {listener: service} | {it.listener: HttpService(it.app, loop, it.label) for it in plain_ports}
+    services = {listener: service} | {it.listener: HttpService(it.app, loop, it.label) for it in extra_ports}
+    with_tls = [service, *(services[it.listener] for it in extra_ports if it.shares_tls)]
 
     def use(default: ssl.SSLContext | None) -> None:
-        service.tls = _selecting(context_for, default) if context_for else default
+        for each in with_tls:
+            each.tls = _selecting(context_for, default) if context_for else default
 
     use(None)
-    reloader = _CertificateReloader(certificate, service, use, on_certificate) if certificate else None
+    reloader = _CertificateReloader(certificate, with_tls, use, on_certificate) if certificate else None
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, ended.set)
@@ -302,12 +306,12 @@ class _CertificateReloader:
     """A watcher that reloads the TLS certificate on change. Raises ConfigError if the initial load fails."""
 
     def __init__(
-        self, certificate: Certificate, service: HttpService, use: Callable[[ssl.SSLContext], None],
+        self, certificate: Certificate, services: list[HttpService], use: Callable[[ssl.SSLContext], None],
         on_expiry: Callable[[datetime], None],
     ) -> None:  # fmt: skip
         self._use = use
         self._certificate = certificate
-        self._service = service
+        self._services = services
         self._on_expiry = on_expiry
         self._reminder = ExpiryReminder()
         self._stamp = certificate.stamp()
@@ -334,4 +338,5 @@ class _CertificateReloader:
         _log.info("loaded a new certificate")
         self._use(context)
         self._expiry = expiry
-        asyncio.get_running_loop().call_later(_OLD_CERTIFICATE_S, _end, WeakSet(self._service.connections))
+        for service in self._services:
+            asyncio.get_running_loop().call_later(_OLD_CERTIFICATE_S, _end, WeakSet(service.connections))

@@ -25,11 +25,12 @@ class Worker(Struct, frozen=True):
     listener: int
     shared: tuple[int, ...]
     plain_listeners: dict[str, int] = {}
+    """All further ports by label, with or without TLS. A parent of an older version sends this name."""
 
     def listening_socket(self) -> socket.socket:
         return _inherited(self.listener)
 
-    def plain_sockets(self) -> dict[str, socket.socket]:
+    def extra_sockets(self) -> dict[str, socket.socket]:
         return {label: _inherited(descriptor) for label, descriptor in self.plain_listeners.items()}
 
 
@@ -45,15 +46,15 @@ def run_workers(
     listeners: Sequence[socket.socket],
     on_listening: Callable[[int], None],
     shared: tuple[int, ...],
-    plain: Mapping[str, socket.socket],
+    extra: Mapping[str, socket.socket],
 ) -> int:
     """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.
 
-    All workers inherit the descriptors in `shared`, and the listeners of the further ports in `plain`. Return
+    All workers inherit the descriptors in `shared`, and the listeners of the further ports in `extra`. Return
     the exit code, which is non-zero if they reject the settings.
     """
     slots = []
-    by_label = {label: each.fileno() for label, each in plain.items()}
+    by_label = {label: each.fileno() for label, each in extra.items()}
     for number, listener in enumerate(listeners):
         worker = Worker(number, listener.fileno(), shared, by_label)
         command = child_command("http-worker", role, worker, settings)
@@ -68,5 +69,5 @@ def run_workers(
             return code
         finally:
             # Close before waiting for the last responses, because no worker would accept a new connection.
-            for listener in (*listeners, *plain.values()):
+            for listener in (*listeners, *extra.values()):
                 listener.close()

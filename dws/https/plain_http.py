@@ -10,6 +10,7 @@ from dws.httpd.exchange import Exchange
 from dws.httpd.headers import READS, TEXT_HEADERS, Headers
 from dws.httpd.request_fields import host_of
 from dws.protocol.addresses import origin_of
+from dws.protocol.urls import HEALTH_PATHS
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import read_orders
 from dws.tenancy.validation import checked_host, could_be_domain
@@ -18,8 +19,6 @@ from patterns.address import Address
 CHALLENGES: Final = "/.well-known/acme-challenge/"
 #: The file of another ACME client's challenge. The pattern admits no path that leads elsewhere.
 _OTHER_CHALLENGE: Final = re.compile(rf"{re.escape(CHALLENGES)}[\w-]+", re.ASCII)
-#: A load balancer has no host name for its health checks, so it could not complete a TLS handshake.
-_HEALTH_CHECKS: Final = ("/health", "/_dws/livez", "/_dws/readyz")
 _RETRY: Final[Headers] = [*TEXT_HEADERS, ("retry-after", "5")]
 
 
@@ -69,7 +68,8 @@ class RedirectApplication:
         except DwsError:
             request.response_str(503, _RETRY, "the cluster's balancer is not responding\n")
             return
-        is_health_check = request.path in _HEALTH_CHECKS and not could_be_domain(host)
+        # A load balancer has no host name for its health checks, so it could not complete a TLS handshake.
+        is_health_check = request.path in HEALTH_PATHS and not could_be_domain(host)
         if request.method in READS and (is_health_check or _OTHER_CHALLENGE.fullmatch(request.path)):
             await self._main(request, request)
         elif not (host and self._has_certificate(host)):

@@ -19,12 +19,15 @@ _NOT_FOUND_DEPTH: Final = 32
 #: The file name suffix of a precompressed page, by encoding.
 SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
 HEALTH: Final = "/health"
+LIVE: Final = "/_dws/livez"
+READY: Final = "/_dws/readyz"
+METRICS: Final = "/_dws/metrics"
 VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"
 #: A reverse proxy asks here whether to order a certificate. It cannot send a token.
 TLS_ASK: Final = "/_dws/tls/ask"
 #: Health checks never require a token.
-HEALTH_PATHS: Final = frozenset({HEALTH, "/_dws/livez", "/_dws/readyz"})
+HEALTH_PATHS: Final = frozenset({HEALTH, LIVE, READY})
 
 
 class VersionPath(NamedTuple):

@@ -38,11 +38,6 @@ class Addressing:
         """Return the bucket that the request's host name may stand for, or ""."""
         return self._hosts.bucket_in(exchange.headers.get("host", ""))
 
-    def is_for_gateway(self, exchange: Exchange) -> bool:
-        """Return True if the request may be a health check. This never asks the cluster."""
-        may_be_signed = "authorization" in exchange.headers or exchange.query_string
-        return not self.host_bucket(exchange) or (self._is_ambiguous(exchange) and not may_be_signed)
-
     async def target_of(self, exchange: Exchange) -> Target:
         """Return the bucket, key and query of a request. Raises S3Error or DwsError."""
         name = self.host_bucket(exchange)

@@ -23,6 +23,7 @@ from dws.s3.addressing import Addressing
 from dws.s3.auth.authentication import Authenticator
 from dws.s3.auth.form_policy import check_policy
 from dws.s3.context.request import S3Request
+from dws.s3.routing import operation_name
 from dws.s3.wire import cors
 from dws.s3.wire.bodies import RawBody, UploadLimits
 from dws.s3.wire.errors import S3Error, s3_error
@@ -59,6 +60,12 @@ class S3Gateway:
         self._unverified_forms = SharedBudget(_UNVERIFIED_FORMS_MAX, _BUSY)
         self._warned_at = -math.inf
 
+    def ending(self) -> None:
+        self._limits.ending()
+
+    def close(self) -> None:
+        """Do nothing: the link to the cluster holds all resources."""
+
     async def handle(self, exchange: Exchange) -> None:
         if exchange.is_received:
             # Without this, after an empty body botocore reuses this response's status for the next one.
@@ -90,7 +97,9 @@ class S3Gateway:
         self._send_error(exchange, request_id, error)
 
     async def _dispatch(self, exchange: Exchange, request_id: str, target: Target, body: RawBody) -> None:
-        if (form := form_of(exchange, target)) is not None:
+        form = form_of(exchange, target)
+        exchange.operation = operation_name(exchange, target, form is not None)
+        if form is not None:
             with Claim(self._unverified_forms, 1, target.bucket):
                 await form.read_fields(body.next)
         with Claim(self._requests, 1, target.bucket):

@@ -1,35 +1,21 @@
-"""The S3 gateway process: its settings, its front end and its health checks.
-
-The liveness and readiness checks need no authentication, and their paths cannot clash with a bucket.
-"""
+"""The S3 gateway process: its settings and its front end. Importing this module loads no S3 operation."""
 
 import logging
 from contextlib import ExitStack
-from typing import Final
 
-from dws.errors import ConfigError, DwsError
+from dws.errors import ConfigError
+from dws.gateway.api_front_end import Api, ApiFrontEnd
 from dws.gateway.auth.csrf import own_hosts
-from dws.gateway.content.builtin_pages import RETRY_AFTER
 from dws.gateway.link import ClusterLink
-from dws.gateway.process import FrontEndApp, Process
+from dws.gateway.metrics.request_counts import RequestCounts
+from dws.gateway.process import Process
 from dws.gateway.settings import ProcessSettings
 from dws.httpd.exchange import Exchange
-from dws.httpd.headers import READS, TEXT_HEADERS
-from dws.protocol.messages import Ping
+from dws.protocol.urls import HEALTH, LIVE, READY
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
-from dws.s3.addressing import Addressing
-from dws.s3.auth.authentication import Authenticator
-from dws.s3.context.storage import Storage
-from dws.s3.gateway import S3Gateway
-from dws.s3.hosts import HostCheck
-from dws.s3.routing import Operations
 from dws.s3.virtual_hosts import VirtualHosts
-from dws.s3.wire.bodies import UploadLimits
 
 _log = logging.getLogger(__name__)
-
-_LIVE: Final = "/_dws/livez"
-_READY: Final = "/_dws/readyz"
 
 
 class S3GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
@@ -47,34 +33,29 @@ class S3GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
         return (*self.s3_hosts, *self.s3_domains)
 
 
-class S3FrontEnd(FrontEndApp):
-    def __init__(self, link: ClusterLink, settings: S3GatewaySettings) -> None:
-        self._lookups = link.lookups
-        self._limits = UploadLimits()
-        is_strict = bool(settings.s3_hosts)
-        hosts = VirtualHosts(settings.s3_domains, (*settings.s3_hosts, settings.host), is_strict=is_strict)
-        storage = Storage(link, settings.s3_region)
-        operations = Operations(storage, HostCheck(storage, hosts.own_hosts, is_strict))
-        authenticator = Authenticator(link.keyring, storage.current_config, link.key_use.note)
-        self._addressing = Addressing(hosts, storage.has_bucket_now)
-        self._gateway = S3Gateway(
-            operations.handle, authenticator, self._limits, self._addressing, own_hosts(settings.host)
-        )
+class S3FrontEnd(ApiFrontEnd):
+    role = "s3"
+    module = "dws.s3.application"
 
-    async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
-        is_health_check = exchange.path in (_LIVE, _READY) and exchange.method in READS
-        if not (is_health_check and self._addressing.is_for_gateway(exchange)):
-            await self._gateway.handle(exchange)
-            return
-        try:
-            if exchange.path == _READY:
-                await self._lookups.ask(Ping())
-            exchange.response_str(200, TEXT_HEADERS, "ok\n")
-        except DwsError as error:
-            exchange.response_str(503, [*TEXT_HEADERS, RETRY_AFTER], f"{error}\n")
+    def __init__(self, link: ClusterLink, settings: S3GatewaySettings, counts: RequestCounts) -> None:
+        super().__init__(link, settings.name, counts)
+        self._settings = settings
+        path_style = (*settings.s3_hosts, settings.host)
+        self._hosts = VirtualHosts(settings.s3_domains, path_style, is_strict=bool(settings.s3_hosts))
 
-    def ending(self) -> None:
-        self._limits.ending()
+    def build(self) -> Api:
+        from dws.s3.application import build_gateway
+
+        return build_gateway(self.link, self._hosts, self._settings.s3_region, own_hosts(self._settings.host))
+
+    def may_be_content(self, request: Exchange) -> bool:
+        host = request.headers.get("host", "")
+        may_be_signed = "authorization" in request.headers or bool(request.query_string)
+        if self._hosts.bucket_in(host):
+            # NAME.localhost may also be the gateway itself.
+            return may_be_signed or request.path not in (LIVE, READY) or not self._hosts.is_ambiguous(host)
+        # No bucket is named _dws. One may be named health, but listing it takes a signature.
+        return request.path == HEALTH and may_be_signed
 
 
 class S3Process(Process[S3GatewaySettings]):
@@ -92,4 +73,6 @@ class S3Process(Process[S3GatewaySettings]):
         super().on_listening(port)
 
     def front_end(self, link: ClusterLink, port: int) -> S3FrontEnd:
-        return S3FrontEnd(link, self.settings)
+        front_end = S3FrontEnd(link, self.settings, self.request_counts())
+        front_end.load()
+        return front_end

@@ -5,11 +5,12 @@ has already checked the signature and the access to an object, and turns excepti
 for a bucket needs a grant on the whole bucket, unless its operation declares a narrower scope.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from dws.access.principal import Action
+from dws.httpd.exchange import Exchange
 from dws.httpd.headers import READS
 from dws.s3.auth.permissions import NOT_SIGNED
 from dws.s3.context.request import S3Request
@@ -42,6 +43,7 @@ from dws.s3.wire.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CO
 from dws.s3.wire.errors import S3Error
 from dws.s3.wire.metadata import OVERRIDES
 from dws.s3.wire.names import check_bucket
+from dws.s3.wire.targets import Target
 from dws.s3.wire.upload_checks import OBJECT_SIZE
 from dws.s3.wire.version_ids import NULL_ID
 
@@ -223,7 +225,8 @@ class Operations:
 
     async def handle(self, request: S3Request) -> None:
         """Run the operation for a request and respond. Raises S3Error, DwsError or ClientGone."""
-        method, target, subresource = request.method, _target(request), _subresource(request)
+        method, subresource = request.method, _subresource(request.query)
+        target = _target_kind(method, request, request.headers, request.form is not None)
         operation = OPERATIONS.get((method, target, subresource))
         if request.sender.is_anonymous and not (operation and operation.allows_anonymous):
             raise S3Error("AccessDenied", NOT_SIGNED)
@@ -247,16 +250,23 @@ class Operations:
             raise S3Error("MethodNotAllowed", f"the method {method} is not allowed for this resource")
 
 
-def _target(request: S3Request) -> str:
-    if request.form is not None:
+def operation_name(exchange: Exchange, target: Target, is_form: bool) -> str:
+    """Return the API name of a request that need not be authenticated, or "" if it is not supported."""
+    kind = _target_kind(exchange.method, target, exchange.headers, is_form)
+    operation = OPERATIONS.get((exchange.method, kind, _subresource(target.query)))
+    return operation.names.partition(" ")[0] if operation else ""
+
+
+def _target_kind(method: str, target: Target | S3Request, headers: Mapping[str, str], is_form: bool) -> str:
+    if is_form:
         return "form"
-    if not request.key:
-        return "bucket" if request.bucket else "service"
-    return "copy" if request.method == "PUT" and copies.COPY_SOURCE in request.headers else "object"
+    if not target.key:
+        return "bucket" if target.bucket else "service"
+    return "copy" if method == "PUT" and copies.COPY_SOURCE in headers else "object"
 
 
-def _subresource(request: S3Request) -> str:
-    return min(_SUBRESOURCES.intersection(request.query), default="")
+def _subresource(query: Mapping[str, str]) -> str:
+    return min(_SUBRESOURCES.intersection(query), default="") if query else ""
 
 
 def _check_scope(request: S3Request, scope: _Scope) -> None:

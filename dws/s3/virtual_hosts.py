@@ -23,6 +23,7 @@ class VirtualHosts:
     ) -> None:
         configured = set(map(host_name, domains))
         names = {*_LOCAL_DOMAINS, *configured}
+        self.is_strict = is_strict
         self._has_ambiguous_names = not is_strict and "localhost" not in configured
         self.own_hosts = frozenset({*names, *map(host_name, path_style_hosts)})
         """The names at which requests are path-style."""

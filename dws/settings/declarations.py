@@ -48,6 +48,11 @@ class Setting(NamedTuple):
         return self.alias or self.key.rpartition(".")[2]
 
     @property
+    def api(self) -> str:
+        """`s3` or `console` if a gateway uses the setting only when it serves that API, and otherwise ""."""
+        return self.roles[0] if self.roles[:1] in (("s3",), ("console",)) else ""
+
+    @property
     def flag(self) -> str:
         return next((word for word in self.usage.split() if word.startswith("--")), "")
 
@@ -138,18 +143,26 @@ DECLARATIONS: Final = (
         "The URL at which browsers reach the gateway, such as https://www.example.org. With --acme, its host"
         " name gets a certificate. The console uses it for links to sites.", ("gateway", "console", CLUSTER),
         alias="public_urls"),
+    Setting("serve.hostname", "DWS_HOSTNAME", "--hostname NAME", parsers.parse_hostname, "",
+        "Accept deploys at this name, and serve S3 at s3.NAME and the console at console.NAME on the same"
+        " port. With --acme, each name gets a certificate. Requires keys.", ("gateway",)),
+    Setting("serve.s3_port", "DWS_S3_PORT", "--s3-port PORT", parsers.parse_http_port, -1,
+        "Also serve S3 on this port. --s3-hostname and --s3-domain then apply only to it.", ("gateway",)),
+    Setting("serve.console_port", "DWS_CONSOLE_PORT", "--console-port PORT", parsers.parse_http_port, -1,
+        "Also serve the console on this port. --console-hostname then applies only to it. Requires keys.",
+        ("gateway",)),
     Setting("serve.s3_hostname", "DWS_S3_HOSTNAME", "--s3-hostname NAME...", parsers.parse_hosts, (),
         "A host name at which clients reach the S3 gateway. Requests for other names are then refused,"
-        " because they may contain a bucket.", ("s3", CLUSTER), alias="s3_hosts"),
+        " because they may contain a bucket.", ("s3", "gateway", CLUSTER), alias="s3_hosts"),
     Setting("serve.s3_domain", "DWS_S3_DOMAIN", "--s3-domain NAME...", parsers.parse_hosts, (),
         "A host name of the S3 gateway below which each subdomain is a bucket, as in photos.s3.example.org.",
-        ("s3", CLUSTER), alias="s3_domains"),
+        ("s3", "gateway", CLUSTER), alias="s3_domains"),
     Setting("serve.s3_region", "DWS_S3_REGION", "--s3-region NAME", parsers.parse_region, "",
         "The region that the S3 gateway reports to clients. It accepts signatures for any region.",
-        ("s3", CLUSTER)),
+        ("s3", "gateway", CLUSTER)),
     Setting("serve.console_hostname", "DWS_CONSOLE_HOSTNAME", "--console-hostname NAME...",
         parsers.parse_hosts, (), "A host name at which browsers reach the console. With --acme, it gets a"
-        " certificate.", ("console", CLUSTER), alias="console_hosts"),
+        " certificate.", ("console", "gateway", CLUSTER), alias="console_hosts"),
     Setting("sites", "DWS_SITES", "--site HOST=PREFIX...", parsers.parse_sites, {},
         "Serve a domain from the pages below a prefix, such as www.example.org=/www. Requires proxy mode.",
         ("gateway", CLUSTER), cluster_usage=""),
@@ -179,6 +192,12 @@ def uses_cluster_certificates(values: Mapping[str, object]) -> bool:
     return bool(values.get("acme") or values.get("is_https"))
 
 
+def is_unused(setting: Setting, role: str, values: Mapping[str, object]) -> bool:
+    """Return True for a setting of S3 or the console, in a gateway that does not serve that API."""
+    is_served = values.get("hostname") or values.get(f"{setting.api}_port") not in (None, -1)
+    return role == "gateway" and bool(setting.api) and not is_served
+
+
 def as_text(value: object) -> str:
     """Return a parsed value, or a value from TOML or click, as text that its parser accepts."""
     if isinstance(value, dict):
@@ -191,6 +210,6 @@ def flags_for(role: str, values: Mapping[str, object]) -> list[str]:
     flags = []
     for setting in declared_for(role):
         value = values.get(setting.field)
-        if value is not None and value != setting.default:
+        if value is not None and value != setting.default and not is_unused(setting, role, values):
             flags += [setting.flag] if value is True else [setting.flag, as_text(value)]
     return flags

@@ -167,6 +167,14 @@ def parse_hosts(text: str) -> tuple[str, ...]:
     return tuple(_host(name) for name in text.split(",") if name.strip())
 
 
+def parse_hostname(text: str) -> str:
+    """Parse a name that can have subdomains, which an IP address cannot."""
+    name = _host(text) if text.strip() else ""
+    if ":" in name or name.rpartition(".")[2].isdigit():
+        raise ValueError(f"{name} is an IP address; give a DNS name such as dws.example.org, or localhost")
+    return name
+
+
 def parse_region(text: str) -> str:
     if not re.fullmatch(r"[\w.-]{0,64}", region := text.strip(), re.ASCII):
         raise ValueError(f"{region!r} is not a region name, such as eu-central-1")

@@ -9,8 +9,8 @@ from dws.cli.nodes.node_settings import resolve
 from dws.cli.nodes.serve import serve
 from dws.cli.session import Session
 from dws.cli.settings import Settings
-from dws.console.process import ConsoleSettings
-from dws.http.gateway import GatewaySettings
+from dws.combined.settings import CombinedSettings
+from dws.console.settings import ConsoleSettings
 from dws.https.settings import HttpsSettings
 from dws.nodes.balancer import BalancerSettings
 from dws.nodes.endpoint_process import HttpSettings
@@ -25,7 +25,7 @@ ACCESS_LOG = {"trust_proxy", "access_log_site"}
 RECEIVERS = {
     "balancer": ([BalancerSettings], {"record_max"}),
     "webserver": ([WebServerSettings, HttpSettings], {"record_max", "http_port", *ACCESS_LOG}),
-    "gateway": ([GatewaySettings, HttpsSettings], ACCESS_LOG),
+    "gateway": ([CombinedSettings, HttpsSettings], ACCESS_LOG),
     "s3": ([S3GatewaySettings, HttpsSettings], ACCESS_LOG),
     "console": ([ConsoleSettings, HttpsSettings], {"public_urls", *ACCESS_LOG}),
     "app": ([AppNodeSettings], {"data"}),

@@ -68,7 +68,7 @@ def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
 def _cluster_table(setting: Setting) -> str:
     """Return the node type whose `[serve.TYPE]` table in dws.toml supplies a setting to `dws cluster run`. If
     gateways and other nodes both have the setting, the gateway's table is used."""
-    return "gateway" if "gateway" in setting.roles else setting.roles[0]
+    return "gateway" if "gateway" in setting.roles and not setting.api else setting.roles[0]
 
 
 def check_http_files(values: Values) -> None:

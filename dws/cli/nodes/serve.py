@@ -21,6 +21,7 @@ from dws.protocol.addresses import host_error, is_loopback, is_wildcard
 from dws.protocol.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
 from dws.runtime.optional_dependencies import has_s3, has_tokens, how_to_install, is_installed
+from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_private
 
 if TYPE_CHECKING:
@@ -83,7 +84,8 @@ def balancer(
     from dws.nodes.balancer import serve as run
 
     name = values["name"] or socket.gethostname()
-    return run(build(BalancerSettings, values, name=name, rebuild=rebuild, record=record, directives=directives))
+    own = {"name": name, "rebuild": rebuild, "record": record, "directives": directives}
+    return run(build(BalancerSettings, values, **own))
 
 
 @serve.command(
@@ -124,6 +126,8 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
 Examples:
   dws serve gateway
   dws serve gateway --bind :: --keys /etc/dws/keys --acme admin@example.org     HTTPS on port 443
+  dws serve gateway --bind :: --keys /etc/dws/keys --acme admin@example.org \\
+      --hostname dws.example.org     also S3 at s3.dws.example.org, and the console
   dws serve gateway --port 80 --bind 0.0.0.0 --advertise www.example.org --balancer tcp://192.0.2.10:5600
   dws serve gateway --mode proxy --public-url https://www.example.org --site www.example.org=/www
 """
@@ -138,15 +142,20 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     values = _front_end_values(session, "gateway", pairs)
     https = values["https"]
     port = gateway_port(values["port"], values, https)
-    if https.is_https and not values["advertise"] and is_wildcard(values["bind"]):
-        # Visitors come by the names on the certificates, so this name matters only for the log.
-        values["advertise"] = socket.gethostname()
+    for setting in declared_for("gateway"):
+        if setting.key in session.flags and is_unused(setting, "gateway", values):
+            raise click.UsageError(f"{setting.flag} requires --hostname or --{setting.api}-port")
+    if (https.is_https or values["hostname"]) and not values["advertise"] and is_wildcard(values["bind"]):
+        # Visitors come by the configured names, so this name matters only for the log.
+        values["advertise"] = values["hostname"] or socket.gethostname()
     check_announced(values["advertise"] or values["bind"])
+    from dws.combined.process import CombinedProcess
+    from dws.combined.settings import CombinedSettings
+
+    settings = build(CombinedSettings, values, port=port)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     _warn_if_unreachable(https, values["bind"])
-    from dws.http.gateway import GatewayProcess, GatewaySettings
-
-    return GatewayProcess(build(GatewaySettings, values, port=port)).serve()
+    return CombinedProcess(settings).serve()
 
 
 @serve.command(
@@ -190,7 +199,8 @@ def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     """
     if not (is_installed() and has_tokens()):
         raise ConfigError(how_to_install())
-    from dws.console.process import ConsoleProcess, ConsoleSettings
+    from dws.console.process import ConsoleProcess
+    from dws.console.settings import ConsoleSettings
 
     values = _front_end_values(session, "console", pairs)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
@@ -292,9 +302,10 @@ def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline:
 
     slot = decode_argument(worker, Worker)
     if role == "gateway":
-        from dws.http.gateway import GatewayProcess, GatewaySettings
+        from dws.combined.process import CombinedProcess
+        from dws.combined.settings import CombinedSettings
 
-        GatewayProcess(decode_argument(settings, GatewaySettings)).serve_as_worker(slot)
+        CombinedProcess(decode_argument(settings, CombinedSettings)).serve_as_worker(slot)
     elif role == "s3":
         from dws.s3.process import S3GatewaySettings, S3Process
 

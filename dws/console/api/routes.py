@@ -34,10 +34,20 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
 
 def handler_for(method: str, path: str) -> Handler:
     """Raises HttpError if there is none."""
-    handlers = ROUTES.get(f"{files.FILES}/" if path.startswith(f"{files.FILES}/") else path)
+    handlers = ROUTES.get(_route_of(path))
     if handlers is None:
         raise HttpError(404, "there is no such route in the console's API")
     if method not in handlers:
         allowed = ", ".join(handlers)
         raise HttpError(405, f"this route accepts only {allowed}", (("allow", allowed),))
     return handlers[method]
+
+
+def operation_name(method: str, path: str) -> str:
+    """Return a request's method and route without any file name, or "" if there is no such route."""
+    route = _route_of(path)
+    return f"{method} {route}" if method in ROUTES.get(route, ()) else ""
+
+
+def _route_of(path: str) -> str:
+    return f"{files.FILES}/" if path.startswith(f"{files.FILES}/") else path

@@ -11,6 +11,8 @@ ISOLATED: Final[Headers] = [
     NOSNIFF,
     ("referrer-policy", "no-referrer"),
     ("cross-origin-opener-policy", "same-origin"),
+    # Users' pages on the parent and sibling names are same-site, and could otherwise share its process.
+    ("origin-agent-cluster", "?1"),
 ]
 #: For everything but the console's own page. If a browser showed such a response, nothing in it would run.
 INERT: Final[Headers] = [

@@ -13,6 +13,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dws.protocol.addresses import host_name, origin_of
+from dws.protocol.public_names import is_local_name
 
 #: Header values are truncated to this length in error messages.
 _VALUE_MAX_CHARS: Final = 100
@@ -58,7 +59,7 @@ def is_dns_independent(host: str) -> bool:
     name = host_name(host)
     with suppress(ValueError):
         return bool(ip_address(name))
-    return name == "localhost" or name.endswith(".localhost")
+    return is_local_name(name)
 
 
 def _printable(field: str) -> str:

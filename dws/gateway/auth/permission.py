@@ -4,6 +4,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from dws.access.policy import decide
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import visibility
@@ -12,6 +14,7 @@ from dws.errors import ConfigError
 from dws.gateway.auth import access, csrf
 from dws.httpd.exchange import Exchange
 from dws.httpd.headers import TEXT_HEADERS, HttpError
+from dws.protocol.names import RESERVED_PREFIX
 from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import TOKEN_PREFIX, AccessKey
@@ -58,6 +61,15 @@ class Permission:
                 actions[name] = Action.READ if index else Action.LIST
         if actions:
             self._check(request, actions, writes=False)
+
+    def check_granted(self, request: Exchange, route: str) -> None:
+        """With keys, require a grant to read a route below /_dws/, even if that route is not private."""
+        if self.has_keys:
+            # The console's policy is the one under which nothing is open to everyone.
+            sender = access.principal_of(authorization(request), self.verify, False)
+            sender = replace(sender, front_end=FrontEnd.CONSOLE)
+            if denial := decide(sender, Action.READ, route, self.config()):
+                raise access.refusal_for(denial, False, [route], [RESERVED_PREFIX])
 
     def check_write(self, request: Exchange, name: str) -> AccessKey | None:
         """Require the right to write, and refuse a cross-site write. Return the named access key, if any."""

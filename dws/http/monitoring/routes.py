@@ -129,7 +129,7 @@ class MonitoringRoutes:
         if self._poller is None or self._poller.done():
             self._poller = self._calls.loop.create_task(self._poll_loop())
 
-    async def handle(self, path: str, request: Exchange) -> bool:
+    async def handle(self, path: str, request: Exchange, more_metrics: bytes = b"") -> bool:
         """Handle the request if `path` is a monitoring route. Return False otherwise."""
         if path not in PATHS:
             return False
@@ -144,8 +144,10 @@ class MonitoringRoutes:
                 request.response_empty(200, _EVENTS)
             else:
                 await self.stream(request)
+        elif path == "/_dws/status":
+            await self._status(request)
         else:
-            await (self._status if path == "/_dws/status" else self._metrics)(request)
+            await self._metrics(request, more_metrics)
         return True
 
     def close(self) -> None:
@@ -339,7 +341,7 @@ class MonitoringRoutes:
         }
         request.response_bytes(200, _JSON, _json.encode(report))
 
-    async def _metrics(self, request: Exchange) -> None:
+    async def _metrics(self, request: Exchange, more: bytes) -> None:
         # Imported lazily, because the import is slow and not every cluster is scraped.
         from dws.http.monitoring.prometheus import CONTENT_TYPE, exposition
 
@@ -352,7 +354,7 @@ class MonitoringRoutes:
         body = exposition(
             status, stats, self.name, self.redirects, self.certificate_end_s, buckets, certificates
         )
-        request.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
+        request.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body + more)
 
 
 def encode_event(event: str, number: int, data: bytes) -> bytes:

@@ -97,12 +97,13 @@ class Pipeline:
         sites: Maps a host name to the name prefix of its pages.
         listings: If True, a folder without an index page gets a directory listing.
         url: The public URL of this process.
+        hostname: The name for uploads and deploys, which no domain can take.
     """
 
     def __init__(
         self, link: ClusterLink, apps: AppRouter, permission: Permission, proxies: TrustedProxies,
         metrics: MetricsRecorder, *, redirector: Redirector | None = None,
-        sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "",
+        sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "", hostname: str = "",
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
         self.resolver = Resolver(link, apps, listings=listings, url=url)
@@ -118,6 +119,7 @@ class Pipeline:
         self._metrics = metrics
         self._redirector = redirector
         self._sites = sites or {}
+        self._hostname = hostname
         self._warned_at = -_WARN_EVERY_S
 
     def site_of(self, request: Exchange) -> tuple[str, str, Domain | None]:
@@ -129,7 +131,7 @@ class Pipeline:
         if not (config.domains or self._sites):
             return "", "", None
         host = host_of(request.known)
-        if domain := config.domain_of(host):
+        if (domain := config.domain_of(host)) and host != self._hostname:
             return domain.prefix[:-1], host, domain
         return self._sites.get(host, ""), "", None
 

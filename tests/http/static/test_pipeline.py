@@ -24,9 +24,11 @@ import dws
 from dws.auth.keyring import Keyring
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.auth.tokens import Grant, issue
-from dws.console.process import ConsoleFrontEnd, ConsoleSettings
+from dws.console.process import ConsoleFrontEnd
+from dws.console.settings import ConsoleSettings
 from dws.gateway.content import bodies
 from dws.gateway.link import ClusterLink
+from dws.gateway.metrics.request_counts import RequestCounts
 from dws.gateway.sites.site_view import SiteView
 from dws.http.gateway import Gateway, GatewaySettings
 from dws.http.monitoring.counters import GatewayStats
@@ -466,8 +468,9 @@ def test_front_ends_share_one_link_and_its_cache(play: Any, sent: list[object]) 
         get = bench.gateway()
         link = bench.gateways[0][0].link
         common = {"name": "g", "balancer": bench.endpoint, "bind": "127.0.0.1", "advertise": ""}
-        s3 = S3FrontEnd(link, S3GatewaySettings(**common))
-        console = ConsoleFrontEnd(link, ConsoleSettings(**common))
+        s3 = S3FrontEnd(link, S3GatewaySettings(**common), RequestCounts())
+        console = ConsoleFrontEnd(link, ConsoleSettings(**common), RequestCounts())
+        console.load()
         console.ending()
         console.close()
 

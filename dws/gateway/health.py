@@ -1,0 +1,35 @@
+"""The health checks of gateways, S3 gateways, consoles and web servers. They need no credential."""
+
+import msgspec
+
+from dws.errors import DwsError
+from dws.gateway.content.builtin_pages import JSON_HEADERS, RETRY_AFTER
+from dws.gateway.link import ClusterLink
+from dws.httpd.exchange import Exchange
+from dws.httpd.headers import TEXT_HEADERS
+from dws.protocol.messages import Ping
+from dws.protocol.urls import HEALTH, LIVE
+
+
+async def answer_health_check(request: Exchange, path: str, name: str, link: ClusterLink) -> None:
+    """Respond to one of HEALTH_PATHS for a process that is ready whenever the balancer replies."""
+    problem = ""
+    if path != LIVE:
+        try:
+            await link.lookups.ask(Ping())
+        except DwsError as error:
+            problem = str(error)
+    accepts_json = "application/json" in request.headers.get("accept", "").lower()
+    send_health(request, name, problem, as_json=path == HEALTH or (path == LIVE and accepts_json))
+
+
+def send_health(request: Exchange, name: str, problem: str, *, as_json: bool) -> None:
+    """Send the result of a health check: 503 if there is a problem, and otherwise 200."""
+    status, headers = (503, [RETRY_AFTER]) if problem else (200, [])
+    if as_json:
+        body = {"status": "healthy", "server": name}
+        if problem:
+            body |= {"status": "unhealthy", "reason": problem}
+        request.response_bytes(status, [*JSON_HEADERS, *headers], msgspec.json.encode(body))
+    else:
+        request.response_str(status, [*TEXT_HEADERS, *headers], f"{problem or 'ok'}\n")

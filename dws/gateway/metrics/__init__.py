@@ -1,0 +1,1 @@
+"""The request metrics of S3 and the console."""
