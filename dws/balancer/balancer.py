@@ -87,6 +87,7 @@ from dws.protocol.messages import (
     Drain,
     Erase,
     Error,
+    EtcdMemberStatus,
     Forget,
     FrontEndStatus,
     Hello,
@@ -152,6 +153,8 @@ class Balancer:
         """Socket counters of the I/O layer, by source, for status reports."""
         self.standing: Callable[[], tuple[list[BalancerStatus], str]] = lambda: ([], "")
         """Returns the status of each balancer and any problem with their etcd log, for status reports."""
+        self.etcd_members: Callable[[], list[EtcdMemberStatus]] = list
+        """Returns the status of each etcd member, for status reports."""
         self.apps: Callable[[float], list[AppStatus]] = lambda now: []
         """Returns the status of all app processes, for status reports."""
         self.front_ends: Callable[[float], list[FrontEndStatus]] = lambda now: []

@@ -33,6 +33,7 @@ from dws.protocol.messages import (
     Because,
     Choice,
     ClusterStatus,
+    EtcdMemberStatus,
     FrontEndStatus,
     Holder,
     NodeStatsAre,
@@ -72,6 +73,7 @@ class BalancerComponents(Protocol):
     counters: Counter[str]
     counted_elsewhere: Mapping[str, Mapping[str, int]]
     standing: Callable[[], tuple[list[BalancerStatus], str]]
+    etcd_members: Callable[[], list[EtcdMemberStatus]]
     apps: Callable[[float], list[AppStatus]]
     front_ends: Callable[[float], list[FrontEndStatus]]
 
@@ -154,6 +156,7 @@ class StatusReporter:
             refused_bytes=parts.placement.refused_bytes(now),
             clock=parts.clock.warning(now),
             front_ends=parts.front_ends(now),
+            etcd=parts.etcd_members(),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

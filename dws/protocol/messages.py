@@ -856,6 +856,21 @@ class BalancerStatus(_Message):
     dws_version: Text = ""  # empty if unknown, or before 0.2.0
 
 
+class EtcdMemberStatus(_Message):
+    """The status of one etcd member: `healthy`, `down`, `stuck`, or `unknown` if it cannot be probed."""
+
+    id: Text  # in hexadecimal, as etcdctl shows it
+    name: Text
+    endpoint: Text
+    state: Text
+    is_learner: bool = False
+    is_leader: bool = False
+    size_bytes: Count = 0
+    quota_bytes: Count = 0  # 0 if unknown
+    text: Text = ""  # why the member is not healthy
+    is_managed: bool = False  # True if `dws host run` runs the member
+
+
 class AppStatus(_Message):
     """The status of one app process. If it runs but receives no requests, `text` gives the reason."""
 
@@ -943,6 +958,7 @@ class ClusterStatus(_Message, tag="cluster"):
     clock: Text = ""  # the current problem with the nodes' clocks, if any
     front_ends: Annotated[list[FrontEndStatus], Meta(max_length=FRONT_ENDS_MAX)] = []
     refused_bytes: Count = 0  # the size of a recently refused upload for which there is still no space
+    etcd: list[EtcdMemberStatus] = []  # empty without etcd
 
 
 class Drain(_Message, tag="drain"):

@@ -207,7 +207,7 @@ def _without_counts(effect: Effect) -> Effect:
     if isinstance(message, ClusterStatus):
         # Data about apps, front ends and other balancers comes from outside the recorded state machine.
         own = replace(message, counters={}, choices=[], lookups=0, apps=[], balancers=[], log="")
-        return replace(effect, message=replace(own, front_ends=[]))
+        return replace(effect, message=replace(own, front_ends=[], etcd=[]))
     if isinstance(message, NodeStatsAre):
         bare = replace(message, counters={}, hot=[], hot_last=[], response=[], demand=[])
         return replace(effect, message=bare)
