@@ -132,7 +132,8 @@ def _state(server: ServerStatus, is_name_reused: bool, seen: Observations) -> It
     elif server.state == DEAD:
         if is_name_reused:
             text = f"an earlier {name} (number {server.number}) is dead, {heard}; a new server uses its name"
-            yield problem("dead-namesake", name, text, f"if its disk is lost: {forget}")
+            step = f"if its disk is not mounted, mount it and restart {name}; if its disk is lost: {forget}"
+            yield problem("dead-namesake", name, text, step)
         elif server.paused_s:
             yield notice(
                 "paused", name, f"is paused and offline; the pause ends in {server.paused_s:,.0f} s",

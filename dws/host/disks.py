@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.diagnostics.doctor import is_emptied
 from dws.errors import ConfigError, DwsError, Refused
@@ -62,6 +63,7 @@ class _Entry(Struct):
         path: Relative if the disk is inside the host's directory, so that the directory can be moved.
         is_main: True for the disk that needs no --disk option.
         has_store: True once a web server has created its store there.
+        is_adopted: True while the store is one from `dws serve`, which has no label yet.
         is_mounted: True if that store was on another file system than the host's directory.
     """
 
@@ -71,6 +73,7 @@ class _Entry(Struct):
     jobs_port: int
     is_main: bool = False
     has_store: bool = False
+    is_adopted: bool = False
     is_mounted: bool = False
 
 
@@ -82,7 +85,8 @@ def adopt_disks(directory: HostDirectory, disks: Sequence[Disk]) -> None:
     """List existing stores under their old names and ports. All but the first need a --disk option."""
     file = directory.path / _LIST_NAME
     if not file.exists():
-        save_document(file, _DiskList([_new_entry(directory, each, each is disks[0]) for each in disks]))
+        entries = [_new_entry(directory, each, each is disks[0]) for each in disks]
+        save_document(file, _DiskList([replace(it, has_store=True, is_adopted=True) for it in entries]))
 
 
 def _new_entry(directory: HostDirectory, disk: Disk, is_main: bool) -> _Entry:
@@ -162,9 +166,11 @@ class Disks:
         """Make sure that the disk's web server may start. Raises Refused or OSError otherwise."""
         path = self._path(entry)
         label, has_store = load_document(path / _LABEL_NAME, _Label), _has_store(path)
+        if entry.is_adopted and has_store:
+            save_document(path / _LABEL_NAME, label := entry.label)
         if label == entry.label and has_store:
-            if not entry.has_store:
-                entry.has_store, entry.is_mounted = True, self._is_mounted(path)
+            if entry.is_adopted or not entry.has_store:
+                entry.has_store, entry.is_adopted, entry.is_mounted = True, False, self._is_mounted(path)
                 self._save()
             return
         if entry.has_store and not is_forgotten:
@@ -197,6 +203,8 @@ class Disks:
             if other := next((each for each in path.iterdir() if each.name not in _HARMLESS), None):
                 raise Refused(f"{path} holds other files, such as {other.name}: use --disk {path / 'dws'}")
         save_document(path / _LABEL_NAME, entry.label)
+        if not (entry.is_main or self._is_mounted(path)):
+            _log.warning("%s is on the same file system as %s: it adds no space", path, self._directory.path)
 
     def _find(self, path: Path) -> _Entry | None:
         """Return the listed disk at this path. A disk that has moved here is recognized by its label."""

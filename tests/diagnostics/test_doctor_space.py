@@ -4,6 +4,9 @@ import pytest
 
 from dws.diagnostics.doctor import Observations, examine
 from dws.diagnostics.doctor_space import history_finding, is_filled_by_history
+from dws.protocol.limits import GIB, REFUSAL_MEMORY_S
+from dws.protocol.messages import Status
+from tests.balancer.desk import Desk, page
 from tests.diagnostics.test_doctor import server, status
 
 
@@ -25,3 +28,35 @@ def test_history_finding_names_the_largest_buckets_and_never_suggests_purging_al
     assert "3,000 bytes" in finding.text and finding.text.endswith("logs (2,500 bytes), shop (500 bytes)")
     assert "dws history /logs/ --purge" in finding.next
     assert "dws history NAME --purge" in history_finding(seen, {"/": 3000}).next
+
+
+def codes_of(desk: Desk) -> list[str]:
+    seen = desk.get(Status())
+    return [it.code for it in examine(Observations(seen, seen, keyed=True))]
+
+
+@pytest.mark.parametrize(
+    ("beat", "codes"),
+    [
+        ({"inodes": 1000, "inodes_free": 100}, []),
+        ({"inodes": 1000, "inodes_free": 99}, ["inodes-low"]),
+        ({"growth_bytes_s": GIB / (8 * 86_400)}, []),
+        ({"growth_bytes_s": GIB / (7 * 86_400)}, ["disk-filling"]),
+        ({"refused_bytes": 5}, ["uploads-refused"]),
+    ],
+)
+def test_heartbeats_tell_doctor_about_the_disk(beat: dict[str, float], codes: list[str]) -> None:
+    desk = Desk("web-1", "web-2")
+    desk.beat(desk.figures["web-1"], **beat)
+    assert codes_of(desk) == codes
+
+
+def test_refused_upload_is_a_problem_until_it_would_fit() -> None:
+    desk = Desk("web-1", "web-2")
+    desk.beat(desk.figures["web-1"], bytes_free=100)
+    assert codes_of(desk) == []
+    assert desk.reserve(1, page("/a", bytes(200))).code == "full"
+    assert codes_of(desk) == ["uploads-refused"]
+    assert not desk.balancer.placement.refused_bytes(desk.now + REFUSAL_MEMORY_S)
+    desk.beat(desk.figures["web-1"])
+    assert codes_of(desk) == []

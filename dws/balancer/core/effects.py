@@ -94,9 +94,10 @@ class EndRun(Effect):
     """Stop the balancer and restart it from the catalog on disk.
 
     If `error` is set, an operator must intervene first. If `copy` is set, the catalog must first be replaced
-    by a copy of another balancer's catalog.
+    by a copy of another balancer's catalog. `is_diverged` marks the error that such a copy would resolve.
     """
 
     text: str
     error: bool = False
     copy: bool = False
+    is_diverged: bool = False

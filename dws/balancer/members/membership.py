@@ -35,8 +35,8 @@ class Members:
         self.behind: Error | None = None
         """The error returned for requests once a server has proved that this catalog is outdated."""
         self._counters: Counter[str] = Counter()
-        self.places_in_catalog: dict[int, str] = {}
-        """Server number → its failure domain as saved in the catalog, for use until the server connects."""
+        self.in_catalog: dict[int, tuple[str, str]] = {}
+        """Server number → its name and failure domain as saved in the catalog."""
         self._domains: FailureDomains | None = None
         self._last_number = head.last_number
         self._vouching = {known.server for known in head.servers}
@@ -218,7 +218,7 @@ class Members:
     def _register(self, known: KnownServer) -> Server:
         server = Server(known.number, known.server, known.name, place=known.place, draining=known.draining)
         server.is_accounted_for = known.is_accounted_for
-        self.places_in_catalog[known.number] = known.place
+        self.in_catalog[known.number] = known.name, known.place
         self._domains = None
         self._last_number = max(self._last_number, known.number)
         self.by_number[known.number] = server

@@ -80,9 +80,8 @@ class Maintenance:
         return self._record(server, draining, partial(self._drain, token, server, draining))
 
     def record_place(self, server: Server) -> Effects:
-        """Save a web server's location in the catalog, so a restarted balancer knows of offline regions too.
-        """
-        is_known = self._members.places_in_catalog[server.number] == server.place
+        """Save a web server's name and location, so that a restarted balancer knows them while it is down."""
+        is_known = self._members.in_catalog[server.number] == (server.name, server.place)
         # Saving during a drain or forget write would undo that write, so wait for the next Hello.
         if is_known or self._last_decision > self._decisions.durable:
             return []
@@ -97,7 +96,7 @@ class Maintenance:
         return self._record(server, server.draining, lambda number, now: [])
 
     def _record(self, server: Server, draining: bool, done: _Done) -> Effects:
-        self._members.places_in_catalog[server.number] = server.place
+        self._members.in_catalog[server.number] = server.name, server.place
         known = KnownServer(
             server.number, server.id, server.name, draining, server.place, server.is_accounted_for
         )
