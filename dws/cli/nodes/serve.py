@@ -323,13 +323,23 @@ def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline:
 @click.option("--peer-port", type=int, required=True)
 @click.option("--cluster", required=True)
 @click.option("--data", type=LocalPath(path_type=Path), required=True)
+@click.option("--host-data", type=LocalPath(path_type=Path))
+@click.option("--bind", default="")
 @_lifeline_option
-def etcd(name: str, port: int, peer_port: int, cluster: str, data: Path, lifeline: int | None) -> None:
-    """Run one member of etcd. `dws cluster run --balancers N` starts these."""
+def etcd(
+    name: str, port: int, peer_port: int, cluster: str, data: Path, host_data: Path | None, bind: str,
+    lifeline: int | None,
+) -> None:  # fmt: skip
+    """Run one member of etcd. `dws host run` and `dws cluster run --balancers N` start these."""
     _tie_to_parent(lifeline)
+    from dws.host.directory import HostDirectory
+    from dws.host.etcd.seats import run_seat
     from dws.supervisor.etcd_members import EtcdMember, run
 
-    run(EtcdMember(name, port, peer_port), data, cluster)
+    member = EtcdMember(name, port, peer_port)
+    if host_data:
+        run_seat(HostDirectory(host_data), member, data, cluster, bind)
+    run(member, data, cluster, bind=bind)
 
 
 def _front_end_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
